@@ -39,12 +39,9 @@ def check(
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
         check_csv_and_libsvm_files(loaded.run.data)
-    print_escaped(
-        f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
-        f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "
-        f"{loaded.run.exchange.kind})",
-        flush=True,
-    )
+    verdict = "valid, but its data are missing" if missing else "good"
+    kinds = f"{loaded.run.data.kind}, {loaded.run.model.kind}, {loaded.run.exchange.kind}"
+    print_escaped(f"{loaded.source}: {verdict} ({loaded.run.name}: {kinds})", flush=True)
     if missing:
         print_to_stderr(f"warning: {missing}")
     if ranks:

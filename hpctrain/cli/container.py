@@ -114,12 +114,8 @@ def run(
     process is started.
     """
     from hpctrain.launch import container as apptainer
+    from hpctrain.launch import container_image as images
     from hpctrain.launch import hybrid_container_mpi as hybrid
-    from hpctrain.launch.container_image import (
-        LABEL_MPI,
-        check_image_mpi_matches,
-        read_image_labels,
-    )
     from hpctrain.launch.job_spec import split_command_line
     from hpctrain.launch.mpirun_session_dir import mpirun_session_dir_env
     from hpctrain.launch.site_profile import load_site_profile
@@ -139,7 +135,7 @@ def run(
         if profile.launcher == "srun" and profile.srun_mpi:
             launcher_argv.insert(1, f"--mpi={profile.srun_mpi}")
     elif ranks:
-        is_mpich = read_image_labels(image, runtime).get(LABEL_MPI) == "mpich"
+        is_mpich = images.read_image_labels(image, runtime).get(images.LABEL_MPI) == "mpich"
         launcher_argv, family = hybrid.find_host_launcher(ranks, "mpich" if is_mpich else "openmpi")
     elif launcher_argv:
         family = hybrid.detect_mpi_family(launcher_argv[0])
@@ -150,7 +146,7 @@ def run(
                 f"the MPI family of {launcher_argv[0]} is unknown, so the image's is not compared; "
                 "hpctrain itself checks when it starts"
             )
-        elif warning := check_image_mpi_matches(image, family, runtime):
+        elif warning := images.check_image_mpi_matches(image, family, runtime):
             print_to_stderr(warning)
         if family == "openmpi":
             extra_env |= mpirun_session_dir_env(launcher_argv, environment)

@@ -66,11 +66,9 @@ def topology(
         if json_:
             print_escaped(survey.to_json(), flush=True)
             return EXIT_COMPLETE
-        console = make_rich_console()
-        console.print(build_topology_tree(survey.hierarchy, survey.groups, full=full))
-        for warning in explain_missing_topology(
-            survey.hierarchy.topology, survey.hierarchy.switches
-        ):
+        console, hierarchy = make_rich_console(), survey.hierarchy
+        console.print(build_topology_tree(hierarchy, survey.groups, full=full))
+        for warning in explain_missing_topology(hierarchy.topology, hierarchy.switches):
             console.print(warning)
         return EXIT_COMPLETE
 

@@ -46,18 +46,16 @@ def data(
         for dataset in DATASETS.values():
             size = format_bytes(dataset.size_bytes)
             print_escaped(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
-        print_escaped(
-            f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do"
-        )
+        note = f"no publisher: `hpctrain data {NOVELS}` says what to do"
+        print_escaped(f"{NOVELS:<{width}}  {'':>8}  {note}")
         return
     data_set, search = _resolve_dataset_name(name), DataSearchPath.resolve(root)
     if data_set is None:
         print_escaped(f"the example {name} needs no download")
         return
     if data_set == NOVELS:
-        paths = [
-            search.first_existing_path(compressed_name_variants(path)) for path in NOVELS_FILES
-        ]
+        candidates = map(compressed_name_variants, NOVELS_FILES)
+        paths = [search.first_existing_path(names) for names in candidates]
         if not all(paths):
             raise DataError(f"{NOVELS_RECIPE}\n\nThe data folder is {search.folders[0]}.")
         print_escaped("\n".join(f"{path}: already there" for path in paths))
@@ -67,19 +65,15 @@ def data(
         if path := find_verified_download(file, search.folders):
             print_escaped(f"{path}: already there, checksum correct", flush=True)
             continue
-        replaces = DataSearchPath(search.folders[:1], search.chosen_by).first_existing_path(
-            [file.path]
-        )
+        destination = DataSearchPath(search.folders[:1], search.chosen_by)
+        replaces = destination.first_existing_path([file.path])
         with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
             path = download(file, url, search.folders[0], advance)
         note = "; it replaces a file with a wrong checksum" if replaces else ""
-        print_escaped(
-            f"{path}: {format_bytes(file.size_bytes)}, checksum correct{note}", flush=True
-        )
-    folder = search.folders[0]
-    if folder.resolve() not in [
-        default.resolve() for default in DataSearchPath.resolve("").folders
-    ]:
+        size = format_bytes(file.size_bytes)
+        print_escaped(f"{path}: {size}, checksum correct{note}", flush=True)
+    folder, defaults = search.folders[0], DataSearchPath.resolve("").folders
+    if folder.resolve() not in [default.resolve() for default in defaults]:
         print_escaped(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
 
 

@@ -7,12 +7,8 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli import console_output
 from hpctrain.cli.arguments import SetOption
-from hpctrain.cli.console_output import (
-    load_run_config,
-    make_rich_console,
-    unmute_stderr_on_all_ranks,
-)
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -61,10 +57,10 @@ def diversity(
     if json_ is not None and not json_.parent.is_dir():
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
     run = None if checkpoint is None else find_enclosing_run_folder(checkpoint)
-    overrides = set_ or []
-    loaded = (
-        load_run_config(run, overrides) if run and not config else load_config(config, overrides)
-    )
+    if run and not config:
+        loaded = console_output.load_run_config(run, set_ or [])
+    else:
+        loaded = load_config(config, set_ or [])
 
     def measure_and_report(world: ProcessGroupInfo) -> None:
         result = measure_gradient_diversity(
@@ -72,13 +68,13 @@ def diversity(
         )
         if world.comm.rank > 0:
             return
-        print_diversity_report(result, make_rich_console(), layers=layers)
+        print_diversity_report(result, console_output.make_rich_console(), layers=layers)
         if json_ is not None:
             try:
                 write_atomic(json_, f"{result.to_json()}\n".encode())
             except OSError as error:
                 raise WriteError(f"--json {json_}: {format_os_error(error)}") from None
 
-    unmute_stderr_on_all_ranks()
+    console_output.unmute_stderr_on_all_ranks()
     call_on_all_ranks(measure_and_report)
     raise typer.Exit(EXIT_COMPLETE)

@@ -229,9 +229,8 @@ def export(
         return
     print_escaped(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
     if pretrained:
-        print_escaped(
-            f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER"
-        )
+        command = f"hpctrain export {quote(str(run))} FOLDER"
+        print_escaped(f"for from_pretrained, name a folder: {command}")
 
 
 COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
@@ -244,13 +243,12 @@ COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
 }
 """The commands under their headings, in the order in which `hpctrain --help` lists them."""
 
-for _heading, _commands in COMMAND_SECTIONS.items():
+for _title, _commands in COMMAND_SECTIONS.items():
     for _command in _commands:
         # Options that follow a user's script belong to that script.
         _ctx = {"allow_interspersed_args": _command not in (run, verify)}
-        app.command(cls=SectionedHelpCommand, context_settings=_ctx, rich_help_panel=_heading)(
-            _command
-        )
+        _add = app.command(cls=SectionedHelpCommand, context_settings=_ctx, rich_help_panel=_title)
+        _add(_command)
 app.add_typer(site, name="site", rich_help_panel="Cluster setup")
 app.add_typer(container, name="container", rich_help_panel="Cluster setup")
 
@@ -280,9 +278,7 @@ def run_command_line(arguments: list[str]) -> int:
     if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
         # One rank per node, since mounts differ by node. Rank 0 warns first, usually for all.
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
-        startup_timeout.arm_startup_timeout(
-            lambda message: _print_to_real_stderr(rank, message), wait_s
-        )
+        startup_timeout.arm_startup_timeout(lambda text: _print_to_real_stderr(rank, text), wait_s)
     try:
         program = app if is_global else _app_with_single_command(arguments[0])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)

@@ -58,25 +58,18 @@ def plan(
     if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
         raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
-    from hpctrain.analysis.plan.network_cost_model import (
-        fit_network_cost_model,
-        load_measured_network,
-        parse_network_link,
-    )
+    from hpctrain.analysis.plan import network_cost_model as cost_model
 
     if link and network:
         raise UsageError("give --link or --network, not both")
-    given_network = (
-        parse_network_link(link) if link else load_measured_network(network) if network else None
-    )
+    measured = cost_model.load_measured_network(network) if network else None
+    given_network = cost_model.parse_network_link(link) if link else measured
 
     from hpctrain.analysis.plan import forecast_table
     from hpctrain.analysis.plan.scaling_planner import ForecastOptions, iter_scaling_forecasts
     from hpctrain.transport.launcher_env import detect_launcher_from_env
 
-    def run_forecasts(
-        comm: Communicator | None, network_model: NetworkCostModel, local_ranks: int
-    ) -> None:
+    def run_forecasts(comm: Communicator | None, costs: NetworkCostModel, local_ranks: int) -> None:
         def log(line: str) -> None:
             if (comm is None or comm.rank == 0) and not json_:
                 print_escaped(line, flush=True)
@@ -85,9 +78,7 @@ def plan(
         barrier = comm.barrier if comm else lambda: None
         results = []
         log(forecast_table.TABLE_HEADER)
-        for forecast in iter_scaling_forecasts(
-            config, set_ or [], question, network_model, log, barrier
-        ):
+        for forecast in iter_scaling_forecasts(config, set_ or [], question, costs, log, barrier):
             results.append(forecast)
             log(forecast_table.format_forecast_row(forecast))
         if json_ and (comm is None or comm.rank == 0):
@@ -97,7 +88,7 @@ def plan(
 
     unmute_stderr_on_all_ranks()
     if detect_launcher_from_env().family == "none":
-        run_forecasts(None, given_network or fit_network_cost_model([], 1), 1)
+        run_forecasts(None, given_network or cost_model.fit_network_cost_model([], 1), 1)
         return
     from hpctrain.doctor.network_bandwidth import measure_allreduce_bandwidth
     from hpctrain.trainer.entrypoint import call_on_all_ranks
@@ -105,10 +96,10 @@ def plan(
 
     def measure_and_forecast(world: ProcessGroupInfo) -> None:
         comm = world.comm
-        network_model = given_network or fit_network_cost_model(
+        costs = given_network or cost_model.fit_network_cost_model(
             measure_allreduce_bandwidth(comm), comm.topology.n_nodes
         )
-        run_forecasts(comm, network_model, comm.topology.node_of.count(0))
+        run_forecasts(comm, costs, comm.topology.node_of.count(0))
 
     call_on_all_ranks(measure_and_forecast)
 

@@ -62,9 +62,8 @@ def _format_example_list() -> str:
     rows = [("example", "data set", "")]
     for name, path in list_example_configs().items():
         data_set = example_dataset_name(load_config(path).run.data) or "(built in)"
-        rows.append(
-            (name, data_set, shorten(describe_example_config(path), 78, placeholder=" ..."))
-        )
+        summary = shorten(describe_example_config(path), 78, placeholder=" ...")
+        rows.append((name, data_set, summary))
     names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
     lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"

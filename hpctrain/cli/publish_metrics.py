@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -26,20 +27,14 @@ def publish(
     Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
     the new metrics. With --every it does so until the run ends.
     """
-    from hpctrain.analysis.experiment_trackers import (
-        TRACKERS,
-        connect_tracker,
-        upload_until_run_ends,
-    )
-    from hpctrain.analysis.experiment_trackers import upload_run_metrics as send
+    from hpctrain.analysis import experiment_trackers as trackers
     from hpctrain.errors import UsageError
 
-    if to not in TRACKERS:
+    if to not in trackers.TRACKERS:
         raise UsageError(f"--to {to}: write mlflow or wandb")
+    connect = partial(trackers.connect_tracker, to, url, project)
     if every:
-        upload_until_run_ends(
-            run, to, lambda: connect_tracker(to, url, project), every, print_escaped
-        )
+        trackers.upload_until_run_ends(run, to, connect, every, print_escaped)
         return
-    count, run_id = send(run, to, connect_tracker(to, url, project))
+    count, run_id = trackers.upload_run_metrics(run, to, connect())
     print_escaped(f"{count} steps sent to {to}, project {project}, run {run_id}")

@@ -57,14 +57,12 @@ def report(
     row_kind = export_rows.parse_row_granularity(each)
     folders, unreadable = expand_run_folder_patterns(runs)
     if unreadable:
-        print_to_stderr(
-            f"no readable metrics yet: {', '.join(map(escape_to_single_line, unreadable))}"
-        )
+        names = ", ".join(map(escape_to_single_line, unreadable))
+        print_to_stderr(f"no readable metrics yet: {names}")
     histories = load_run_histories(folders)
     if json:
-        print_escaped(
-            export_rows.rows_to_json(export_rows.build_metric_rows(histories, row_kind)), end=""
-        )
+        rows = export_rows.build_metric_rows(histories, row_kind)
+        print_escaped(export_rows.rows_to_json(rows), end="")
     else:
         print_escaped(format_text_table(*build_comparison_table(histories, by)))
     if not out and (json or not page):

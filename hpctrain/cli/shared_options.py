@@ -9,12 +9,8 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.launch.submit_options import (
-    JobResourceOptions,
-    SubmitOptionSpec,
-    SubmitRequest,
-    iter_option_specs,
-)
+from hpctrain.launch import submit_options
+from hpctrain.launch.submit_options import JobResourceOptions, SubmitOptionSpec, SubmitRequest
 
 MAX_LOCAL_RANKS = 1024
 """The limit for ranks that a command starts on this machine."""
@@ -38,7 +34,7 @@ def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
     """
     original = signature(command, eval_str=True)
     declared = [p for p in original.parameters.values() if p.kind is not p.VAR_KEYWORD]
-    specs = iter_option_specs(SubmitRequest, JobResourceOptions)
+    specs = submit_options.iter_option_specs(SubmitRequest, JobResourceOptions)
     added = {spec.name: _make_typer_parameter(spec) for spec in specs}
     ordered = [added[name] for name in {**_HEADINGS, **added}]
     command.__signature__ = original.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]

@@ -74,22 +74,18 @@ def _run_cluster_test_job(profile: Path, resources: SubmitRequest) -> None:
     Raises:
         BackendError: The job failed, or the scheduler rejected it.
     """
-    from hpctrain.launch.site_wizard import (
-        parse_job_log_exit_code,
-        read_job_output,
-        submit_test_job,
-    )
+    from hpctrain.launch import site_wizard
 
-    job = submit_test_job(profile, resources)
+    job = site_wizard.submit_test_job(profile, resources)
     folder = job.script.parent
     print_escaped(f"job {job.id} tests it; Ctrl-C leaves it running; log in {folder}/", flush=True)
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:
         raise typer.Exit(130) from None
-    log = read_job_output(job)
+    log = site_wizard.read_job_output(job)
     print_escaped(f"\n{log}")
-    if code := parse_job_log_exit_code(log):
+    if code := site_wizard.parse_job_log_exit_code(log):
         raise BackendError(f"the job ended with {code}: correct {profile}, and call this again")
     if code is None:
         raise BackendError(f"the job logged no exit code in {folder}/: the scheduler may say why")

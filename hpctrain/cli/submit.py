@@ -42,9 +42,8 @@ def submit(
 
     argv = ("hpctrain", *(argument for argument in sys.argv[1:] if argument != "--dry-run"))
     program = tuple(context.obj or ())
-    profile, job = build_job_from_request(
-        make_submit_request(options, config=config, program=program, command=argv)
-    )
+    request = make_submit_request(options, config=config, program=program, command=argv)
+    profile, job = build_job_from_request(request)
     scheduler = SCHEDULERS[profile.scheduler]
     if job.container and (note := launch.check_job_container_mpi(job, profile)):
         print_to_stderr(note)

@@ -43,10 +43,9 @@ def explain_usage_error(error: Any, argv: Sequence[str]) -> str:
         argv: The arguments, starting with the command's name.
     """
     message = str(error.format_message()).removesuffix(".")
-    message = message.replace(
-        "Input should be a valid integer, unable to parse string as an integer",
-        "must be a whole number",
-    ).replace("Input should be less than or equal to", "must be at most")
+    not_an_integer = "Input should be a valid integer, unable to parse string as an integer"
+    message = message.replace(not_an_integer, "must be a whole number")
+    message = message.replace("Input should be less than or equal to", "must be at most")
     context = getattr(error, "ctx", None)
     command_path = context.command_path if context else "hpctrain"
     option = getattr(error, "option_name", "")

@@ -108,9 +108,8 @@ def find_folders_to_mount(
     return [str(folder) for folder in binds]
 
 
-def _paths_in_arguments(arguments: Sequence[str], work_dir: Path) -> Iterator[str]:
+def _paths_in_arguments(argv: Sequence[str], work_dir: Path) -> Iterator[str]:
     """Yield the paths in a command line, and in the configuration files that it refers to."""
-    argv = list(arguments)
     for index, argument in enumerate(argv):
         option, _, value = argument.partition("=")
         if not value and index + 1 < len(argv):
@@ -138,9 +137,7 @@ def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[s
     if isinstance(base, str) and config.resolve() not in visited:
         base_file = config.parent / Path(base).expanduser()
         yield from _paths_in_config(base_file, (*visited, config.resolve()))
-    data, model, batch = (
-        section if isinstance(section := tree.get(name), dict) else {}
-        for name in ("data", "model", "batch")
-    )
+    tables = {name: table for name, table in tree.items() if isinstance(table, dict)}
+    data, model, batch = (tables.get(name, {}) for name in ("data", "model", "batch"))
     values = (*data.values(), model.get("start"), batch.get("plan"))
     yield from (value for value in values if isinstance(value, str))

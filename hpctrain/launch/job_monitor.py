@@ -89,11 +89,8 @@ def stop_run(run: Path) -> str:
     (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
     cancelled = []
     if scheduler and name:
-        jobs = [
-            job
-            for job in scheduler.list_pending_jobs(name, cluster)
-            if job.writes_to_run_folder(run)
-        ]
+        pending = scheduler.list_pending_jobs(name, cluster)
+        jobs = [job for job in pending if job.writes_to_run_folder(run)]
         for job in jobs:
             if try_query_scheduler(*scheduler.cancel_command(job.id, job.cluster)) is not None:
                 cancelled.append(job.id)
@@ -112,9 +109,8 @@ def stop_run(run: Path) -> str:
             raise
         cancel = " ".join(scheduler.cancel_command(queue_state.split()[0], cluster))
         if not status:
-            raise UsageError(
-                f"{run}: its job has not begun yet; `{cancel}` takes it out of the queue"
-            ) from None
+            remedy = f"`{cancel}` takes it out of the queue"
+            raise UsageError(f"{run}: its job has not begun yet; {remedy}") from None
         raise UsageError(f"{error}. But a job waits to train it: `{cancel}` ends that") from None
 
 

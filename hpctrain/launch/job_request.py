@@ -41,9 +41,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         UsageError, ConfigError: An option or the configuration is invalid.
     """
     if request.program and (request.config or request.set or request.seeds or request.grid):
-        raise UsageError(
-            "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
-        )
+        message = "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
+        raise UsageError(message)
     if request.ddp and not request.program:
         raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
     site_name, site = _load_requested_site_profile(request)
@@ -52,9 +51,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     name = request.name or _job_name_from_out(request.out)
     if not name:
         argv, path = request.program, request.config
-        name = make_run_name(
-            script_name(argv) if argv else str(merge_config_layers(path, request.set)[0]["name"])
-        )
+        stem = script_name(argv) if argv else str(merge_config_layers(path, request.set)[0]["name"])
+        name = make_run_name(stem)
         name = name if name[:1].isalpha() else f"run-{name}"  # job names start with a letter
     out = request.out or Path("runs", name)
     staged, budgets, configs = False, {}, {}

@@ -11,14 +11,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from hpctrain import errors
+from hpctrain.launch import launcher_args
 from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
-from hpctrain.launch.launcher_args import (
-    env_vars_for_ranks,
-    render_modules_and_setup,
-    shell_join,
-    uses_open_mpi_mpirun,
-)
+from hpctrain.launch.launcher_args import env_vars_for_ranks, shell_join, uses_open_mpi_mpirun
 from hpctrain.launch.site_profile import Site
 from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
@@ -92,7 +88,7 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
             *snippets.signal_traps,
         ],
         _render_env_setup(job, site),
-        _render_default_exports(job, site, snippets),
+        _render_env_defaults(job, site, snippets),
         _render_launch_command(job, site, snippets),
         _render_launch_and_wait(site),
         _render_exit_code_lookup(site, snippets),
@@ -159,10 +155,8 @@ def _render_array_task_overrides(job: BatchJob, snippets: SchedulerBashSnippets)
 
     They set the bash variables `variant`, a name for the combination, and `settings`, its values.
     """
-    assignments = [
-        f"variant={shell_quote(run.name)} settings=({shell_join(run.overrides)})"
-        for run in job.grid
-    ]
+    quoted = [(shell_quote(run.name), shell_join(run.overrides)) for run in job.grid]
+    assignments = [f"variant={name} settings=({overrides})" for name, overrides in quoted]
     if len(assignments) == 1:
         return assignments
     cases = [f"{index}) {line} ;;" for index, line in enumerate(assignments)]
@@ -172,7 +166,7 @@ def _render_array_task_overrides(job: BatchJob, snippets: SchedulerBashSnippets)
 def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that load modules, put hpctrain on PATH and export user variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
-    lines += render_modules_and_setup(job, site)
+    lines += launcher_args.render_modules_and_setup(job, site)
     path, python_path = job.executable.path, job.executable.python_path
     if path and not job.container:
         lines.append(f'export PATH={shell_quote(path)}:"$PATH"  # the submitting hpctrain')
@@ -184,9 +178,7 @@ def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
     return [*lines, "set -u"]
 
 
-def _render_default_exports(
-    job: BatchJob, site: Site, snippets: SchedulerBashSnippets
-) -> list[str]:
+def _render_env_defaults(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
     """Return job script lines that set the job id and export defaults such as OMP_NUM_THREADS.
 
     A variable that the user has set is left alone.
@@ -237,8 +229,7 @@ def _render_launch_command(job: BatchJob, site: Site, snippets: SchedulerBashSni
         lines.append('train+=(--set=seed="$seed")')
     if job.grid:
         lines.append('train+=("${settings[@]/#/--set=}")')
-    lines += ['train+=(--out="$out" --resume=auto)', *snippets.walltime]
-    return lines
+    return [*lines, 'train+=(--out="$out" --resume=auto)', *snippets.walltime]
 
 
 def _render_launch_and_wait(site: Site) -> list[str]:

@@ -110,9 +110,8 @@ class BatchJob(JobResourceOptions):
         if self.min_nodes > self.nodes:
             raise UsageError(f"--min-nodes {self.min_nodes}: must be at most --nodes {self.nodes}")
         if not _MIN_TIME_LIMIT_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
-            raise UsageError(
-                f"--time {self.limit_s} s: must be between 1 minute and {MAX_TIME_DAYS} days"
-            )
+            allowed = f"between 1 minute and {MAX_TIME_DAYS} days"
+            raise UsageError(f"--time {self.limit_s} s: must be {allowed}")
         lead_s = self.signal_lead_s
         if lead_s and not 1 <= lead_s <= min(self.limit_s - 1, MAX_SIGNAL_LEAD_S):
             raise UsageError(
@@ -289,9 +288,8 @@ def parse_memory_size(text: str) -> str:
     """
     match = re.fullmatch(_MEMORY_PATTERN, text.strip(), re.IGNORECASE)
     if not match:
-        raise UsageError(
-            f"--mem {text!r}: a number and K, M, G or T, with up to 9 digits; 0: all there is"
-        )
+        allowed = "a number and K, M, G or T, with up to 9 digits; 0: all there is"
+        raise UsageError(f"--mem {text!r}: {allowed}")
     if match[2] is None and int(match[1]):
         raise UsageError(f"--mem {text}: write {text.strip()}G or {text.strip()}M; 0: all there is")
     return f"{match[1]}{match[2].upper()}" if match[2] else "0"

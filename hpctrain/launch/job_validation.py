@@ -31,8 +31,7 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
             "or add --set train.device=auto"
         )
     if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
-        yield from job_layout_warnings(
-            run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0
-        )
+        has_gpus = job.gpus_per_node > 0
+        yield from job_layout_warnings(run, job.nodes, job.ranks_per_node, gpus=has_gpus)
     if missing := run.data.describe_missing_files(environment):
         yield missing

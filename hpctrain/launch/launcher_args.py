@@ -51,12 +51,9 @@ def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
         default: Default placement flags, as bash text.
     """
     placement = default if site.placement is None else shell_join(site.placement)
-    for name, value in (
-        ("{nodes}", job.nodes),
-        ("{ranks}", job.nodes * job.ranks_per_node),
-        ("{ranks_per_node}", job.ranks_per_node),
-        ("{cpus_per_rank}", job.cpus_per_rank),
-    ):
+    counts = {"{nodes}": job.nodes, "{ranks}": job.nodes * job.ranks_per_node}
+    counts |= {"{ranks_per_node}": job.ranks_per_node, "{cpus_per_rank}": job.cpus_per_rank}
+    for name, value in counts.items():
         placement = placement.replace(name, str(value))
     return [f"launch+=({text})" for text in (placement, shell_join(site.launcher_flags)) if text]
 
@@ -76,10 +73,8 @@ def render_modules_and_setup(job: BatchJob, site: Site) -> list[str]:
     lines = _module_and_setup_commands(job, site)
     if not lines or not uses_open_mpi_mpirun(site):
         return lines
-    collect_exports = (
-        'mapfile -t setup_exports < <(compgen -e | grep -vxF "$old_exports")  # for mpirun -x'
-    )
-    return ["old_exports=$(compgen -e)", *lines, collect_exports]
+    collect = 'mapfile -t setup_exports < <(compgen -e | grep -vxF "$old_exports")  # for mpirun -x'
+    return ["old_exports=$(compgen -e)", *lines, collect]
 
 
 def _module_and_setup_commands(job: BatchJob, site: Site) -> list[str]:
@@ -107,8 +102,7 @@ def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, 
             the script.
     """
     job_vars = [*env_vars_for_ranks(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
-    names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars)]
-    names += scheduler_vars
+    names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars), *scheduler_vars]
     setup_exports = ' "${setup_exports[@]}"' if _module_and_setup_commands(job, site) else ""
     return [
         f'for name in {shell_join(names)} "${{!HPCTRAIN_@}}"{setup_exports}; do',

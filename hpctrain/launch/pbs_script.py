@@ -45,9 +45,7 @@ def render_pbs_script(job: BatchJob, site: Site) -> str:
         )
     if job.survives_node_failure:
         raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
-    launcher = (
-        _render_cray_mpiexec_command if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
-    )
+    launcher = _render_cray_mpiexec if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
     snippets = SchedulerBashSnippets(
         submit_command="qsub",
         directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
@@ -102,10 +100,8 @@ def _qsub_options(job: BatchJob, site: Site) -> list[str]:
     ]
     if job.is_job_array:
         options.append(f"-J {job.job_array_index_range}")
-    if job.queue:
-        options.append(f"-q {job.queue}")
-    if job.account:
-        options.append(f"-A {job.account}")
+    optional = {"-q": job.queue, "-A": job.account}
+    options += [f"{flag} {value}" for flag, value in optional.items() if value]
     return [*options, *site.directives, *job.directives]
 
 
@@ -128,7 +124,7 @@ def _render_follow_up_qsub(job: BatchJob) -> list[str]:
     return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
 
 
-def _render_cray_mpiexec_command(job: BatchJob, site: Site) -> list[str]:
+def _render_cray_mpiexec(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that build the command of Cray's MPI launcher (PALS mpiexec).
 
     The command is stored in the bash array `launch`.
@@ -142,8 +138,7 @@ def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
 
     If the cluster's settings ask for it, they also write a host file from $PBS_NODEFILE.
     """
-    is_open_mpi = site.mpi == "openmpi"
-    slots, flag = (" slots=", "--hostfile") if is_open_mpi else (":", "-f")
+    slots, flag = (" slots=", "--hostfile") if site.mpi == "openmpi" else (":", "-f")
     hostfile_lines = [
         "hostfile=$(mktemp) || exit 73",
         f'sort -u "$PBS_NODEFILE" | sed "s/\\$/{slots}$ranks_per_node/" >"$hostfile"',

@@ -85,6 +85,5 @@ def _read_requirements(file: Path) -> str:
     try:
         return data.decode("utf-16" if utf16 else "utf-8-sig")
     except UnicodeDecodeError as error:
-        raise UsageError(
-            f"--requirements {file}: byte {error.start} is not UTF-8. Save the file as UTF-8."
-        ) from None
+        reason = f"byte {error.start} is not UTF-8. Save the file as UTF-8."
+        raise UsageError(f"--requirements {file}: {reason}") from None

@@ -43,17 +43,16 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
         BackendError: The scheduler rejects the job; includes its message.
     """
     cpu_only = resources.gpus_per_node == "0"
-    site, job = build_job_from_request(
-        replace(
-            resources,
-            site=str(profile),
-            program=(*find_hpctrain_executable().argv, "doctor", "--limit", "45s"),
-            name=f"try-{profile.stem}"[:64],
-            ranks_per_node=_TRIAL_RANKS_PER_NODE if cpu_only else None,
-            time="1m",
-            after_stop="exit",
-        )
+    request = replace(
+        resources,
+        site=str(profile),
+        program=(*find_hpctrain_executable().argv, "doctor", "--limit", "45s"),
+        name=f"try-{profile.stem}"[:64],
+        ranks_per_node=_TRIAL_RANKS_PER_NODE if cpu_only else None,
+        time="1m",
+        after_stop="exit",
     )
+    site, job = build_job_from_request(request)
     script = write_job_files(job, site)
     job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
     return SubmittedJob(job_id, script, Path(job.out), job.name, site.scheduler, cluster=cluster)

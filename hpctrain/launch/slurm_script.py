@@ -98,6 +98,7 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
     job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_job_array else "$SLURM_JOB_ID"
     count_ranks = _SELECT_NODES_LINES if elastic else [_COUNT_RANKS]
     launcher = _render_srun_command if site.launcher == "srun" else _render_mpirun_command
+    stops_via_file = _must_stop_ranks_via_file(job, site)
     snippets = SchedulerBashSnippets(
         submit_command="sbatch",
         directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
@@ -135,9 +136,7 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
             '    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || '
             f"rc={EXIT_STOPPED}",
         ),
-        stop_file_condition=' && [ -z "$made_stop_file" ]'
-        if _must_stop_ranks_via_file(job, site)
-        else "",
+        stop_file_condition=' && [ -z "$made_stop_file" ]' if stops_via_file else "",
         restart_in_place=_RESTART_IN_PLACE_LINES if elastic else (),
         requeue=('retry scontrol requeue "$job"  # must come last: SLURM kills this script',),
         chain=(
@@ -199,15 +198,9 @@ def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
         options.append(f"--{option}{kind}{job.gpus_per_node}")
     if job.is_job_array:
         options.append(f"--array={job.job_array_index_range}")
-    for name, value in (
-        ("partition", job.queue),
-        ("account", job.account),
-        ("mem", job.memory),
-        ("qos", job.qos),
-        ("constraint", job.constraint),
-    ):
-        if value:
-            options.append(f"--{name}={value}")
+    optional = {"partition": job.queue, "account": job.account, "mem": job.memory}
+    optional |= {"qos": job.qos, "constraint": job.constraint}
+    options += [f"--{name}={value}" for name, value in optional.items() if value]
     if job.exclusive:
         options.append("--exclusive")
     return [*options, *site.directives, *job.directives]

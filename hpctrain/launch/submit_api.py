@@ -157,9 +157,8 @@ def submit(
 
 def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
     """Check the keyword arguments of `submit`, drop the None values, and convert types."""
-    types = {
-        spec.name: spec.value_type for spec in iter_option_specs(SubmitRequest, JobResourceOptions)
-    }
+    specs = iter_option_specs(SubmitRequest, JobResourceOptions)
+    types = {spec.name: spec.value_type for spec in specs}
     if unknown := [name for name in options if name not in types]:
         raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(types)}")
     if options.get("seeds") or options.get("grid"):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from functools import partial
 from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, get_args, get_type_hints
@@ -47,6 +48,10 @@ class CliOption:
     """The only scheduler that supports the option; "": all."""
 
 
+_name_option = partial(CliOption, pattern=_NAME_PATTERN, allowed=_NAME_CHARS)
+_count_option = partial(CliOption, minimum=0)
+
+
 @dataclass(frozen=True, kw_only=True)
 class JobResourceOptions:
     """The nodes, cores, queue, account and restart limits that are requested for a batch job.
@@ -65,16 +70,8 @@ class JobResourceOptions:
             allowed="letters, digits, and any of _ . , @ + -",
         ),
     ] = ""
-    account: Annotated[
-        str,
-        CliOption("Account to charge.", aliases="-A", pattern=_NAME_PATTERN, allowed=_NAME_CHARS),
-    ] = ""
-    qos: Annotated[
-        str,
-        CliOption(
-            "Quality of service.", pattern=_NAME_PATTERN, allowed=_NAME_CHARS, scheduler="slurm"
-        ),
-    ] = ""
+    account: Annotated[str, _name_option("Account to charge.", aliases="-A")] = ""
+    qos: Annotated[str, _name_option("Quality of service.", scheduler="slurm")] = ""
     constraint: Annotated[
         str,
         CliOption(
@@ -89,30 +86,23 @@ class JobResourceOptions:
         bool, CliOption("Request whole nodes, or share them with other jobs.", aliases="--shared")
     ] = False
     spare: Annotated[
-        int,
-        CliOption(
-            "SLURM: number of spare nodes. One replaces a failed node in a minute.", minimum=0
-        ),
+        int, _count_option("SLURM: number of spare nodes. One replaces a failed node in a minute.")
     ] = 0
     min_nodes: Annotated[
         int,
-        CliOption(
+        _count_option(
             "SLURM: after node failures, continue on as few as this many nodes.",
             aliases="--at-least",
-            minimum=0,
         ),
     ] = 0
     at_once: Annotated[
-        int, CliOption("Limit on the array tasks that run at once; 0: no limit.", minimum=0)
+        int, _count_option("Limit on the array tasks that run at once; 0: no limit.")
     ] = 0
     max_attempts: Annotated[
         int, CliOption("Limit on the attempts of a run, the first included.", minimum=1)
     ] = 20
     max_failures: Annotated[
-        int,
-        CliOption(
-            "Limit on retries after a lost rank or node without a new checkpoint.", minimum=0
-        ),
+        int, _count_option("Limit on retries after a lost rank or node without a new checkpoint.")
     ] = 2
 
     def validate_option_values(self) -> None:

@@ -59,6 +59,10 @@ class RankInfo:
     """Unique identifiers of the GPUs that are visible to this rank."""
 
 
+_Peers = dict[int, tuple[RankInfo, socket.socket]]
+"""The description and the socket of each rank above 0, by rank number."""
+
+
 def rendezvous_torchrun_env(
     launch: LauncherInfo, folder: Path, command: Sequence[str] = (), *, host: str | None = None
 ) -> dict[str, str]:
@@ -91,9 +95,7 @@ def rendezvous_torchrun_env(
     if launch.rank > 0:
         return _fetch_env_from_rank_0(file, local)
     with ExitStack() as connections:
-        peers = (
-            _accept_rank_connections(file, local, launch.size, connections) if distributed else {}
-        )
+        peers = _accept_peers(file, local, launch.size, connections) if distributed else {}
         return _send_env_to_peers(local, peers)
 
 
@@ -133,14 +135,12 @@ def _rendezvous_file_name(start: str) -> str:
     return f".hpctrain-ddp-{hashlib.sha256(start.encode()).hexdigest()[:16]}"
 
 
-def _accept_rank_connections(
-    file: Path, local: RankInfo, size: int, connections: ExitStack
-) -> dict[int, tuple[RankInfo, socket.socket]]:
+def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack) -> _Peers:
     """On rank 0, publish its address and accept a connection from every other rank.
 
     Returns each peer's description and socket, by rank number.
     """
-    peers: dict[int, tuple[RankInfo, socket.socket]] = {}
+    peers: _Peers = {}
     token, start_s, warned = secrets.token_hex(16), time.monotonic(), False
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
@@ -152,9 +152,8 @@ def _accept_rank_connections(
                 waited_s = time.monotonic() - start_s
                 awaited = f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
                 if waited_s > _STARTUP_TIMEOUT_S:
-                    raise BackendError(
-                        f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {awaited}"
-                    )
+                    message = f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {awaited}"
+                    raise BackendError(message)
                 if waited_s > WARN_AFTER_S and not warned:
                     log.warning("still waiting for %s", awaited)
                     warned = True
@@ -186,16 +185,11 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
         return None
 
 
-def _send_env_to_peers(
-    local: RankInfo, peers: dict[int, tuple[RankInfo, socket.socket]]
-) -> dict[str, str]:
+def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
     envs = compute_torchrun_env_vars([local, *(peers[number][0] for number in sorted(peers))])
-    common = {
-        "MASTER_PORT": str(_reserve_master_port()),
-        RUN_ID: RUN_ID_PREFIX + secrets.token_hex(4),
-    }
-    common |= _TORCHRUN_DEFAULTS
+    port, run_id = _reserve_master_port(), RUN_ID_PREFIX + secrets.token_hex(4)
+    common = {"MASTER_PORT": str(port), RUN_ID: run_id, **_TORCHRUN_DEFAULTS}
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
     remote = (address for host, address in master_addrs.items() if host != local.host)
@@ -261,9 +255,8 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
             )
         # Only ranks 1, 2, 4, 8 and so on warn: few messages, but from several nodes.
         if waited_s > WARN_AFTER_S and not warned and local.number & (local.number - 1) == 0:
-            log.warning(
-                "[rank %d %s] still looking for rank 0: %s", local.number, local.host, result
-            )
+            prefix = f"[rank {local.number} {local.host}]"
+            log.warning("%s still looking for rank 0: %s", prefix, result)
             warned = True
         time.sleep(_POLL_INTERVAL_S)
 

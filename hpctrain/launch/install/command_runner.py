@@ -60,10 +60,7 @@ def clean_build_environment(bin_folder: Path) -> dict[str, str]:
     if env.get("MPI4PY_MPIABI") == "":
         del env["MPI4PY_MPIABI"]  # set but empty, it breaks `import mpi4py.MPI`
     env["PATH"] = os.pathsep.join([str(bin_folder), env.get("PATH", os.defpath)])
-    env["PYTHONNOUSERSITE"] = "1"
-    env["PIP_USER"] = "0"
-    env["PIP_DISABLE_PIP_VERSION_CHECK"] = "1"
-    return env
+    return {**env, "PYTHONNOUSERSITE": "1", "PIP_USER": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 
 
 KNOWN_FAILURES = (
@@ -291,9 +288,8 @@ def check_cxx17_compiler(env: Mapping[str, str]) -> None:
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         source.write_text("#include <optional>\nint main() { return *std::optional<int>(0); }\n")
-        result = run_short_command(
-            [compiler, "-std=c++17", source, "-o", source.with_suffix("")], env
-        )
+        program = source.with_suffix("")
+        result = run_short_command([compiler, "-std=c++17", source, "-o", program], env)
     if result.returncode != 0:
         raise SetupError(f"{compiler} does not compile C++17:\n{result.stderr.strip()}\n{advice}")
 

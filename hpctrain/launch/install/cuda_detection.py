@@ -13,11 +13,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from hpctrain.launch.install.command_runner import (
-    find_error_line,
-    print_progress,
-    run_short_command,
-)
+from hpctrain.launch.install import command_runner
+from hpctrain.launch.install.command_runner import print_progress, run_short_command
 
 CUDA_HOME_VARS = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
 """Environment variables that can point to a CUDA toolkit, the most specific first."""
@@ -56,9 +53,8 @@ def choose_horovod_gpu_build(
         return "", None
     home, problem = find_cuda_toolkit(cuda, env)
     if problem:
-        print_progress(
-            f"horovod: for host memory; for GPUs it needs a whole CUDA toolkit and NCCL: {problem}"
-        )
+        reason = f"for GPUs it needs a whole CUDA toolkit and NCCL: {problem}"
+        print_progress(f"horovod: for host memory; {reason}")
         return "host", None
     print_progress(f"horovod: for GPUs, with NCCL and the CUDA toolkit in {home}")
     path = os.pathsep.join([env["PATH"], f"{home}/bin"])
@@ -80,7 +76,7 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
             command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
             result = run_short_command(command, env, folder)
             if result.returncode != 0:
-                return "", find_error_line(result.stderr)
+                return "", command_runner.find_error_line(result.stderr)
             # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.
             lines = result.stderr.splitlines()
             home = next((line[7:] for line in lines if line.startswith("#$ TOP=")), home)

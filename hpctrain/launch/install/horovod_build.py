@@ -96,10 +96,8 @@ def wheel_cache_key(
     # A site's libmpi is found by its absolute path, a pip-installed one relative to the wheel.
     mpi_location = "own" if venv_mpi else short_hash(str(mpicxx.resolve().parent))[:8]
     parts = [f"horovod-{VERSION}", f"torch-{torch}", *([memory] if memory else [])]
-    parts += [f"{mpi}-{mpi_location}"]
-    parts += [f"{sys.implementation.cache_tag}", platform.machine(), f"r{BUILD_REVISION}"]
-    if settings:
-        parts.append(short_hash(repr(settings))[:8])
+    parts += [f"{mpi}-{mpi_location}", f"{sys.implementation.cache_tag}", platform.machine()]
+    parts += [f"r{BUILD_REVISION}", *([short_hash(repr(settings))[:8]] if settings else [])]
     # No "+": Horovod's build takes its own path for a regular expression.
     return "_".join(re.sub(r"[^a-z0-9.]+", "-", part.lower()).strip("-") for part in parts)
 
@@ -205,10 +203,8 @@ def build_wheel(
     pip, n_jobs = [sys.executable, "-m", "pip"], count_compile_jobs()
     try:
         tools_dir = work / "tools"
-        target = ["--target", str(tools_dir)]
-        commands.run_and_log(
-            "installing cmake", [*pip, "install", "-q", *target, "-r", BUILD_REQUIREMENTS]
-        )
+        install = [*pip, "install", "-q", "--target", str(tools_dir)]
+        commands.run_and_log("installing cmake", [*install, "-r", BUILD_REQUIREMENTS])
         env_build: dict[str, str] = {
             **BUILD_ENV,
             "PYTHONPATH": str(tools_dir),
@@ -220,9 +216,8 @@ def build_wheel(
         download = [*pip, "download", *options, *sdist]
         commands.run_and_log("downloading Horovod's source", download, extra=env_build)
         source = extract_source_archive(work / f"horovod-{VERSION}.tar.gz", work)
-        patch_horovod_source(
-            source, venv_mpi, gpus is not None, required_cxx_standard(find_torch_folder())
-        )
+        standard = required_cxx_standard(find_torch_folder())
+        patch_horovod_source(source, venv_mpi, gpus is not None, standard)
         print_progress(f"horovod: compiling with -j{n_jobs}; takes minutes (log: {commands.log})")
         out = work / "out"
         build = [*pip, "wheel", *options, "-w", str(out), str(source)]
@@ -244,10 +239,9 @@ def install_wheel(wheel: Path, env: Mapping[str, str], locks: list[int]) -> bool
     pip = [sys.executable, "-m", "pip", "install", "-q"]
     commands.run_and_log("installing Horovod", [*pip, "--force-reinstall", "--no-deps", wheel])
     commands.run_and_log("installing what Horovod needs", [*pip, f"horovod=={VERSION}"])
+    verify = [sys.executable, "-W", "ignore", "-c", VERIFY_SCRIPT]
     try:
-        commands.run_and_log(
-            "loading Horovod", [sys.executable, "-W", "ignore", "-c", VERIFY_SCRIPT]
-        )
+        commands.run_and_log("loading Horovod", verify)
     except SetupError as error:
         print_progress(f"horovod: {error}")
         return False

@@ -44,12 +44,9 @@ class SystemMpiInstallation:
 def remove_from_path(folder: Path, search_path: str) -> str:
     """Return a PATH without its entries inside `folder`, such as those of an activated .venv."""
     excluded = folder.resolve()
-    entries = [
-        entry
-        for entry in search_path.split(os.pathsep)
-        if entry and not Path(entry).resolve().is_relative_to(excluded)
-    ]
-    return os.pathsep.join(entries)
+    entries = filter(None, search_path.split(os.pathsep))
+    kept = [entry for entry in entries if not Path(entry).resolve().is_relative_to(excluded)]
+    return os.pathsep.join(kept)
 
 
 def find_system_mpi(venv: Path, search_path: str) -> tuple[SystemMpiInstallation | None, str]:
