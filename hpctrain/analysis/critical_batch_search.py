@@ -39,17 +39,14 @@ from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
 from hpctrain.runs.status import is_running, read_status
+from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import (
-    ProcessGroupInfo,
-    TrainCommandOptions,
-    build_or_resume_trainer,
-)
+from hpctrain.trainer.trainer_builder import TrainCommandOptions, build_or_resume_trainer
 from hpctrain.transport.communicator import Communicator
 
 
 def find_critical_batch(
-    world: ProcessGroupInfo,
+    world: trainer_builder.ProcessGroupInfo,
     loaded: LoadedConfig,
     checkpoint: Path,
     request: calibration.CriticalBatchOptions,
@@ -88,7 +85,7 @@ def find_critical_batch(
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         _restore_checkpoint(trainer, ckpt)
         batch, _ = _batch_size_and_lr_gain(trainer)
-        samples = choose_trial_sample_count(request, batch, trainer)
+        samples = _trial_samples(request, batch, trainer)
         rule = request.lr or default_lr_scaling(trainer)
         log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
         log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
@@ -143,9 +140,7 @@ def check_run_is_stopped(folder: Path) -> None:
         )
 
 
-def choose_trial_sample_count(
-    request: calibration.CriticalBatchOptions, batch: int, trainer: Trainer
-) -> int:
+def _trial_samples(request: calibration.CriticalBatchOptions, batch: int, trainer: Trainer) -> int:
     """Return how many samples each trial of the critical batch size search trains on. Local.
 
     Raises:

@@ -12,13 +12,10 @@ from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
+from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.evaluator import compute_validation_metrics
-from hpctrain.trainer.trainer_builder import (
-    ProcessGroupInfo,
-    TrainCommandOptions,
-    build_or_resume_trainer,
-)
+from hpctrain.trainer.trainer_builder import TrainCommandOptions, build_or_resume_trainer
 
 
 @dataclass(frozen=True)
@@ -34,7 +31,7 @@ class EvaluationResult:
 
 
 def evaluate_checkpoint(
-    loaded: LoadedConfig, world: ProcessGroupInfo, checkpoint: Path
+    loaded: LoadedConfig, world: trainer_builder.ProcessGroupInfo, checkpoint: Path
 ) -> EvaluationResult:
     """Compute a checkpoint's validation metrics without training or writing. Collective.
 
@@ -59,7 +56,6 @@ def evaluate_checkpoint(
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
             custom = CustomMetrics(trainer.ctx)
             ctx = trainer.ctx
-            results = compute_validation_metrics(
-                ctx, ctx.comm, custom.store_batch_outputs
-            ) | custom.gather_and_compute(ctx.comm)
+            results = compute_validation_metrics(ctx, ctx.comm, custom.store_batch_outputs)
+            results = results | custom.gather_and_compute(ctx.comm)
         return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

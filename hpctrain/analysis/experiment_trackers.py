@@ -207,9 +207,8 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     for path in (metrics, file):
         check_file_format_version(path, path.name)
     sent = _read_upload_state(file) if file.exists() else {}
-    progress: dict[str, Any] = (
-        {} if _is_copied_run_folder(run, to, sent.get(to, {})) else sent.get(to, {})
-    )
+    is_copy = _is_copied_run_folder(run, to, sent.get(to, {}))
+    progress: dict[str, Any] = {} if is_copy else sent.get(to, {})
 
     def save_progress(**changes: object) -> None:
         progress.update(changes)
@@ -294,9 +293,8 @@ def _wrap_tracker_errors(to: TrackerName) -> Iterator[None]:
     except HpctrainError:
         raise
     except ImportError as error:
-        raise BackendError(
-            f"--to {to}: {error}; the whole client has it: pip install {to}"
-        ) from None
+        message = f"{error}; the whole client has it: pip install {to}"
+        raise BackendError(f"--to {to}: {message}") from None
     except Exception as error:
         lines = [line.strip() for line in str(error).splitlines() if line.strip()]
         message = re.split(r"(?<=[.!?]) ", lines[-1])[-1] if lines else type(error).__name__
@@ -310,10 +308,8 @@ def _read_upload_state(file: Path) -> dict[str, Any]:
         parts = [part for name, part in state.items() if name != "format"]
         if all(isinstance(part, dict) and isinstance(part.get("step"), int) for part in parts):
             return dict(state)
-    raise DataError(
-        f"{file}: is damaged, so the uploaded steps are unknown; remove the file to upload "
-        "everything as a new run"
-    )
+    advice = "remove the file to upload everything as a new run"
+    raise DataError(f"{file}: is damaged, so the uploaded steps are unknown; {advice}")
 
 
 def _is_copied_run_folder(run: Path, to: TrackerName, progress: Mapping[str, Any]) -> bool:
@@ -344,9 +340,7 @@ def read_flat_config(run: Path) -> dict[str, str]:
 
 def iter_new_metrics(path: Path, after: int) -> Iterator[StepMetrics]:
     """Yield the merged training and evaluation metrics of each step after `after`, in order."""
-    lines = [
-        line for line in _read_metrics_after_step(path, after) if line.get("kind") in _PREFIXES
-    ]
+    lines = [row for row in _read_metrics_after_step(path, after) if row.get("kind") in _PREFIXES]
     for step, group in groupby(lines, key=lambda line: int(line.get("step") or 0)):
         numbers: dict[str, float] = {}
         at = 0.0

@@ -57,12 +57,10 @@ class GradientDiversityReport:
             "batch_global": self.batch_global,
             "samples": total.samples,
             "population": total.population,
-            **_gradient_stats_to_dict(total),
+            **_stats_to_dict(total),
             "grad_erank": _finite_or_none(self.effective_rank),
             "grad_erank_samples": self.rank_samples,
-            "layers": [
-                {"name": name, **_gradient_stats_to_dict(layer)} for name, layer in total.layers
-            ],
+            "layers": [{"name": name, **_stats_to_dict(layer)} for name, layer in total.layers],
         }
         return json.dumps(content, indent=1)
 
@@ -131,7 +129,7 @@ def _load_weights(flat: FlatModel, ckpt: manifest.VerifiedCheckpoint) -> None:
         raise ConfigError(f"{ckpt.path}: {error}") from None
 
 
-def _gradient_stats_to_dict(moments: PerSampleGradientStats) -> dict[str, Any]:
+def _stats_to_dict(moments: PerSampleGradientStats) -> dict[str, Any]:
     return {
         "sum_sq": moments.sum_sq,
         "sum_norm_sq": moments.sum_norm_sq,

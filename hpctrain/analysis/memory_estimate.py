@@ -5,13 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hpctrain.config.loader import LoadedConfig
-from hpctrain.trainer import memory_report
+from hpctrain.trainer import memory_report, trainer_builder
 from hpctrain.trainer.train_step import accumulate_gradients
-from hpctrain.trainer.trainer_builder import (
-    ProcessGroupInfo,
-    TrainCommandOptions,
-    build_or_resume_trainer,
-)
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -36,7 +32,7 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
     local = replace(loaded, run=run.model_copy(update=sections))
 
     def measure(comm: Communicator) -> list[str]:
-        options = TrainCommandOptions(dry_run=True)
+        options = trainer_builder.TrainCommandOptions(dry_run=True)
         with (
             memory_report.explain_out_of_memory(comm),
             build_or_resume_trainer(local, ProcessGroupInfo(comm), options) as trainer,

@@ -67,10 +67,8 @@ def _import_path_of(value: Any, key: str) -> str:
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
     if _callable_name(value) == name:
-        raise ConfigError(
-            f"{_LABEL}: {key} is an earlier {name}, which has been replaced since: make the "
-            "dictionary again"
-        )
+        problem = f"{key} is an earlier {name}, which has been replaced since"
+        raise ConfigError(f"{_LABEL}: {problem}: make the dictionary again")
     raise ConfigError(
         f"{_LABEL}: {key} is {_callable_name(value)}. A run saves the name of its function, to "
         "import it again on resume: define it with def, outside of other functions and classes; "

@@ -38,10 +38,8 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     out a default is no change. If a section changed its `kind`, the keys that only one of the kinds
     has are left out.
     """
-    old, new = (
-        {key: format_toml_value(value) for key, value in flatten_config(run).items()}
-        for run in (before, after)
-    )
+    old = {key: format_toml_value(value) for key, value in flatten_config(before).items()}
+    new = {key: format_toml_value(value) for key, value in flatten_config(after).items()}
     differences = []
     for key in dict.fromkeys([*old, *new]):
         section, _, name = key.rpartition(".")
@@ -49,9 +47,8 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
         ignored = key in _PLACEMENT_KEYS or not key_affects_training(key)
         is_kind_specific = kind_changed and not (key in old and key in new)
-        if old.get(key) == new.get(key) or ignored or is_kind_specific:
-            continue
-        differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
+        if old.get(key) != new.get(key) and not ignored and not is_kind_specific:
+            differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
     return differences
 
 

@@ -118,10 +118,8 @@ def format_validation_error(
         case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
             first_key = _EXAMPLE_KEYS.get(dotted, "kind = ").partition(" =")[0]
             literal = _toml_excerpt(value)
-            return (
-                f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; write "
-                f"{dotted}.{first_key} = {literal}"
-            )
+            fix = f"write {dotted}.{first_key} = {literal}"
+            return f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; {fix}"
         case "list_type" if isinstance(value, Mapping):
             return f"{origin}: {dotted} may be repeated: write [[{dotted}]], not [{dotted}]"
         case "union_tag_not_found":
@@ -183,9 +181,8 @@ def suggest_config_key(
     known = KEY_SYNONYMS.get(f"{path[0]}.{word}") or KEY_SYNONYMS.get(word, "")
     other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
-    sections = [
-        n for n, k in kinds.items() if get_origin(k) is not list and [*_iter_pydantic_models(k)]
-    ]
+    single = {name: kind for name, kind in kinds.items() if get_origin(kind) is not list}
+    sections = [name for name, kind in single.items() if [*_iter_pydantic_models(kind)]]
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 

@@ -57,9 +57,8 @@ def render_example_config(name: str) -> str:
     if path is None:
         matches = get_close_matches(example_config_name(name), list_example_configs(), n=1)
         suggestion = f"; did you mean {matches[0]}?" if matches else ""
-        raise UsageError(
-            f"there is no example {name}{suggestion} (`hpctrain config --example` lists them)"
-        )
+        hint = "`hpctrain config --example` lists them"
+        raise UsageError(f"there is no example {name}{suggestion} ({hint})")
     introduction, sections = _read_inherited_sections(path)
     # The loader decides which keys of a base survive, as under a new `kind`.
     tree, _, _ = merge_config_layers(path)

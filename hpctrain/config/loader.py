@@ -87,12 +87,10 @@ def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> Loa
     """
     tree, origins, label = merge_config_layers(source, overrides)
     pairs = (override.partition("=") for override in overrides)
-    raw_overrides: dict[KeyPath, str] = {
-        split_config_key(key): text.strip() for key, _, text in pairs
-    }
+    raw_values: dict[KeyPath, str] = {split_config_key(key): text.strip() for key, _, text in pairs}
     path = Path(source or "")
     is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
-    run = validate_config(tree, label, origins, raw_overrides, is_saved=is_saved)
+    run = validate_config(tree, label, origins, raw_values, is_saved=is_saved)
     return LoadedConfig(run, tree, origins, label, overrides)
 
 
@@ -119,10 +117,8 @@ def merge_config_layers(
         layers.append(("--set", parse_cli_overrides(overrides)))
     tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}
-    for layer_name, layer in layers:
-        _merge_config_layer(
-            tree, resolve_config_aliases(layer, layer_name), (), layer_name, origins
-        )
+    for name, layer in layers:
+        _merge_config_layer(tree, resolve_config_aliases(layer, name), (), name, origins)
     if "name" not in tree:
         tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
@@ -190,10 +186,8 @@ def parse_cli_overrides(overrides: Sequence[str]) -> ConfigTree:
     for text in overrides:
         label = f"--set {size_limits.truncate_for_message(text)}"
         if len(text) > MAX_SET_CHARACTERS:
-            raise ConfigError(
-                f"{label}: is longer than {MAX_SET_CHARACTERS:,} characters, the limit; put the "
-                "value into the configuration file"
-            )
+            problem = f"is longer than {MAX_SET_CHARACTERS:,} characters, the limit"
+            raise ConfigError(f"{label}: {problem}; put the value into the configuration file")
         key, equals, raw = text.partition("=")
         parts = split_config_key(key)
         if not equals or not all(parts):
@@ -229,10 +223,8 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
     Returns (name, parsed TOML) for each, the most distant ancestor first.
     """
     if len(includers) > MAX_BASE_FILES:
-        raise ConfigError(
-            f"{includers[0]}: its chain of base files is longer than {MAX_BASE_FILES}, the limit; "
-            "merge some of them"
-        )
+        problem = f"its chain of base files is longer than {MAX_BASE_FILES}, the limit"
+        raise ConfigError(f"{includers[0]}: {problem}; merge some of them")
     try:
         path = Path(os.path.expanduser(path))
         resolved = Path(os.path.realpath(path))

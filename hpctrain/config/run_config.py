@@ -132,10 +132,8 @@ class Run(Table):
         if self.train.precision == "tf32" and self.train.device == "cpu":
             raise ValueError('train.precision = "tf32" needs train.device = "cuda" or "auto"')
         if self.lr.kind == "adascale" and self.optimiser.kind != "sgd":
-            raise ValueError(
-                f'lr.kind = "adascale" is a rule for optimiser.kind = "sgd"; with '
-                f'"{self.optimiser.kind}" set lr.kind = "sqrt"'
-            )
+            problem = 'lr.kind = "adascale" is a rule for optimiser.kind = "sgd"'
+            raise ValueError(f'{problem}; with "{self.optimiser.kind}" set lr.kind = "sqrt"')
         exact = self.has_full_mean_gradient and self.exchange.scope == "world"
         self.batch.require_fit(self.train, self.lr, exact=exact, own_pace=self.is_asynchronous)
         if not (info.context or {}).get(IS_SAVED_CONFIG):

@@ -16,6 +16,8 @@ from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
 
+_MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
+
 
 def job_layout_warnings(
     run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False
@@ -33,10 +35,8 @@ def job_layout_warnings(
         ranks_per_node: The number of ranks on each of them.
         gpus: True if the job has GPUs, which `train.device = "auto"` then uses.
     """
-    levels, groups = (
-        HardwareHierarchy.from_node_and_rank_counts(nodes, ranks_per_node),
-        run.topology.groups,
-    )
+    levels = HardwareHierarchy.from_node_and_rank_counts(nodes, ranks_per_node)
+    groups = run.topology.groups
     topology, scopes = levels.topology, partial(levels.group_id_per_rank, groups=groups)
     used = run.communication_group_names()
     if "group" in used and isinstance(groups, str):
@@ -93,18 +93,13 @@ def _useless_grad_sync_warnings(
     one_per_node = topology.n_nodes == topology.size
     if max(_count_group_members(ranks, replica_of)) == 1:
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
-        remedy = "start two or more ranks per node (--ranks-per-node 2), or " * one_per_node
-        yield (
-            f"one rank per {'node' if one_per_node else 'replica'}: there is no {method} here; "
-            f'{remedy}set exchange.scope = "size:2"'
-        )
+        remedy = f"{_MORE_RANKS}, or " * one_per_node
+        layout = f"one rank per {'node' if one_per_node else 'replica'}"
+        yield f'{layout}: there is no {method} here; {remedy}set exchange.scope = "size:2"'
         return
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
     if by_horovod and max(_count_group_members(ranks, by_horovod)) == 1:
-        yield (
-            "one rank per node: Horovod has no dense all-reduce to run here; start two or more "
-            "ranks per node (--ranks-per-node 2)"
-        )
+        yield f"one rank per node: Horovod has no dense all-reduce to run here; {_MORE_RANKS}"
     by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
     if by_node and max(_count_group_members(topology.node_of, replica_of)) == 1:
         also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
@@ -138,11 +133,9 @@ def _useless_param_sync_warnings(
             if rule.scope == "group" and run.exchange.scope != "group":
                 wider = f'set topology.groups = "size:{2 * replica_of.count(0)}"'
             elif rule.scope == "node" and topology.n_nodes == topology.size:
-                wider = "start two or more ranks per node (--ranks-per-node 2)"
-            yield (
-                f"one replica per group: the [[sync]] rule {rule.kind} over {rule.scope} does "
-                f"nothing here; {wider}"
-            )
+                wider = _MORE_RANKS
+            problem = f"the [[sync]] rule {rule.kind} over {rule.scope} does nothing here"
+            yield f"one replica per group: {problem}; {wider}"
 
 
 def _count_group_members(members: Sequence[Hashable], groups: Sequence[Hashable]) -> list[int]:

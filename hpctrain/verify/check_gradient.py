@@ -12,7 +12,7 @@ from torch import Tensor
 from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.mismatch_diagnoses import report_mismatch
 from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
-from hpctrain.verify.training_trace import StepRecord, TrainingTrace
+from hpctrain.verify.training_trace import StepRecord, Steps, Traces, TrainingTrace
 
 _TOLERANCE_FACTOR = 10.0
 """A difference counts as a fault if it exceeds the rounding error by this factor."""
@@ -90,7 +90,7 @@ class VerificationTraces:
         return indices
 
 
-def check_averaged_gradient(runs: VerificationTraces, steps: Sequence[StepRecord]) -> Finding:
+def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
     """Check that the ranks' gradient at one optimizer step equals that of a single process. Local.
 
     The references are single-process reruns of the script. Those on each rank's samples reproduce
@@ -117,12 +117,12 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Sequence[StepRecord
         factor = _least_squares_scale(step.gradient, exact)
         if not runs.gradient_mismatches(step.gradient, exact, factor):
             return _report_misscaled_gradient(step, factor, exact)
-        return _report_unexplained_mismatch(runs, step, exact)
+        return _report_unknown_cause(runs, step, exact)
     if first.has_sync_batch_norm:
         reason = "batch normalisation over all ranks and random masks at once"
     elif has_all:
         mean = _weighted_mean_gradient(per_rank, _rank_loss_weights(runs, steps))
-        return _report_unexplained_mismatch(runs, step, mean)
+        return _report_unknown_cause(runs, step, mean)
     else:
         reason = runs.first_replay_error_message or _UNKNOWN_DATA_SOURCE
     return Finding("followed", "warning", f"the gradient cannot be repeated: {reason}")
@@ -130,7 +130,7 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Sequence[StepRecord
 
 def _compare_with_mean_gradient(
     runs: VerificationTraces,
-    steps: Sequence[StepRecord],
+    steps: Steps,
     per_rank: Sequence[Gradient],
     full: Gradient | None,
     exact: Gradient | None,
@@ -150,26 +150,23 @@ def _compare_with_mean_gradient(
         if abs(factor - 1) > 0.01:
             return _report_misscaled_gradient(step, factor, mean)
         if step.loss_is_sum and (grows or full is None):
-            return report_mismatch(
-                "sum", step, ranks=l2_norm(actual), alone=ranks * l2_norm(actual)
-            )
+            norm = l2_norm(actual)
+            return report_mismatch("sum", step, ranks=norm, alone=ranks * norm)
         if exact and runs.gradient_mismatches(exact, actual, ranks):
             return report_mismatch("pairs", step, ranks=l2_norm(actual), alone=l2_norm(exact))
         if grows:
             text = "the mean over all samples, if the loss is divided by the batch size of a rank"
             return Finding("gradient", "note", text)
         if runs.ranks[0].has_batch_norm:
-            return Finding(
-                "gradient",
-                "note",
+            text = (
                 "the mean over all samples, but batch normalisation sees those of each rank alone, "
-                "and a checkpoint has the statistics of rank 0's",
-                "nn.SyncBatchNorm.convert_sync_batchnorm(model), where ranks have few samples",
+                "and a checkpoint has the statistics of rank 0's"
             )
+            fix = "nn.SyncBatchNorm.convert_sync_batchnorm(model), where ranks have few samples"
+            return Finding("gradient", "note", text, fix)
         return Finding("gradient", "note", f"the mean of the ranks' own gradients{_CAVEAT}")
-    if len({*weights}) > 1 and not runs.gradient_mismatches(
-        actual, _weighted_mean_gradient(per_rank, [1.0] * ranks)
-    ):
+    unweighted = _weighted_mean_gradient(per_rank, [1.0] * ranks)
+    if len({*weights}) > 1 and not runs.gradient_mismatches(actual, unweighted):
         index = runs.gradient_mismatches(actual, mean)[0]
         name, norm, ref = step.names[index], l2_norm([actual[index]]), l2_norm([mean[index]])
         return report_mismatch("targets", step, targets=weights, name=name, ranks=norm, alone=ref)
@@ -177,7 +174,7 @@ def _compare_with_mean_gradient(
 
 
 def _replayed_gradient(
-    trace: TrainingTrace, ranks: Sequence[TrainingTrace], number: int, *, in_turn: bool = False
+    trace: TrainingTrace, ranks: Traces, number: int, *, in_turn: bool = False
 ) -> Gradient | None:
     """Return the gradient that a single-process rerun computed at optimizer step `number`.
 
@@ -200,7 +197,7 @@ def _replayed_gradient(
     return grads if max(ratios) - min(ratios) <= 1e-3 * abs(max(ratios)) else None
 
 
-def _combine_rank_losses(steps: Sequence[StepRecord], in_turn: bool) -> list[float]:
+def _combine_rank_losses(steps: Steps, in_turn: bool) -> list[float]:
     """Combine the ranks' micro-batch losses into those of one process, up to a fixed factor.
 
     They are concatenated if that process accumulates the ranks' batches one after another
@@ -211,7 +208,7 @@ def _combine_rank_losses(steps: Sequence[StepRecord], in_turn: bool) -> list[flo
     return [sum(row) / len(row) for row in zip(*(step.losses for step in steps), strict=False)]
 
 
-def _rank_loss_weights(runs: VerificationTraces, steps: Sequence[StepRecord]) -> list[float]:
+def _rank_loss_weights(runs: VerificationTraces, steps: Steps) -> list[float]:
     """Return the weight that each rank should have when the ranks' gradients are averaged.
 
     It is the number by which the rank divided its loss, or else its count of targets or samples.
@@ -237,9 +234,7 @@ def _least_squares_scale(actual: Gradient, other: Gradient) -> float:
     return sum(products) / (l2_norm(other) ** 2 or 1.0)
 
 
-def _report_unsynced_gradients(
-    runs: VerificationTraces, steps: Sequence[StepRecord], wrong: list[int]
-) -> Finding:
+def _report_unsynced_gradients(runs: VerificationTraces, steps: Steps, wrong: list[int]) -> Finding:
     """Return a failed check result for ranks whose gradients differ before the optimizer step."""
     first, other = steps[0].gradient, steps[1].gradient
     factor = _least_squares_scale(other, first)
@@ -257,19 +252,14 @@ def _report_misscaled_gradient(step: StepRecord, factor: float, other: Gradient)
     return report_mismatch("scaled", step, factor=factor, ranks=norm, alone=ref)
 
 
-def _report_unexplained_mismatch(
-    runs: VerificationTraces, step: StepRecord, other: Gradient
-) -> Finding:
+def _report_unknown_cause(runs: VerificationTraces, step: StepRecord, other: Gradient) -> Finding:
     """Return the check result for a gradient that differs from one process's for no known cause.
 
     It is a failure, unless the ranks compress or delay their gradients on purpose.
     """
     if runs.ranks[0].lossy:
-        text = "not compared: the ranks send it compressed or delayed"
-        return Finding("gradient", "note", text)
+        return Finding("gradient", "note", "not compared: the ranks send it compressed or delayed")
     mismatched = runs.gradient_mismatches(step.gradient, other)
     norm, ref = l2_norm([step.gradient[mismatched[0]]]), l2_norm([other[mismatched[0]]])
-    name, count, total = step.names[mismatched[0]], len(mismatched), len(step.names)
-    return report_mismatch(
-        "gradient", step, name=name, number=count, all=total, ranks=norm, alone=ref
-    )
+    name, n, total = step.names[mismatched[0]], len(mismatched), len(step.names)
+    return report_mismatch("gradient", step, name=name, number=n, all=total, ranks=norm, alone=ref)

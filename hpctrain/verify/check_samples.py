@@ -6,14 +6,12 @@ from collections.abc import Sequence
 
 from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.mismatch_diagnoses import report_mismatch
-from hpctrain.verify.training_trace import EpochRecord, StepRecord, TrainingTrace
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, Traces, TrainingTrace
 
 Epochs = Sequence[EpochRecord]
 
 
-def check_data_sharding(
-    ranks: Sequence[TrainingTrace], alone: TrainingTrace, number: int
-) -> Finding:
+def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Finding:
     """Check that the ranks train on different samples at optimizer step `number`. Local.
 
     For an epoch that starts at this step, it also checks that the ranks' shards cover the dataset
@@ -64,7 +62,7 @@ def _check_epoch_reshuffled(step: StepRecord, before: Epochs, epoch: EpochRecord
     return report_mismatch("same order", step, epoch.line, ranks=now[:3])
 
 
-def _check_rank_inputs_differ(ranks: Sequence[TrainingTrace], number: int) -> Finding:
+def _check_rank_inputs_differ(ranks: Traces, number: int) -> Finding:
     """Check that no two ranks feed identical inputs to the model, wherever the data comes from."""
     steps = [trace.steps[number] for trace in ranks]
     inputs = [step.inputs for step in steps]

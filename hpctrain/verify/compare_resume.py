@@ -11,12 +11,7 @@ from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.verify import unsaved_state_report
 from hpctrain.verify.resume_test_job import ResumeJobTrace, ResumeStepRecord
 from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
-from hpctrain.verify.unsaved_state_report import (
-    UnrestoredValue,
-    diff_state_snapshots,
-    format_unrestored_values,
-    suggest_checkpoint_fixes,
-)
+from hpctrain.verify.unsaved_state_report import UnrestoredValue, diff_state_snapshots
 
 Mismatch = tuple[str, str]
 """The cause of a difference, and a sentence that describes it."""
@@ -67,10 +62,9 @@ def compare_resumed_run(
         baseline: The per-rank traces of the uninterrupted run.
         jobs: The per-rank traces of each job in the chain of stops and resumes.
     """
+    reorders_sums = len(baseline) > 2
     ranks = [
-        _RankResumeComparison(
-            rank, trace, [job[rank] for job in jobs], reorders_sums=len(baseline) > 2
-        )
+        _RankResumeComparison(rank, trace, [job[rank] for job in jobs], reorders_sums)
         for rank, trace in enumerate(baseline)
     ]
     if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
@@ -87,14 +81,15 @@ def compare_resumed_run(
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
         problem = error or f"it ends after update {n_made}, and without the stop it goes on"
         text = f"resumed after update {done}, {problem}"
-        return [first.report_resume_mismatch("", text, n_made + 1, values)]
+        return [first.report_fault("", text, n_made + 1, values)]
     all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")
     lost = unsaved_state_report.keep_one_value_per_object(all_lost)
     findings = [_report_resume_matches(ranks)]
     if lost:
         text = "lost at the stop, without an effect on the compared updates: "
-        text += format_unrestored_values(lost)
-        fix = f"if more than logging depends on it: {suggest_checkpoint_fixes(lost)}"
+        text += unsaved_state_report.format_unrestored_values(lost)
+        advice = unsaved_state_report.suggest_checkpoint_fixes(lost)
+        fix = f"if more than logging depends on it: {advice}"
         findings.append(Finding("variables", "note", text, fix, {"lost": [d.name for d in lost]}))
     return findings
 
@@ -169,17 +164,13 @@ class _RankResumeComparison:
                 if not mismatch and job_index:
                     mismatch = self._compare_script_state(pairs, index)
                 if mismatch:
-                    return self.report_resume_mismatch(
-                        *mismatch, self.n_compared + 1, {"line": actual.line}
-                    )
+                    return self.report_fault(*mismatch, self.n_compared + 1, {"line": actual.line})
                 if self.drift > self._max_rounding_error:
                     return None
                 self.n_compared += 1
             noise = 10 * self._max_rounding_error * bool(self.drift)
             for a, b in pairs[-3:]:
-                self.ignored |= {
-                    diff.path for diff in diff_state_snapshots(a.state, b.state, noise)
-                }
+                self.ignored |= {d.path for d in diff_state_snapshots(a.state, b.state, noise)}
         return None
 
     def _collect_unrestored_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> None:
@@ -221,22 +212,16 @@ class _RankResumeComparison:
         if len(actual.inputs) != len(expected.inputs):
             counts = len(actual.inputs), len(expected.inputs)
             subject = "the number of the model's inputs for this update"
-            yield "batches", _format_resume_diff(subject, *counts)
+            yield "batches", _format_diff(subject, *counts)
         for a, b in zip(actual.inputs, expected.inputs, strict=False):
             if relative_difference(a, b) > limit:
-                yield (
-                    "batches",
-                    _format_resume_diff("the batch that the model gets", a.text, b.text),
-                )
+                yield "batches", _format_diff("the batch that the model gets", a.text, b.text)
         for a, b in zip(actual.learning_rates, expected.learning_rates, strict=False):
             if relative_difference(a, b) > (limit if self.drift else 1e-9):
-                yield "learning rate", _format_resume_diff("the learning rate", a.text, b.text)
+                yield "learning rate", _format_diff("the learning rate", a.text, b.text)
         if len(actual.weights) != len(expected.weights):
             counts = len(actual.weights), len(expected.weights)
-            yield (
-                "weights",
-                _format_resume_diff("the number of the optimizer's parameters", *counts),
-            )
+            yield "weights", _format_diff("the number of the optimizer's parameters", *counts)
         losses = [("the loss", *pair) for pair in zip(actual.losses, expected.losses, strict=False)]
         weight_pairs = zip(actual.weights, expected.weights, strict=False)
         weights = [(name, a, b) for (name, a), (_, b) in weight_pairs]
@@ -245,7 +230,7 @@ class _RankResumeComparison:
                 yield cause, text
         if self.stops and len(actual.files) > len(expected.files):
             saved = (join_truncated(update.files) or "nothing" for update in (actual, expected))
-            yield "files", _format_resume_diff("what the script saves before this update", *saved)
+            yield "files", _format_diff("what the script saves before this update", *saved)
 
     def _describe_worst_mismatch(self, values: Sequence[NamedPair], limit: float) -> str:
         """Describe the resumed value that differs most from its value in uninterrupted training.
@@ -259,7 +244,7 @@ class _RankResumeComparison:
             self.drift = max(self.drift, gap)
             return ""
         name, a, b = values[gaps.index(max(gaps))]
-        return _format_resume_diff(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
+        return _format_diff(name, a.text, b.text) + f" (relative difference {max(gaps):.2g})"
 
     def _compare_script_state(self, pairs: list[UpdatePair], index: int) -> Mismatch | None:
         """Compare the script's variables after a resumed step with those of uninterrupted training.
@@ -300,9 +285,7 @@ class _RankResumeComparison:
         )
         return Finding(_CHECK_ID, "warning", text, fix, {"update": update})
 
-    def report_resume_mismatch(
-        self, cause: str, text: str, update: int, values: dict[str, str]
-    ) -> Finding:
+    def report_fault(self, cause: str, text: str, update: int, values: dict[str, str]) -> Finding:
         """Return a failed check result for training that differs after a resume.
 
         It names the variables that the checkpoint did not restore, and says how to save them.
@@ -315,8 +298,8 @@ class _RankResumeComparison:
         named = self.lost[-1].baseline.owner if cause == "state" else ""
         lost.sort(key=lambda d: d.baseline.owner != named)
         if others := [d for d in lost if d.baseline.owner != named]:
-            text += f". Lost at the stop: {format_unrestored_values(others)}"
-        fixes = [suggest_checkpoint_fixes(lost)] * bool(lost)
+            text += f". Lost at the stop: {unsaved_state_report.format_unrestored_values(others)}"
+        fixes = [unsaved_state_report.suggest_checkpoint_fixes(lost)] * bool(lost)
         if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
             fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
         fields = {"cause": cause, "update": update, "rank": self.rank}
@@ -324,5 +307,5 @@ class _RankResumeComparison:
         return Finding(_CHECK_ID, "fault", text, "; ".join(fixes), fields | names | values)
 
 
-def _format_resume_diff(subject: str, resumed: object, baseline: object) -> str:
+def _format_diff(subject: str, resumed: object, baseline: object) -> str:
     return f"{subject} is {resumed} after the resume, and {baseline} without the stop"

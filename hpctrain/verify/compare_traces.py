@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
 from hpctrain.verify.check_samples import check_data_sharding
 from hpctrain.verify.mismatch_diagnoses import LR_CHECK, report_mismatch
 from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
-from hpctrain.verify.training_trace import StepRecord, TrainingTrace
-
-Steps = Sequence[StepRecord]
+from hpctrain.verify.training_trace import StepRecord, Steps, Traces, TrainingTrace
 
 
-def compare_with_single_process(
-    runs: VerificationTraces, resumed: Sequence[TrainingTrace]
-) -> list[Finding]:
+def compare_with_single_process(runs: VerificationTraces, resumed: Traces) -> list[Finding]:
     """Check step by step that a script trains the same on N ranks as in one process. Local.
 
     Returns the results of the checks that pass, followed by the first one that fails, if any.
@@ -59,7 +55,7 @@ def _run_training_step_checks(
     yield check_averaged_gradient(runs, steps)
     yield _check_clipped_gradient(steps[0], reference)
     yield _check_learning_rate(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
-    yield _check_parameter_update(runs, steps[0], reference)
+    yield _check_update(runs, steps[0], reference)
 
 
 def _check_rng_differs_across_ranks(steps: Steps) -> Finding:
@@ -102,9 +98,8 @@ def _check_clipping_order(runs: VerificationTraces, steps: Steps) -> Iterator[Fi
     if all(between) and unequal_tensor_indices(between, eps):
         yield report_mismatch("clipped between", step, ranks=[l2_norm(grads) for grads in between])
     clips_local = any(step.clipped) and unequal_tensor_indices([s.gradient for s in steps], eps)
-    is_averaged = step.optimizer_averages or not unequal_tensor_indices(
-        [s.applied for s in steps], eps
-    )
+    applied = [s.applied for s in steps]
+    is_averaged = step.optimizer_averages or not unequal_tensor_indices(applied, eps)
     if clips_local and is_averaged:
         yield report_mismatch("clipped early", step, ranks=[l2_norm(s.gradient) for s in steps])
 
@@ -168,9 +163,7 @@ def _round_to_five_digits(number: float) -> float:
     return float(f"{number:.5g}")
 
 
-def _check_parameter_update(
-    runs: VerificationTraces, step: StepRecord, reference: StepRecord
-) -> Finding:
+def _check_update(runs: VerificationTraces, step: StepRecord, reference: StepRecord) -> Finding:
     """Check that the optimizer moves each parameter as it does in a single process."""
     tensors = zip(step.names, step.before, step.after, reference.after, strict=True)
     for name, before, actual, expected in tensors:
@@ -181,9 +174,7 @@ def _check_parameter_update(
     return Finding("update", "ok", "as in one process")
 
 
-def _check_script_resume(
-    ranks: Sequence[TrainingTrace], resumed: Sequence[TrainingTrace]
-) -> Iterator[Finding]:
+def _check_script_resume(ranks: Traces, resumed: Traces) -> Iterator[Finding]:
     """Check that a script's own checkpoint restores weights, learning rate and optimizer state."""
     if not all(t.loaded_file and t.steps for t in resumed):
         if error := next((t.error for t in resumed if t.loaded_file and t.error), ""):
@@ -193,9 +184,8 @@ def _check_script_resume(
     for trace, other in zip(ranks, resumed, strict=True):
         for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
             if actual.lr != expected.lr:
-                yield report_mismatch(
-                    "resumed step size", actual, ranks=actual.lr, alone=expected.lr
-                )
+                lr = actual.lr
+                yield report_mismatch("resumed step size", actual, ranks=lr, alone=expected.lr)
                 return
             if actual.number:
                 continue  # later updates may draw other random numbers

@@ -17,11 +17,7 @@ from torch.optim import Optimizer
 from hpctrain.data.nested_batch import concat_batches, iter_leaves, map_tensors
 from hpctrain.verify import trace_recorder
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE
-from hpctrain.verify.trace_recorder import (
-    ScriptRecorder,
-    UnsupportedScriptError,
-    optimizer_parameters,
-)
+from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError
 from hpctrain.verify.training_trace import TrainingTrace, user_code_location
 
 BatchesByEpoch = dict[str, list[tuple[int, Any]]]
@@ -120,13 +116,11 @@ class SingleProcessReplayer(ScriptRecorder):
         by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
         if self._n_forwards <= min(map(len, by_rank)):
             forwards = [p[self._n_forwards - 1] for p in by_rank]
-            args, kwargs = self._substitute_model_inputs(
-                (args, kwargs), [p.inputs for p in forwards]
-            )
+            args, kwargs = self._substitute_inputs((args, kwargs), [p.inputs for p in forwards])
             GLOBAL_RNG_STATE.load_state(forwards[0].rng_state)
         return super().before_forward(module, args, kwargs)
 
-    def _substitute_model_inputs(
+    def _substitute_inputs(
         self, arguments: tuple[Any, Any], by_rank: Sequence[list[Tensor | None]]
     ) -> tuple[Any, Any]:
         """Return the model's arguments, with tensors replaced by those of the distributed run.
@@ -135,9 +129,8 @@ class SingleProcessReplayer(ScriptRecorder):
         """
         tensors = [t for t in iter_leaves(arguments) if isinstance(t, Tensor)]
         if any(len(inputs) != len(tensors) for inputs in by_rank):
-            raise UnsupportedScriptError(
-                "its model inputs differ between one process and several ranks"
-            )
+            reason = "its model inputs differ between one process and several ranks"
+            raise UnsupportedScriptError(reason)
         replacements = dict[int, Tensor]()
         for tensor, *same in zip(tensors, *by_rank, strict=True):
             if any(t is None for t in same) or _equals_all_tensors(tensor, same):
@@ -177,7 +170,7 @@ class SingleProcessReplayer(ScriptRecorder):
             return
         super()._record_pre_step_state(optimizer)
         update = self._first_rank.updates[len(self.trace.steps)]
-        groups, parameters = optimizer.param_groups, optimizer_parameters(optimizer)
+        groups, parameters = optimizer.param_groups, trace_recorder.optimizer_parameters(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
             raise UnsupportedScriptError("its optimizers have other parameters in one process")
         self._load_recorded_gradients(parameters, update.gradients)
@@ -186,14 +179,15 @@ class SingleProcessReplayer(ScriptRecorder):
             group.update(settings)
 
     @torch.no_grad()
-    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+    def after_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         super().after_optimizer_step(optimizer)
         if self._optimizer_stack:
             return
         for group, settings in zip(optimizer.param_groups, self._script_settings, strict=True):
             group.update(settings)
         update, self._n_forwards = self._first_rank.updates[len(self.trace.steps) - 1], 0
-        for parameter, value in zip(optimizer_parameters(optimizer), update.after, strict=True):
+        parameters = trace_recorder.optimizer_parameters(optimizer)
+        for parameter, value in zip(parameters, update.after, strict=True):
             self._load_recorded_weight(parameter, value)
 
     def _steps_left_to_record(self) -> int:

@@ -21,10 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim import optimizer as torch_optimizer
 
 from hpctrain import torch_compat
 from hpctrain.data.nested_batch import iter_leaves
@@ -123,12 +120,12 @@ class ResumeJobRecorder:
         """
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
-        monkeypatch(ResumeManager, "__init__", self._capture_tracked_objects)
+        monkeypatch(ResumeManager, "__init__", self._capture_tracked)
         monkeypatch(ResumeManager, "on_batch_boundary", self._snapshot_at_start_or_stop)
-        monkeypatch(nn.Module, "__call__", self._record_forward_inputs)
-        monkeypatch(Tensor, "backward", self._record_loss_and_backward)
-        register_optimizer_step_pre_hook(self._before_optimizer_step)
-        register_optimizer_step_post_hook(self._after_optimizer_step)
+        monkeypatch(nn.Module, "__call__", self._record_inputs)
+        monkeypatch(Tensor, "backward", self._record_loss)
+        torch_optimizer.register_optimizer_step_pre_hook(self._before_optimizer_step)
+        torch_optimizer.register_optimizer_step_post_hook(self._after_optimizer_step)
         redirect_saved_files(self, self._plan.save_dir)
         if updates := self._plan.updates_per_epoch:
             shorten_epochs(updates, self._plan.batches_per_update, self._on_epoch_shortened)
@@ -146,13 +143,10 @@ class ResumeJobRecorder:
 
     def _snapshot_script_state(self) -> ScriptStateCollector:
         with torch.no_grad():
-            return ScriptStateCollector(
-                state_snapshot.iter_script_variables(), self._tracked_objects
-            )
+            variables = state_snapshot.iter_script_variables()
+            return ScriptStateCollector(variables, self._tracked_objects)
 
-    def _capture_tracked_objects(
-        self, create: Any, manager: Any, *args: Any, **kwargs: Any
-    ) -> None:
+    def _capture_tracked(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
         """Wrap `ResumeManager.__init__` to note the objects that the script wants checkpointed.
 
         These are the ones that it passes to `hpctrain.track`.
@@ -182,9 +176,7 @@ class ResumeJobRecorder:
             self._loop_start_s, self._update = time.monotonic(), ResumeStepRecord()
             self.trace.at_start = self._snapshot_script_state().snapshot
 
-    def _record_forward_inputs(
-        self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any
-    ) -> Any:
+    def _record_inputs(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
         if self._forward_depth or torch_compat.backward_pass_id() is not None:
             return call(module, *args, **kwargs)
@@ -200,9 +192,7 @@ class ResumeJobRecorder:
                 self._forward_depth -= 1
         return call(module, *args, **kwargs)
 
-    def _record_loss_and_backward(
-        self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any
-    ) -> Any:
+    def _record_loss(self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         self._update.losses += _summarize_values([loss])
         return backward(loss, *args, **kwargs)
 
@@ -274,9 +264,8 @@ def main(folder: Path, limit_s: float, argv: list[str]) -> None:
     def end() -> None:
         run_user_script.write_trace_and_exit(recorder.trace, folder, launch.rank, launch.size or 1)
 
-    recorder = ResumeJobRecorder(
-        training_trace.load_pickled(folder / "plan"), folder, launch.rank, end
-    )
+    plan = training_trace.load_pickled(folder / "plan")
+    recorder = ResumeJobRecorder(plan, folder, launch.rank, end)
     recorder.install_recording_hooks()
     run_user_script.run_and_record_script(argv, recorder, limit_s)
 

@@ -103,10 +103,9 @@ def verify_script(
                 record("again", 2, 2, *again)
             replay = [*python, "-m", "hpctrain.verify.single_process_baseline", name]
             replay += [str(ranks), str(limit_s), *script]
-            replay_output = _run_and_capture_output(
-                replay, environment, folder, [folder / "found.json"]
-            )
-            findings = _read_check_results(folder, output, replay_output, again=bool(again))
+            written = [folder / "found.json"]
+            replay_output = _run_and_capture_output(replay, environment, folder, written)
+            findings = _read_findings(folder, output, replay_output, again=bool(again))
             if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
@@ -123,9 +122,7 @@ def verify_script(
     return VerificationReport(" ".join(argv), ranks, tuple(findings))
 
 
-def _read_check_results(
-    folder: Path, output: str, replay_output: str, *, again: bool
-) -> list[Finding]:
+def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
     """Read the check results from the subprocess that compared N ranks with a single process."""
     if not (folder / "found.json").exists():
         raise BackendError(f"the comparison has failed:\n{output}{replay_output}")

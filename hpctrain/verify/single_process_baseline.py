@@ -12,20 +12,15 @@ import os
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
 from hpctrain.launch import torch_distributed_env
 from hpctrain.transport.launcher_env import LauncherInfo
-from hpctrain.verify import run_user_script, training_trace
+from hpctrain.verify import replay_steps, run_user_script, training_trace
 from hpctrain.verify.check_gradient import VerificationTraces
 from hpctrain.verify.compare_traces import compare_with_single_process
-from hpctrain.verify.replay_steps import (
-    SingleProcessReplayer,
-    merge_as_micro_batches,
-    merge_batches_in_step_order,
-)
+from hpctrain.verify.replay_steps import SingleProcessReplayer
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.training_trace import TrainingTrace
 
@@ -59,21 +54,16 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
         *per_rank, perturbed, full = _fork_script_replays(folder, names, limit_s, argv)
         passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
         if passes[0] == ranks * passes[1]:
-            per_rank, [full] = (
-                [],
-                _fork_script_replays(folder, {"in turn": all_ranks}, limit_s, argv),
-            )
-        findings = compare_with_single_process(
-            VerificationTraces(recorded, per_rank, perturbed, full), resumed
-        )
+            per_rank = []
+            [full] = _fork_script_replays(folder, {"in turn": all_ranks}, limit_s, argv)
+        runs = VerificationTraces(recorded, per_rank, perturbed, full)
+        findings = compare_with_single_process(runs, resumed)
     (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
 
 
 def _read_trace(path: Path) -> TrainingTrace:
-    loaded: TrainingTrace | None = (
-        training_trace.load_pickled(path, map_location="cpu") if path.exists() else None
-    )
-    return loaded or TrainingTrace(error=_ENDED_EARLY)
+    trace = training_trace.load_pickled(path, map_location="cpu") if path.exists() else None
+    return trace or TrainingTrace(error=_ENDED_EARLY)
 
 
 def _fork_script_replays(
@@ -107,18 +97,16 @@ def _replay_script_and_exit(
         training_trace.save_atomic(replayer.trace, folder / name)
         run_user_script.exit_immediately()
 
-    def load_batches() -> list[dict[str, list[tuple[int, Any]]]]:
-        by_rank = [
-            training_trace.load_pickled(folder / "once" / f"batches-{rank}") for rank in ranks
-        ]
-        return [merge_batches_in_step_order(by_rank)] if name == "in turn" else by_rank
+    def read_batches() -> list[replay_steps.BatchesByEpoch]:
+        files = [folder / "once" / f"batches-{rank}" for rank in ranks]
+        by_rank = [training_trace.load_pickled(file) for file in files]
+        return [replay_steps.merge_batches_in_step_order(by_rank)] if name == "in turn" else by_rank
 
     traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *ranks}}
     parts = [traces[rank] for rank in ranks]
-    parts = [merge_as_micro_batches(parts)] if name == "in turn" else parts
-    replayer = SingleProcessReplayer(
-        parts, load_batches, traces[0], perturb=name == "shaken", end=end
-    )
+    parts = [replay_steps.merge_as_micro_batches(parts)] if name == "in turn" else parts
+    perturb = name == "shaken"
+    replayer = SingleProcessReplayer(parts, read_batches, traces[0], perturb=perturb, end=end)
     install_torch_hooks(replayer, scratch)
     run_user_script.run_and_record_script(argv, replayer, limit_s)
 

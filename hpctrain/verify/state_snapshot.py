@@ -235,7 +235,7 @@ class ScriptStateCollector:
             ids = self._tracked_ids
             tracked |= id(obj) in ids or (inner is not None and id(inner) in ids)
             if not is_generator:
-                for step, part, holder, role in self._iter_nested_values(path, obj, owner, kind):
+                for step, part, holder, role in self._iter_children(path, obj, owner, kind):
                     self._queue.append((path + step, part, holder, role, tracked, depth + 1))
                 return
             value = summarize_value(obj)
@@ -245,9 +245,7 @@ class ScriptStateCollector:
             is_array = value.numbers is not None and len(value.numbers) > 1
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
-    def _iter_nested_values(
-        self, path: str, obj: Any, owner: str, kind: OwnerKind
-    ) -> Iterator[Child]:
+    def _iter_children(self, path: str, obj: Any, owner: str, kind: OwnerKind) -> Iterator[Child]:
         """Yield the items, attributes or `state_dict()` entries that an object holds.
 
         Each comes as (path suffix such as ".lr", value, name of the holding object, kind of that

@@ -16,11 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.optim import optimizer as torch_optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 from torch.utils.data import DataLoader
 
 import hpctrain
@@ -50,8 +47,8 @@ def install_torch_hooks(recorder: ScriptRecorder, folder: Path) -> None:
     _patch_model_sync_api(recorder)
     _add_pre_call_hook(LRScheduler, "step", lambda *_, **__: recorder.on_scheduler_step())
     _add_pre_call_hook(ReduceLROnPlateau, "step", recorder.on_plateau_step)
-    register_optimizer_step_pre_hook(recorder.before_optimizer_step)
-    register_optimizer_step_post_hook(lambda opt, *_: recorder.after_optimizer_step(opt))
+    torch_optimizer.register_optimizer_step_pre_hook(recorder.before_optimizer_step)
+    torch_optimizer.register_optimizer_step_post_hook(recorder.after_optimizer_step)
 
 
 def _add_pre_call_hook(owner: Any, name: str, hook: Callable[..., None]) -> None:
@@ -110,9 +107,8 @@ def _patch_module_call(recorder: ScriptRecorder) -> None:
     def wrap(call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
         if type(module).__name__ == "FullyShardedDataParallel":
-            raise UnsupportedScriptError(
-                "FSDP1 hides its parameters; take fully_shard, which is FSDP2"
-            )
+            reason = "FSDP1 hides its parameters; take fully_shard, which is FSDP2"
+            raise UnsupportedScriptError(reason)
         if (
             recorder.in_forward
             or not torch.is_grad_enabled()

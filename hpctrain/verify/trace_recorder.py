@@ -22,19 +22,8 @@ from hpctrain.custom_loop.grad_sync.loss_reduction_checks import is_sum_over_bat
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.verify import tensor_fingerprint, training_trace
-from hpctrain.verify.tensor_fingerprint import (
-    GLOBAL_RNG_STATE,
-    hash_pytree,
-    random_projection,
-    to_full_tensor,
-)
-from hpctrain.verify.training_trace import (
-    EpochRecord,
-    ForwardPassRecord,
-    StepRecord,
-    TrainingTrace,
-    user_code_location,
-)
+from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE, random_projection, to_full_tensor
+from hpctrain.verify.training_trace import EpochRecord, StepRecord, user_code_location
 
 _MAX_EVAL_BATCHES = 2
 """The number of batches after which an epoch that trains nothing is cut off."""
@@ -66,7 +55,7 @@ class ScriptRecorder:
     def __init__(
         self, steps: int, epoch: int, *, keep_values: bool, end: Callable[[], None]
     ) -> None:
-        self.trace = TrainingTrace()
+        self.trace = training_trace.TrainingTrace()
         self.batches: dict[str, list[tuple[int, Any]]] = {}
         """The training batches by epoch key, each with the number of updates before it."""
         self.in_forward = False
@@ -131,9 +120,8 @@ class ScriptRecorder:
         The record is created at the first call, and stored on the iterator.
         """
         if not hasattr(iterator, "epoch"):
-            epoch = EpochRecord(
-                user_code_location(), torch.is_grad_enabled(), len(self.trace.steps)
-            )
+            line = user_code_location()
+            epoch = EpochRecord(line, torch.is_grad_enabled(), len(self.trace.steps))
             if epoch.trains:
                 epoch.dataset_hash = _hash_dataset(torch_compat.iterator_dataset(iterator))
             sampler = torch_compat.index_sampler(iterator)
@@ -162,10 +150,8 @@ class ScriptRecorder:
             self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
             rng_state = GLOBAL_RNG_STATE.state()
             self.trace.batch_rng_states.setdefault(key, []).append((number, rng_state))
-            self._rng_hashes, self._current_epoch = (
-                tensor_fingerprint.hash_rng_states(),
-                iterator.epoch,
-            )
+            self._rng_hashes = tensor_fingerprint.hash_rng_states()
+            self._current_epoch = iterator.epoch
             self._pending_batch_sizes.append(len((iterator.epoch.batches or [[]])[-1]))
         return batch
 
@@ -198,10 +184,11 @@ class ScriptRecorder:
         tensors = [t for t in iter_leaves((args, kwargs)) if isinstance(t, Tensor)]
         inputs = [None if t.grad_fn else to_full_tensor(t).clone() for t in tensors]
         if any(t is not None for t in inputs):
-            step.inputs.append(hash_pytree(inputs))
+            step.inputs.append(tensor_fingerprint.hash_pytree(inputs))
         step.n_rows += next((len(t) for t in tensors if t.ndim), 0)
         rng_state = GLOBAL_RNG_STATE.state()
-        self.trace.passes.append(ForwardPassRecord(len(self.trace.steps), inputs, rng_state))
+        record = training_trace.ForwardPassRecord(len(self.trace.steps), inputs, rng_state)
+        self.trace.passes.append(record)
         self._rng_hashes = self._rng_hashes or tensor_fingerprint.hash_rng_states()
         return args, kwargs
 
@@ -290,9 +277,8 @@ class ScriptRecorder:
 
         def run_closure_once() -> Any:
             if not (compute := next(first, None)):
-                raise UnsupportedScriptError(
-                    "its optimizer evaluates the loss several times per update"
-                )
+                reason = "its optimizer evaluates the loss several times per update"
+                raise UnsupportedScriptError(reason)
             loss = compute()
             self._record_pre_step_state(optimizer)
             return loss
@@ -335,7 +321,7 @@ class ScriptRecorder:
         self._update = training_trace.OptimizerUpdateRecord(settings, gradients, [])
 
     @torch.no_grad()
-    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+    def after_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         """Record the parameters after an optimizer step; exit once enough steps are recorded."""
         self._optimizer_stack.pop()
         if self._optimizer_stack:
@@ -400,9 +386,8 @@ def _find_loss_divisors(node: Any, depth: int = 0) -> list[float]:
 
 
 def _project_gradient(parameter: Tensor) -> Tensor:
-    return random_projection(
-        torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-    )
+    grad = parameter.grad
+    return random_projection(torch.zeros_like(parameter) if grad is None else grad)
 
 
 def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
@@ -430,7 +415,7 @@ def _hash_dataset(dataset: Any) -> str:
         for index in (0, len(dataset) // 2, len(dataset) - 1):
             GLOBAL_RNGS.seed(index)
             samples.append(dataset[index])
-        return f"{len(dataset)} {hash_pytree(samples)}"
+        return f"{len(dataset)} {tensor_fingerprint.hash_pytree(samples)}"
     except Exception:  # a dataset without random access can raise anything
         return ""
     finally:

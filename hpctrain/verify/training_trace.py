@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import sysconfig
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -168,6 +169,10 @@ class TrainingTrace:
     gradients_before_clip: list[list[Tensor | None]] = field(default_factory=list)
     """The full gradients before each clipping call."""
     updates: list[OptimizerUpdateRecord] = field(default_factory=list)
+
+
+Steps = Sequence[StepRecord]
+Traces = Sequence[TrainingTrace]
 
 
 def save_atomic(obj: Any, path: Path) -> None:

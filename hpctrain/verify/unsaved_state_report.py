@@ -35,10 +35,8 @@ class UnrestoredValue(NamedTuple):
         return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
 
     def __str__(self) -> str:
-        return (
-            f"{self.name} is {self.resumed.value.text} after the resume, and "
-            f"{self.baseline.value.text} without the stop"
-        )
+        resumed, baseline = self.resumed.value.text, self.baseline.value.text
+        return f"{self.name} is {resumed} after the resume, and {baseline} without the stop"
 
 
 def diff_state_snapshots(
@@ -128,13 +126,9 @@ def _checkpoint_advice_template(lost: UnrestoredValue) -> str:
     if inside.startswith("['"):
         return f"add {keyword}={owner} to track(...), which saves a dictionary"
     if inside.startswith(".") and inside != ".__len__()":
-        return (
-            f"give the class of {owner} a state_dict() and a load_state_dict(), and add "
-            f"{keyword}={owner} to track(...)"
-        )
+        methods = "a state_dict() and a load_state_dict()"
+        return f"give the class of {owner} {methods}, and add {keyword}={owner} to track(...)"
     if lost.is_index:
         return "if {names} counts an epoch's batches: enumerate(loader, loader.first_batch)"
-    return (
-        "keep {names} in a dictionary that the loop reads and writes, and add it: "
-        "track(..., state=state)"
-    )
+    call = "track(..., state=state)"
+    return f"keep {{names}} in a dictionary that the loop reads and writes, and add it: {call}"

@@ -12,12 +12,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpctrain.analysis.plan.communication_trace import (
-    CommOp,
-    CommunicationCall,
-    CommunicationTrace,
-    RankGroups,
-)
+from hpctrain.analysis.plan import communication_trace
+from hpctrain.analysis.plan.communication_trace import CommOp, CommunicationTrace, RankGroups
 from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
 from hpctrain.transport import communicator_base as base
@@ -183,8 +179,8 @@ class FakeCommunicator(base.CommunicatorBase):
         self._log_async_call(op, nbytes).wait()
 
     def _log_async_call(self, op: CommOp, nbytes: int, fill: _Copy | None = None) -> AsyncOpHandle:
-        number = self._trace.record_call_start(CommunicationCall(op, nbytes, self._groups))
-        return _FakeCollectiveHandle(self._trace, number, fill)
+        call = communication_trace.CommunicationCall(op, nbytes, self._groups)
+        return _FakeCollectiveHandle(self._trace, self._trace.record_call_start(call), fill)
 
 
 class _FakeRecvHandle:

@@ -6,11 +6,8 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
-from hpctrain.analysis.plan.scaling_planner import (
-    ScalingForecast,
-    fastest_per_node_count,
-    max_efficient_nodes,
-)
+from hpctrain.analysis.plan import scaling_planner
+from hpctrain.analysis.plan.scaling_planner import ScalingForecast
 from hpctrain.units import format_bytes, format_duration
 
 TABLE_HEADER = (
@@ -39,12 +36,12 @@ def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
 
     Local, pure.
     """
-    fastest = fastest_per_node_count(results)
+    fastest = scaling_planner.fastest_per_node_count(results)
     for fc in fastest:
         waits = 1 - min(fc.own_s / fc.step_s, 1.0)
         nodes = f"{fc.nodes} node" + ("s" if fc.nodes > 1 else "")
         yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
-    limit = max_efficient_nodes(results)
+    limit = scaling_planner.max_efficient_nodes(results)
     if limit < fastest[-1].nodes:
         reason = "the run takes over twice the node-hours"
         yield f"more than {limit} nodes waste the allocation: {reason}"

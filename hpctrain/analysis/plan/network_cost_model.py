@@ -97,9 +97,8 @@ class NetworkCostModel:
         else:
             waits_s, sent = max(nodes - 1, 1) * latency_s, n
         if nodes == 1:
-            return CommunicationCost(
-                waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0
-            )
+            link_s = sent / link.bytes_per_s
+            return CommunicationCost(waits_s + link_s, link_s, 0.0)
         link_s = groups.groups_per_node * sent / link.bytes_per_s
         counted = ring if call.op == "sum" else sent
         if call.op == "broadcast":  # the last of the chain passes nothing on
@@ -118,14 +117,11 @@ def fit_network_cost_model(measured: Sequence[AllreduceTiming], nodes: int) -> N
     for scope in ("node", "cross"):
         timings = [t for t in measured if t.scope == scope]
         if timings:
-            seconds = {
-                n: max(t.seconds for t in timings if t.n_bytes == n)
-                for n in sorted({t.n_bytes for t in timings})
-            }
+            sizes = sorted({t.n_bytes for t in timings})
+            seconds = {n: max(t.seconds for t in timings if t.n_bytes == n) for n in sizes}
             links[scope] = _fit_latency_and_bandwidth(timings[0].size, seconds)
-    return NetworkCostModel(
-        links.get("node", _default_intra_node_link()), links.get("cross"), nodes
-    )
+    intra = links.get("node", _default_intra_node_link())
+    return NetworkCostModel(intra, links.get("cross"), nodes)
 
 
 def load_measured_network(path: Path) -> NetworkCostModel:

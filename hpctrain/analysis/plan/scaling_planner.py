@@ -23,12 +23,9 @@ from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
+from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.memory_report import memory_by_component
-from hpctrain.trainer.trainer_builder import (
-    ProcessGroupInfo,
-    TrainCommandOptions,
-    build_or_resume_trainer,
-)
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
 from hpctrain.transport.communicator import Communicator
 
 METHODS = {
@@ -117,10 +114,8 @@ def iter_scaling_forecasts(
         )
     base = load_config(config, settings)
     if base.run.train.budget:
-        raise ConfigError(
-            "train.budget does not fix the amount of training; give a length to plan for: --set "
-            "train.epochs=10"
-        )
+        advice = "give a length to plan for: --set train.epochs=10"
+        raise ConfigError(f"train.budget does not fix the amount of training; {advice}")
     configured = _communication_method_name(base.run)
     methods = {configured: base}
     for name, changes in METHODS.items():
@@ -174,9 +169,8 @@ def _predict_training_time(
     """
     trace = CommunicationTrace()
     comm = FakeCommunicator.for_simulated_cluster(nodes, request.ranks_per_node, trace)
-    steps, held_bytes, clock = profile_training_steps(
-        make_profiling_config(loaded, batch), comm, trace
-    )
+    config = make_profiling_config(loaded, batch)
+    steps, held_bytes, clock = profile_training_steps(config, comm, trace)
     result = simulate_training_steps(steps, trace.calls, comm.size, network)
     samples = float(clock.total_samples)
     if request.noise:
@@ -231,13 +225,11 @@ def profile_training_steps(
         The traced steps after the warm-up; the bytes that a rank holds between steps; and the
         run's clock, which knows the run's length.
     """
-    periods = [rule.period(0.0) for rule in loaded.run.sync]
-    period = max(periods, default=1)
+    period = max((rule.period(0.0) for rule in loaded.run.sync), default=1)
     count = period * -(-_MIN_STEPS // period)
     steps = []
-    with build_or_resume_trainer(
-        loaded, ProcessGroupInfo(comm), TrainCommandOptions(dry_run=True)
-    ) as trainer:
+    options = trainer_builder.TrainCommandOptions(dry_run=True)
+    with build_or_resume_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         for _ in range(WARMUP_STEPS + count):
             first, began_s = len(trace.events), time.perf_counter()

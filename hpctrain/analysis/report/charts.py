@@ -100,9 +100,8 @@ def render_chart(curves: Sequence[ChartCurve], x_label: str, *, log: int = 0) ->
         from matplotlib.figure import Figure
         from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
     except ImportError:
-        raise BackendError(
-            "the page needs matplotlib: pip install matplotlib; without it: --no-page"
-        ) from None
+        message = "the page needs matplotlib: pip install matplotlib; without it: --no-page"
+        raise BackendError(message) from None
     with matplotlib.rc_context({"svg.fonttype": "none", "font.size": 9}):
         figure = Figure(figsize=(4.4, 2.3), layout="constrained")
         axes = figure.add_subplot()

@@ -140,7 +140,7 @@ def _parse_script_options(text: str) -> Settings:
     name = ""
     for arg in map(str, argv[1:] if isinstance(argv, list) else ()):
         option, equals, value = arg.partition("=")
-        if arg.startswith("-") and not _is_number(arg):
+        if arg.startswith("-") and not isinstance(_parse_number(arg), float | int):
             parsed[option] = value if equals else True
             name = "" if equals else option
         elif name:
@@ -148,10 +148,6 @@ def _parse_script_options(text: str) -> Settings:
         else:
             parsed[f"argument {sum(key.startswith('argument') for key in parsed) + 1}"] = arg
     return {key: _parse_number(value) for key, value in parsed.items() if not _SECRET.search(key)}
-
-
-def _is_number(arg: str) -> bool:
-    return isinstance(_parse_number(arg), float | int)
 
 
 def _parse_number(value: object) -> object:

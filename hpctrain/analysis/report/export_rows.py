@@ -73,9 +73,8 @@ def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Ro
 
     All rows are dictionaries with the same keys.
     """
-    keys = differing_config_keys(
-        [config for history in histories for config in history.settings.values()]
-    )
+    configs = [config for history in histories for config in history.settings.values()]
+    keys = differing_config_keys(configs)
     rows = [row for history in histories for row in _build_rows_for_run(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
     names = [name for name in dict.fromkeys(name for row in rows for name in row) if name in known]

@@ -66,9 +66,7 @@ def render_html_report(
         '<section class="charts" aria-label="Charts">',
         *_render_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MAX_SYNC_CHARTS]),
         "</section>",
-        *_render_omitted_charts_note(
-            [name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]
-        ),
+        *_render_omitted_note([name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]),
         *_render_time_breakdown(runs),
         *_render_logged_notes(runs),
         *(_render_config(run, text) for run, text in zip(runs, settings, strict=True) if text),
@@ -103,9 +101,7 @@ def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: 
 
 def _render_comparison_table(runs: Runs, by: str) -> str:
     heads, rows = run_comparison.build_comparison_table(runs, by, settings=False)
-    cells = [
-        [_legend_swatch(n) + escape(row[0]), *map(escape, row[1:])] for n, row in enumerate(rows)
-    ]
+    cells = [[_legend_swatch(n) + escape(r[0]), *map(escape, r[1:])] for n, r in enumerate(rows)]
     return _render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
@@ -113,13 +109,9 @@ def _render_settings_diff(runs: Runs) -> Iterator[str]:
     """Yield an HTML table of the settings in which the compared runs differ, if there are any."""
     if settings := run_comparison.settings_diff_columns(runs):
         heads = [_wrap_heading(escape_to_single_line(key)) for key in ("run", *settings)]
-        rows = [
-            [
-                _legend_swatch(n) + escape(run.name),
-                *(escape(cells[n]) for cells in settings.values()),
-            ]
-            for n, run in enumerate(runs)
-        ]
+        names = [_legend_swatch(n) + escape(run.name) for n, run in enumerate(runs)]
+        columns = [[escape(cell) for cell in cells] for cells in settings.values()]
+        rows = list(zip(names, *columns, strict=True))
         title = "Settings that differ"
         yield f"<section><h2>{title}</h2>{_render_table(heads, rows, title)}</section>"
 
@@ -185,7 +177,7 @@ def _list_custom_metrics(runs: Runs, by: str) -> list[tuple[str, bool]]:
     return sorted(dict.fromkeys(names), key=lambda metric: metric[0] not in first)
 
 
-def _render_omitted_charts_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
+def _render_omitted_note(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
     if custom:
         yield (
             f"<p>The first {MAX_CHARTED} of your metrics have a chart. Not drawn: "
@@ -213,23 +205,16 @@ def _render_charts(
         if position < _MAX_ON_ALL_AXES:
             yield from per_axis(title, _CUSTOM, source)
         else:
-            yield from _render_figure(
-                title, runs, partial(_custom_metric_by_step, source), noisy=True
-            )
-    yield from _render_figure("Learning rate", runs, _step_metric_getter("lr"))
+            pick = partial(_custom_metric_by_step, source)
+            yield from _render_figure(title, runs, pick, noisy=True)
+    yield from _render_figure("Learning rate", runs, _step_series("lr"))
     yield from _render_batch_size_chart(runs)
-    yield from _render_figure(
-        "Samples per second", runs, _step_metric_getter("samples_per_s"), noisy=True
-    )
+    yield from _render_figure("Samples per second", runs, _step_series("samples_per_s"), noisy=True)
     for scope, name in (("inter", "between nodes"), ("intra", "inside nodes")):
         if any(len(run.steps[scope]) and run.steps[scope][-1] for run in runs):
-            yield from _render_figure(
-                f"{unit} sent {name}", runs, _step_metric_getter(scope, factor)
-            )
+            yield from _render_figure(f"{unit} sent {name}", runs, _step_series(scope, factor))
     if any((run.steps["density"] < 1.0).any() for run in runs):
-        yield from _render_figure(
-            "Fraction of the gradient sent", runs, _step_metric_getter("density")
-        )
+        yield from _render_figure("Fraction of the gradient sent", runs, _step_series("density"))
     for name, title in replica_sync_chart_titles(sync).items():
         pick = partial(_replica_sync_metric_series, name)
         yield from _render_figure(title, runs, pick, labels=name.endswith(".leader"))
@@ -255,7 +240,7 @@ def _custom_metric_by_step(source: ColumnsGetter, run: RunHistory) -> Pair:
     return columns["step"], columns[_CUSTOM]
 
 
-def _step_metric_getter(name: str, factor: float = 1.0) -> SeriesGetter:
+def _step_series(name: str, factor: float = 1.0) -> SeriesGetter:
     return lambda run: (run.steps["step"], factor * run.steps[name])
 
 
@@ -321,7 +306,7 @@ def _render_figure(
     if axis and "accuracy" not in title and _should_offer_log_scale(shown):
         log = render_chart(shown, x_label, log=10)
         svg = f'<div class="linear">{svg}</div><div class="log">{log}</div>'
-    numbers = _chart_data_table([runs[curve.colour] for curve in shown], shown, x_label)
+    numbers = _chart_data_table(runs, shown, x_label)
     yield _wrap_in_figure(title, svg, _chart_alt_text(runs, shown), numbers, axis)
 
 
@@ -349,7 +334,7 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
     if changes:
         title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
         solid = [curve for curve in curves if not curve.dashed]
-        numbers = _chart_data_table([runs[curve.colour] for curve in solid], solid, "steps")
+        numbers = _chart_data_table(runs, solid, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
         wide = bool(y.max() >= 4 * y.min())  # less has no tick on an axis of powers of 2
         svg = render_chart(curves, "steps", log=2 if wide else 0)
@@ -361,19 +346,16 @@ def _chart_alt_text(runs: Runs, curves: Sequence[ChartCurve]) -> str:
     parts = []
     for curve in curves:
         y = curve.y[np.isfinite(curve.y)]
-        parts.append(
-            f"{runs[curve.colour].name}: from {format_number(y[0])} to {format_number(y[-1])}, "
-            f"least {format_number(y.min())}, most {format_number(y.max())}"
-        )
+        first, last, low, high = map(format_number, (y[0], y[-1], y.min(), y.max()))
+        parts.append(f"{runs[curve.colour].name}: from {first} to {last}, least {low}, most {high}")
     return "; ".join(parts)
 
 
-def _chart_data_table(
-    runs: Sequence[RunHistory], curves: Sequence[ChartCurve], x_label: str
-) -> str:
+def _chart_data_table(runs: Runs, curves: Sequence[ChartCurve], x_label: str) -> str:
     """Return an HTML table of evenly spaced points from each curve."""
     rows = []
-    for run, curve in zip(runs, curves, strict=True):
+    for curve in curves:
+        run = runs[curve.colour]
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
         for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
             rows.append([escape(run.name), *map(format_number, (curve.x[row], curve.y[row]))])
@@ -423,7 +405,5 @@ def _render_logged_notes(runs: Runs) -> Iterator[str]:
 
 
 def _render_config(run: RunHistory, text: str) -> str:
-    return (
-        f"<details><summary>Settings of {escape(run.name)}</summary>"
-        f'<pre tabindex="0">{escape(text)}</pre></details>'
-    )
+    summary = f"<summary>Settings of {escape(run.name)}</summary>"
+    return f'<details>{summary}<pre tabindex="0">{escape(text)}</pre></details>'

@@ -158,10 +158,9 @@ def _append_metric_values(series: Series, line: Line, name: str) -> None:
 
 def _extract_step_fields(line: Line) -> tuple[object, ...]:
     try:
-        values: tuple[object, ...] = _FIELDS_OF(line)
+        return tuple(_FIELDS_OF(line))
     except KeyError:  # a custom training loop logs fewer fields
         return tuple(line.get(name) for name in STEP_FIELDS)
-    return values
 
 
 def _rows_to_array(rows: list[tuple[object, ...]]) -> np.ndarray:

@@ -49,13 +49,11 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
-            raise UsageError(
-                f"--by {by}: these runs have {format_name_list(names) or 'no such numbers'}"
-            )
+            available = format_name_list(names) or "no such numbers"
+            raise UsageError(f"--by {by}: these runs have {available}")
         return by
-    if len(best) == 1 and all(
-        h.best_checkpoint_metric.removeprefix("-") in h.metrics for h in histories
-    ):
+    has_best = (h.best_checkpoint_metric.removeprefix("-") in h.metrics for h in histories)
+    if len(best) == 1 and all(has_best):
         return best.pop()
     return "accuracy" if all("accuracy" in h.metrics for h in histories) else "loss"
 
@@ -81,7 +79,7 @@ def build_comparison_table(
     parts = [_best_metric_columns(histories), _run_totals_columns(histories)]
     metric = choose_comparison_metric(histories, by)
     if isfinite(target := best_metric_reached_by_all(histories, metric)):
-        parts.append(_cost_to_target_columns(histories, metric, target))
+        parts.append(_cost_columns(histories, metric, target))
     if settings:
         parts.append(settings_diff_columns(histories))
     heads = ["run", *(head for part in parts for head in part)]
@@ -126,12 +124,7 @@ def _run_totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
 def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """Return table columns with each run's best validation metrics and last user-defined ones."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
-    ranked = [
-        "-loss",
-        "-rmse",
-        "accuracy",
-        *(history.best_checkpoint_metric for history in histories),
-    ]
+    ranked = ["-loss", "-rmse", "accuracy", *(h.best_checkpoint_metric for h in histories)]
     columns = {}
     for name in metrics:
         smallest = f"-{name}" in ranked
@@ -148,9 +141,7 @@ def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     return columns
 
 
-def _cost_to_target_columns(
-    histories: Sequence[RunHistory], metric: str, target: float
-) -> TableColumns:
+def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -> TableColumns:
     """Return table columns with the steps, time and bytes each run took to reach a metric value."""
     name = metric.removeprefix("-")
     costs = [history.cost_to_reach(metric, target) or {} for history in histories]
@@ -179,9 +170,8 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
     common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
     titled = [_column_with_heading(h, cells) for h, cells in columns.items() if h not in same]
     height = max(map(len, titled))
-    by_line = _wrap_table_columns(
-        [[""] * (height - len(column)) + column for column in titled], width
-    )
+    padded = [[""] * (height - len(column)) + column for column in titled]
+    by_line = _wrap_table_columns(padded, width)
     if common:
         by_line += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
     return "\n".join(by_run if len(by_run) <= len(by_line) else by_line)
