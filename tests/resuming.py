@@ -48,7 +48,7 @@ class Script:
     def result(self):
         tensors = [*self.model.parameters(), *self.model.buffers()]
         return [
-            (t.to_local_indices() if hasattr(t, "to_local_indices") else t).tolist()
+            (t.to_local() if hasattr(t, "to_local") else t).tolist()
             for t in tensors
         ]
 
