@@ -58,8 +58,7 @@ def sample_crop_flip_params(
 def _reflect_pad(images_BCHW: np.ndarray) -> np.ndarray:
     """Pad the images by `PAD` pixels on each side, by reflection."""
     count, channels, height, width = images_BCHW.shape
-    shape = (count, channels, height + 2 * PAD, width + 2 * PAD)
-    padded = np.empty(shape, images_BCHW.dtype)
+    padded = np.empty((count, channels, height + 2 * PAD, width + 2 * PAD), images_BCHW.dtype)
     padded[:, :, PAD:-PAD, PAD:-PAD] = images_BCHW
     padded[:, :, PAD:-PAD, :PAD] = images_BCHW[:, :, :, PAD:0:-1]
     padded[:, :, PAD:-PAD, -PAD:] = images_BCHW[:, :, :, -2 : -2 - PAD : -1]

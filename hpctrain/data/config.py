@@ -371,9 +371,8 @@ class ArrayFiles(OnDisk, ItemSource):
 
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         suffixes = {key: "".join(getattr(self, key).partition(":")[1:]) for key in paths}
-        return super().with_data_file_paths(
-            {key: path + suffixes[key] for key, path in paths.items()}
-        )
+        arrays = {key: path + suffixes[key] for key, path in paths.items()}
+        return super().with_data_file_paths(arrays)
 
 
 class NamedColumns(Source):
@@ -638,17 +637,6 @@ class CustomData(ItemSource):
         return call_dataset_function, arguments
 
 
-DataConfig = Annotated[
-    Digits
-    | Idx
-    | CifarBinary
-    | ImageFolder
-    | ArrayFiles
-    | NamedColumns
-    | Text
-    | Libsvm
-    | Synthetic
-    | CustomData,
-    TaggedConfigUnion("data"),
-]
+_FileSource = Idx | CifarBinary | ImageFolder | ArrayFiles | NamedColumns | Text | Libsvm
+DataConfig = Annotated[Digits | _FileSource | Synthetic | CustomData, TaggedConfigUnion("data")]
 """The [data] section: the union of all dataset configurations, selected by `kind`."""

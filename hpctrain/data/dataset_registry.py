@@ -40,7 +40,7 @@ _CHAR_RNN = (
 )
 
 
-def _fashion_mnist_file(name: str, size_bytes: int, md5: str) -> DownloadableFile:
+def _fashion_file(name: str, size_bytes: int, md5: str) -> DownloadableFile:
     return DownloadableFile(f"fashion-mnist/{name}", f"{_ZALANDO}/{name}", size_bytes, "md5", md5)
 
 
@@ -50,12 +50,10 @@ def _libsvm_download_file(name: str, size_bytes: int, sha256: str) -> Downloadab
 
 # Addresses and MD5 sums: the table "Get the Data" in the README of zalandoresearch/fashion-mnist.
 _FASHION_MNIST = (
-    _fashion_mnist_file(
-        "train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"
-    ),
-    _fashion_mnist_file("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
-    _fashion_mnist_file("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
-    _fashion_mnist_file("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
+    _fashion_file("train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"),
+    _fashion_file("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
+    _fashion_file("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
+    _fashion_file("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
 )
 # MD5 sum: the table "Download" of https://www.cs.toronto.edu/~kriz/cifar.html, binary version.
 _CIFAR_10 = DownloadableFile(

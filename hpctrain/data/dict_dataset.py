@@ -93,9 +93,8 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
         return column[name] if getattr(column[0][name], "shape", ()) else column[:][name]
 
     def _to_input_target_pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
-        inputs, targets = (
-            _select_item_fields(item, names) for names in (self._inputs, self._targets)
-        )
+        inputs = _select_item_fields(item, self._inputs)
+        targets = _select_item_fields(item, self._targets)
         if isinstance(inputs, dict):
             return {name: _scale_uint8_image(value) for name, value in inputs.items()}, targets
         return _scale_uint8_image(inputs), targets

@@ -41,16 +41,14 @@ class DataSearchPath:
     """The setting that selected the first folder, for error messages."""
 
     @classmethod
-    def resolve(
-        cls, configured: str, environment: Mapping[str, str] = os.environ
-    ) -> DataSearchPath:
+    def resolve(cls, root: str, environment: Mapping[str, str] = os.environ) -> DataSearchPath:
         """Choose the folders in which to look for dataset files. Local.
 
         They are the `data.root` setting if it is given, else $HPCTRAIN_DATA (if set) and the
         working directory.
         """
-        if configured:
-            return cls([Path(os.path.expanduser(configured)).absolute()], "data.root")
+        if root:
+            return cls([Path(os.path.expanduser(root)).absolute()], "data.root")
         if from_environment := environment.get("HPCTRAIN_DATA"):
             site = Path(os.path.expanduser(from_environment)).absolute()
             return cls(list(dict.fromkeys([site, Path.cwd()])), "$HPCTRAIN_DATA")

@@ -67,11 +67,8 @@ class MicroBatches:
 
     def is_finite(self) -> bool:
         """Return True if no input or target contains inf or NaN. Local."""
-        return all(
-            bool(tensor.isfinite().all())
-            for part in (self.inputs, self.targets)
-            for tensor in iter_leaves(part.tree if isinstance(part, NestedBatch) else part)
-        )
+        trees = [p.tree if isinstance(p, NestedBatch) else p for p in (self.inputs, self.targets)]
+        return all(bool(tensor.isfinite().all()) for tensor in iter_leaves(trees))
 
     def as_two_micro_batches(self) -> MicroBatches:
         """Return the same batch, divided into two micro-batches of about equal size. Local."""
@@ -241,9 +238,8 @@ class PrefetchingLoader:
     def _fill_prefetch_queue(self, batch_global: int, samples_left: int | None) -> None:
         """Start loading upcoming batches in background threads until enough are queued."""
         assert self._pool is not None
-        for step, _ in self._prefetched:
-            if samples_left is not None:
-                samples_left -= step.batch_global
+        if samples_left is not None:
+            samples_left -= sum(step.batch_global for step, _ in self._prefetched)
         while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
             position = self._prefetched[-1][0].after
             step = self._sampler.compute_batch_range(position, batch_global, samples_left)

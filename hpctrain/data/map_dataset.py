@@ -72,12 +72,10 @@ class BatchCollator:
                 "name a function that makes a batch of them"
             ) from error
         if isinstance(batch, list | tuple) and len(batch) == 2:
-            return self._validate_and_cast_batch(batch[0], rows), self._validate_and_cast_batch(
-                batch[1], rows
-            )
-        return self._validate_and_cast_batch(batch, rows), NestedBatch(None, len(rows))
+            return self._validate_and_cast(batch[0], rows), self._validate_and_cast(batch[1], rows)
+        return self._validate_and_cast(batch, rows), NestedBatch(None, len(rows))
 
-    def _validate_and_cast_batch(self, batch: Any, rows: Sequence[int]) -> BatchData:
+    def _validate_and_cast(self, batch: Any, rows: Sequence[int]) -> BatchData:
         """Check that each tensor of a collated batch has one row per sample, and fix its dtype.
 
         Integers become int64 and half precision becomes float32.
@@ -208,12 +206,9 @@ def describe_non_pair_items(inputs: BatchData, targets: BatchData) -> str:
 
 def _has_pil_image(item: Any) -> bool:
     """Return True if the item's input is a PIL image, as from torchvision without a transform."""
-    return (
-        isinstance(item, tuple)
-        and len(item) == 2
-        and getattr(item[0], "mode", None) in ("L", "RGB", "RGBA")
-        and not hasattr(item[1], "getbands")
-    )
+    is_pair = isinstance(item, tuple) and len(item) == 2
+    has_image = is_pair and getattr(item[0], "mode", None) in ("L", "RGB", "RGBA")
+    return has_image and not hasattr(item[1], "getbands")
 
 
 def _pil_to_tensor(image: Any) -> Tensor:

@@ -23,10 +23,11 @@ from hpctrain.state import shard_bounds
 if TYPE_CHECKING:
     from hpctrain.data.config import Source
 
+Shards = list[np.ndarray]
+"""The sample indices of each rank."""
 
-def partition_dataset(
-    source: Source, train: Samples, size: int, seed: int
-) -> list[np.ndarray] | None:
+
+def partition_dataset(source: Source, train: Samples, size: int, seed: int) -> Shards | None:
     """Divide the training samples among the ranks unevenly by class, to simulate non-IID data.
 
     Returns each rank's sample indices as `data.partition` prescribes, or None for "iid", where all
@@ -46,7 +47,7 @@ def partition_dataset(
     return partition_dirichlet(labels_N, size, source.alpha, seed)
 
 
-def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> list[np.ndarray]:
+def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> Shards:
     """Sort the samples by label and cut them into one contiguous shard per rank. Local.
 
     Without labels (text, regression) the samples stay in their stored order.
@@ -56,9 +57,7 @@ def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -
     return [_to_compact_index_dtype(np.sort(piece), n_samples) for piece in pieces]
 
 
-def partition_dirichlet(
-    labels_N: np.ndarray | None, size: int, alpha: float, seed: int
-) -> list[np.ndarray]:
+def partition_dirichlet(labels_N: np.ndarray | None, size: int, alpha: float, seed: int) -> Shards:
     """Divide each class among the ranks in Dirichlet(alpha) proportions; return the shards. Local.
 
     Raises:

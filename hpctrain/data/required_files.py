@@ -32,15 +32,11 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
     """
     root = DataSearchPath.resolve(source.root)
     try:
-        return {
-            key: root.find_file(*file, key=key)
-            for key, file in _list_required_files(source).items()
-        }
+        required = _list_required_files(source)
+        return {key: root.find_file(*file, key=key) for key, file in required.items()}
     except DataError as error:
-        pickled = isinstance(source, config.CifarBinary) and root.first_existing_path(
-            _CIFAR_PICKLED
-        )
-        if pickled:
+        is_cifar = isinstance(source, config.CifarBinary)
+        if is_cifar and (pickled := root.first_existing_path(_CIFAR_PICKLED)):
             raise DataError(
                 f"{pickled} is CIFAR-10's version for Python, whose files can run code when they "
                 f"are read. Fetch the binary version, {_CIFAR_ARCHIVE}.gz: "
@@ -52,10 +48,8 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
 def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
     """Return a message on the missing data files and how to get them, or None. Local."""
     root = DataSearchPath.resolve(source.root, environment)
-    required = _list_required_files(source)
-    missing = {
-        key: file for key, file in required.items() if not root.first_existing_path(file.paths)
-    }
+    required = _list_required_files(source).items()
+    missing = {key: file for key, file in required if not root.first_existing_path(file.paths)}
     if not missing:
         return None
     key, needed = next(iter(missing.items()))
@@ -75,50 +69,39 @@ def example_dataset_name(source: config.Source) -> str | None:
 
 
 def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
-    """Return the files that a dataset configuration needs, by the key that names each."""
-    if isinstance(source, config.Idx):
-        keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
-        return {
-            key: _RequiredFile(
-                f"the {key.replace('_', ' ')}", _idx_candidate_paths(source.folder, name)
-            )
-            for key, name in _configured_paths(source, *keys).items()
-        }
-    if isinstance(source, config.CifarBinary):
-        paths = [source.path] if source.path else _cifar_candidate_paths()
-        return {"path": _RequiredFile("CIFAR-10 (binary version)", paths)}
-    if isinstance(source, config.ArrayFiles):
-        arrays = _configured_paths(source, "inputs", "targets", "test_inputs", "test_targets")
-        return {
-            key: _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
-            for key, name in arrays.items()
-        }
-    if isinstance(source, config.ImageFolder):
-        return {
-            key: _RequiredFile(f"the {_SPLITS[key]} images", [name])
-            for key, name in _configured_paths(source, *_SPLITS).items()
-        }
-    if isinstance(source, config.NamedColumns):
-        return {
-            key: _RequiredFile(f"the table of data.{key}", compressed_name_variants(name))
-            for key, name in _configured_paths(source, *_SPLITS).items()
-        }
-    if isinstance(source, config.Text | config.Libsvm):
-        content = "text" if isinstance(source, config.Text) else "examples"
-        return {
-            key: _RequiredFile(f"the {_SPLITS[key]} {content}", compressed_name_variants(name))
-            for key, name in _configured_paths(source, *_SPLITS).items()
-        }
-    return {}
-
-
-def _configured_paths(source: config.Source, *keys: str) -> dict[str, str]:
-    """Return the file paths that the given keys of a dataset config are set to, by key.
+    """Return the files that a dataset configuration needs, by the key that names each.
 
     Optional keys that are empty are omitted.
     """
+    if isinstance(source, config.CifarBinary):
+        paths = [source.path] if source.path else _cifar_candidate_paths()
+        return {"path": _RequiredFile("CIFAR-10 (binary version)", paths)}
+    if isinstance(source, config.Idx):
+        keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
+    elif isinstance(source, config.ArrayFiles):
+        keys = ["inputs", "targets", "test_inputs", "test_targets"]
+    elif isinstance(source, config.ImageFolder | config.NamedColumns | config.Text | config.Libsvm):
+        keys = list(_SPLITS)
+    else:
+        return {}
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
-    return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
+    names = {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
+    return {key: _describe_file(source, key, name) for key, name in names.items()}
+
+
+def _describe_file(source: config.Source, key: str, name: str) -> _RequiredFile:
+    """Return the description and the candidate paths of the file `name` that `key` is set to."""
+    if isinstance(source, config.Idx):
+        paths = _idx_candidate_paths(source.folder, name)
+        return _RequiredFile(f"the {key.replace('_', ' ')}", paths)
+    if isinstance(source, config.ArrayFiles):
+        return _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
+    if isinstance(source, config.ImageFolder):
+        return _RequiredFile(f"the {_SPLITS[key]} images", [name])
+    if isinstance(source, config.NamedColumns):
+        return _RequiredFile(f"the table of data.{key}", compressed_name_variants(name))
+    content = "text" if isinstance(source, config.Text) else "examples"
+    return _RequiredFile(f"the {_SPLITS[key]} {content}", compressed_name_variants(name))
 
 
 def _idx_candidate_paths(folder: str, name: str) -> list[str]:

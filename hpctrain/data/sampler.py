@@ -33,6 +33,9 @@ from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State
 
+_Bounds = tuple[int, int]
+"""The (start, stop) offsets of a global batch in the epoch's sample order."""
+
 
 @dataclass(frozen=True)
 class SamplerPosition:
@@ -171,21 +174,15 @@ class GlobalBatchSampler:
                 f"a step takes at least one sample; got batch_global = {batch_global}, "
                 f"samples left = {samples_left}"
             )
-        bounds = self._iid_batch_bounds if self._counts_P is None else self._sharded_batch_bounds
+        bounds = self._iid_bounds if self._counts_P is None else self._sharded_bounds
         start, stop = bounds(at.cursor, batch_global, samples_left)
-        before = self._samples_used(start)
-        ends = self._samples_used(stop) == self.n_samples
-        return GlobalBatchRange(
-            start=SamplerPosition(at.epoch, start),
-            stop=stop,
-            batch_global=self._samples_used(stop) - before,
-            after=SamplerPosition(at.epoch + 1, 0) if ends else SamplerPosition(at.epoch, stop),
-            starts_epoch=before == 0,
-        )
+        before, used = self._samples_used(start), self._samples_used(stop)
+        ends = used == self.n_samples
+        first = SamplerPosition(at.epoch, start)
+        after = SamplerPosition(at.epoch + 1, 0) if ends else SamplerPosition(at.epoch, stop)
+        return GlobalBatchRange(first, stop, used - before, after, starts_epoch=before == 0)
 
-    def _iid_batch_bounds(
-        self, start: int, batch_global: int, samples_left: int | None
-    ) -> tuple[int, int]:
+    def _iid_bounds(self, start: int, batch_global: int, samples_left: int | None) -> _Bounds:
         """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
 
         This is for iid sampling, where all ranks draw from one shuffle of the whole dataset.
@@ -204,9 +201,7 @@ class GlobalBatchSampler:
             start = max(start - 1, 0)
         return start, stop
 
-    def _sharded_batch_bounds(
-        self, start: int, batch_global: int, samples_left: int | None
-    ) -> tuple[int, int]:
+    def _sharded_bounds(self, start: int, batch_global: int, samples_left: int | None) -> _Bounds:
         """Return the (start, stop) offsets of the next global batch in the epoch's sample order.
 
         This is for non-IID sampling, where the ranks take turns to draw from their own fixed shards
@@ -221,13 +216,11 @@ class GlobalBatchSampler:
             cursors = range(start, stop + 1)
             stop = cursors[bisect_right(cursors, before + samples_left, key=self._samples_used) - 1]
         if self.never_single:
-            while stop < self._end and (
-                stop == start or self._any_rank_gets_one_sample(start, stop)
-            ):
+            while stop < self._end and (stop == start or self._has_batch_of_one(start, stop)):
                 stop += 1
         return start, stop
 
-    def _any_rank_gets_one_sample(self, start: int, stop: int) -> bool:
+    def _has_batch_of_one(self, start: int, stop: int) -> bool:
         """Return True if a global batch would leave some rank with exactly one sample.
 
         Batch normalization cannot handle that. `start` and `stop` are the batch's offsets in the
@@ -250,17 +243,11 @@ class GlobalBatchSampler:
             cuts_P = start + (stop - start) * cuts_P // sharing
             firsts_P, lasts_P = cuts_P[:-1], cuts_P[1:]
         else:
-            firsts_P, lasts_P = (
-                self._samples_used_per_rank(start),
-                self._samples_used_per_rank(stop),
-            )
-        return RankSampleIndices(
-            epoch,
-            shuffled[firsts_P[self._rank] : lasts_P[self._rank]],
-            step.batch_global,
-            int(sum(lasts_P[rank] - firsts_P[rank] for rank in self._replica)),
-            step.starts_epoch,
-        )
+            firsts_P = self._samples_used_per_rank(start)
+            lasts_P = self._samples_used_per_rank(stop)
+        indices = shuffled[firsts_P[self._rank] : lasts_P[self._rank]]
+        in_replica = int(sum(lasts_P[rank] - firsts_P[rank] for rank in self._replica))
+        return RankSampleIndices(epoch, indices, step.batch_global, in_replica, step.starts_epoch)
 
     def samples_in_next_steps(self, steps: int, batch_global: int) -> int:
         """Return the number of samples, over all ranks, that the next `steps` steps will use.
@@ -350,11 +337,10 @@ class GlobalBatchSampler:
 
         They must be the same when training resumes from a checkpoint.
         """
-        sharded = self._counts_P is not None
         return {
             "n_samples": self.n_samples,
             "seed": self._seed,
-            "shards": self._size if sharded else 0,
+            "shards": 0 if self._counts_P is None else self._size,
             "shards_crc32": self._shards_crc32,
         }
 

@@ -143,9 +143,8 @@ def load_into_shared_memory(
         return {"arrays": shapes, "facts": plan.metadata}
 
     header = run_on_local_rank_zero(node, plan_and_describe)
-    layout, nbytes = _compute_array_offsets(
-        {k: (tuple(s), d) for k, (s, d) in header["arrays"].items()}
-    )
+    shapes = {name: (tuple(shape), dtype) for name, (shape, dtype) in header["arrays"].items()}
+    layout, nbytes = _compute_array_offsets(shapes)
     windows: list[SharedMemoryWindow] = []
     if node.size > 1 and nbytes:
         windows.append(node.window(nbytes if node.rank == 0 else 0))

@@ -48,17 +48,14 @@ class TorchPythonNumpyRngs:
         """Return the states of the torch, Python and NumPy RNGs as tensors."""
         version, mt_state, gauss = self.python.getstate()
         assert version == 3
+        python_gauss = [0.0 if gauss is None else 1.0, gauss or 0.0]
         legacy: Any = self.numpy.get_state(legacy=True)
         return {
             "torch": self.torch.get_state(),
             "python": torch.tensor(mt_state, dtype=torch.int64, device="cpu"),
-            "python_gauss": torch.tensor(
-                [0.0 if gauss is None else 1.0, gauss or 0.0], dtype=torch.float64, device="cpu"
-            ),
+            "python_gauss": torch.tensor(python_gauss, dtype=torch.float64, device="cpu"),
             "numpy": torch.from_numpy(np.asarray(legacy[1]).astype(np.int64)),
-            "numpy_rest": torch.tensor(
-                [legacy[2], legacy[3], legacy[4]], dtype=torch.float64, device="cpu"
-            ),
+            "numpy_rest": torch.tensor(legacy[2:5], dtype=torch.float64, device="cpu"),
         }
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
@@ -124,10 +121,9 @@ class RankSyncedRng(TorchPythonNumpyRngs):
 
         If the RNG states have diverged, reseed them to a common value.
         """
-        same_state, same_length, same_prior = (
-            ranks * squares == total**2
-            for total, squares in zip(sums[::2], sums[1::2], strict=True)
-        )
+        pairs = zip(sums[::2], sums[1::2], strict=True)
+        all_equal = [ranks * squares == total**2 for total, squares in pairs]
+        same_state, same_length, same_prior = all_equal
         if not same_state:
             self.seed(sums[0])
             self._checksum = sums[0] & _MASK
@@ -216,9 +212,8 @@ def _wrap_torch_rng_function(original: Any) -> Any:
         tensor = arg if isinstance(arg, Tensor) else kwargs.get("out")
         device = kwargs.get("device") or torch.get_default_device()
         device = torch.device(device) if tensor is None else tensor.device
-        shared.add_draw_to_checksum(
-            tensor.numel() if arg is tensor else int(arg), order=arg is not tensor
-        )
+        size = tensor.numel() if arg is tensor else int(arg)
+        shared.add_draw_to_checksum(size, order=arg is not tensor)
         return original(*args, **kwargs | {"generator": shared.generator_for_device(device)})
 
     return _redirect_to_synced_rng(original, draw, applies)

@@ -147,7 +147,7 @@ def _worker_loop(
             split, rows, epoch = connection.recv()
             try:
                 read = read or make(*args)
-                connection.send(_read_with_per_item_seeds(read, split, rows, epoch, seed))
+                connection.send(_read_with_seeds(read, split, rows, epoch, seed))
             except Exception as error:
                 connection.send(_WorkerError(_make_error_picklable(error), traceback.format_exc()))
 
@@ -160,9 +160,7 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
-def _read_with_per_item_seeds(
-    read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int
-) -> Any:
+def _read_with_seeds(read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int) -> Any:
     """Read a batch, reseeding the global RNGs before each sample.
 
     Random augmentations then depend only on the seed, the epoch and the sample's index.

@@ -112,11 +112,8 @@ class _RestoreBuffersOnRecompute:
 
     def __init__(self, layer: nn.Module, mutable: set[str] | None) -> None:
         self._layer = layer
-        self._before = {
-            name: buffer.clone()
-            for name, buffer in layer.named_buffers()
-            if mutable is None or name in mutable
-        }
+        buffers = layer.named_buffers()
+        self._before = {n: b.clone() for n, b in buffers if mutable is None or n in mutable}
         self._after: dict[str, Tensor] = {}
 
     def changed_buffer_names(self) -> set[str]:
@@ -157,7 +154,7 @@ def _find_layer_blocks(module: nn.Module) -> Iterator[nn.Module]:
     are searched recursively.
     """
     is_container = _is_block_container(module)
-    for child in _children_with_submodules(module):
+    for child in filter(_has_submodules, module.children()):
         has_containers = not is_container and any(map(_is_block_container, child.modules()))
         descend = has_containers or isinstance(child, _CONTAINER_TYPES)
         if descend and (inner := list(_find_layer_blocks(child))):
@@ -171,13 +168,9 @@ def _is_block_container(module: nn.Module) -> bool:
 
     A block is a module that has submodules itself, such as a transformer layer.
     """
-    return isinstance(module, _CONTAINER_TYPES) and len(_children_with_submodules(module)) > 1
+    return isinstance(module, _CONTAINER_TYPES) and sum(map(_has_submodules, module.children())) > 1
 
 
-def _children_with_submodules(module: nn.Module) -> list[nn.Module]:
-    """Return the children that have submodules, not counting parametrizations."""
-    return [
-        child
-        for child in module.children()
-        if any(name != "parametrizations" for name, _ in child.named_children())
-    ]
+def _has_submodules(module: nn.Module) -> bool:
+    """Return True if the module has submodules, not counting parametrizations."""
+    return any(name != "parametrizations" for name, _ in module.named_children())

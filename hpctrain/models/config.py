@@ -77,9 +77,7 @@ class ModelTable(ModelKeys):
                 'they are: model.kind = "package.module:function"'
             )
         models = ModelTable.__subclasses__()
-        kinds = sorted(
-            cls.model_fields["kind"].default for cls in models if cls.supports_data(spec)
-        )
+        kinds = sorted(m.model_fields["kind"].default for m in models if m.supports_data(spec))
         shape = "x".join(str(n) for n in spec.input_shape)
         tokens = spec.input_dtype == "int64" and spec.task != "language"
         hint = " Integers are taken for tokens: store pixels and measured values as float32."
@@ -279,7 +277,6 @@ class CustomModel(ModelKeys):
         return make_custom_model(self, spec)
 
 
-ModelConfig = Annotated[
-    Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, TaggedConfigUnion("model")
-]
+_BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Gpt
+ModelConfig = Annotated[_BuiltInModel | CustomModel, TaggedConfigUnion("model")]
 """The configuration of the [model] section: one of the classes above, selected by `kind`."""

@@ -28,9 +28,8 @@ def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
     else:
-        module = import_user_function("model", config.kind, spec, **config.args)(
-            spec, **config.args
-        )
+        build = import_user_function("model", config.kind, spec, **config.args)
+        module = build(spec, **config.args)
     if not isinstance(module, nn.Module):
         raise ConfigError(
             f'model.kind = "{config.kind}" returned {type(module).__name__}; '

@@ -79,11 +79,8 @@ class FlatModel:
         # A model that is entirely in eval mode, as from transformers, is meant to be trained.
         self._eval_modules = [m for m in module.modules() if module.training and not m.training]
         ids = None if held is None else set(map(id, held))
-        named = [
-            (strip_wrapper_prefixes(name), p)
-            for name, p in module.named_parameters()
-            if (p.requires_grad if ids is None else id(p) in ids)
-        ]
+        named = [(strip_wrapper_prefixes(name), p) for name, p in module.named_parameters()]
+        named = [(n, p) for n, p in named if (p.requires_grad if ids is None else id(p) in ids)]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
         _check_dtype_and_device(named)

@@ -59,8 +59,7 @@ def per_sample_loss(
     """
     dtype = parameter_dtype(module)
     inputs = cast_floats(inputs, dtype)
-    custom_loss = getattr(module, "per_sample_loss", None)
-    if custom_loss is not None:
+    if (custom_loss := getattr(module, "per_sample_loss", None)) is not None:
         args = custom_loss_args(inputs, targets)
         loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
         custom_counts = getattr(module, "counts", None)
@@ -87,9 +86,8 @@ def per_sample_loss(
         loss_fn = _compile_loss(masked_cross_entropy_sum) if compiles else masked_cross_entropy_sum
         return loss_fn(outputs, targets, _non_ignored_mask(spec, targets), dtype)
     if spec.task == "language":
-        return (_compile_loss(language_model_loss) if compiles else language_model_loss)(
-            outputs, targets, dtype
-        )
+        token_loss = _compile_loss(language_model_loss) if compiles else language_model_loss
+        return token_loss(outputs, targets, dtype)
     outputs = outputs.to(dtype)
     if spec.task == "regression":
         outputs = outputs.flatten(1) if outputs.ndim > 2 else outputs
@@ -153,9 +151,8 @@ def count_loss_targets(
     if custom is not None:
         return float(torch.as_tensor(custom(*custom_loss_args(inputs, targets))).sum())
     assert isinstance(targets, Tensor)
-    return float(
-        targets.numel() if spec.ignore_index is None else _non_ignored_mask(spec, targets).sum()
-    )
+    count = targets.numel() if spec.ignore_index is None else _non_ignored_mask(spec, targets).sum()
+    return float(count)
 
 
 def validation_loss(

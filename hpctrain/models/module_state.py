@@ -46,22 +46,16 @@ class _StateDictContents:
         self.is_fsdp1 = uses_fsdp1(module)
         # First, because its hooks make FSDP2 register the shards again after an evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
-        parameters = module.named_parameters()
+        parameters, buffers = module.named_parameters(), module.named_buffers()
         live: dict[str, Tensor] = {f"param.{strip_wrapper_prefixes(n)}": p for n, p in parameters}
-        live |= {
-            f"buffer.{strip_wrapper_prefixes(n)}": buffer for n, buffer in module.named_buffers()
-        }
-        by_memory = {
-            _tensor_memory_identity(tensor): name for name, tensor in reversed(live.items())
-        }
+        live |= {f"buffer.{strip_wrapper_prefixes(n)}": buffer for n, buffer in buffers}
+        by_memory = {_memory_identity(tensor): name for name, tensor in reversed(live.items())}
         self.aliases: dict[str, str] = {}
         for key, value in self.entries.items():
             if isinstance(value, Tensor):
-                memory = _tensor_memory_identity(value)
+                memory = _memory_identity(value)
                 named = (f"{kind}.{strip_wrapper_prefixes(key)}" for kind in ("param", "buffer"))
-                same = (
-                    n for n in named if n in live and _tensor_memory_identity(live[n]) == memory
-                )
+                same = (n for n in named if n in live and _memory_identity(live[n]) == memory)
                 if name := next(same, by_memory.get(memory)):
                     self.aliases[key] = name
         saved = _persistent_buffer_names(module) if self.is_fsdp1 else set(self.aliases.values())
@@ -73,9 +67,7 @@ def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
 
     An example is the "_orig_mod." that `torch.compile` adds.
     """
-    return {
-        strip_wrapper_prefixes(k): value for k, value in module.state_dict(keep_vars=True).items()
-    }
+    return {strip_wrapper_prefixes(k): v for k, v in module.state_dict(keep_vars=True).items()}
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
@@ -132,10 +124,8 @@ def load_module_state(module: nn.Module, state: State) -> None:
     _check_tensor_names_match(module, contents.tensors, stored)
     # Loading the module's own tensors into itself runs its hooks without a second copy of it.
     resized = _copy_saved_tensors(contents.tensors, stored)
-    entries, extra = (
-        contents.entries,
-        unpack_extra_state(state, _extra_state_entries(module, contents)),
-    )
+    entries = contents.entries
+    extra = unpack_extra_state(state, _extra_state_entries(module, contents))
     for key, name in contents.aliases.items():
         if name in resized:  # as in quantization observers and lazy modules
             entries[key] = stored[name].tensor
@@ -150,9 +140,8 @@ def load_module_state(module: nn.Module, state: State) -> None:
     if extra or resized:  # a hook may have loaded rounded copies of the parameters
         tensors = _StateDictContents(module).tensors
         if mismatched := _copy_saved_tensors(tensors, stored):
-            raise _shape_mismatch_error(
-                mismatched[0], tensors[mismatched[0]], stored[mismatched[0]]
-            )
+            name = mismatched[0]
+            raise _shape_mismatch_error(name, tensors[name], stored[name])
 
 
 def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -175,7 +164,7 @@ def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -
     return dict(deserialize(str(state.counters[EXTRA]), tensors, current))
 
 
-def _tensor_memory_identity(tensor: Tensor) -> object:
+def _memory_identity(tensor: Tensor) -> object:
     """Return a hashable key that is equal for tensors that view the same memory in the same way.
 
     It matches `state_dict()` entries to parameters and buffers. Object identity cannot, since
@@ -204,22 +193,17 @@ def _persistent_buffer_names(module: nn.Module) -> set[str]:
 
 def _modules_with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
     """Return the submodules that override `get_extra_state`, by their `state_dict()` key."""
-    return {
-        f"{path}._extra_state": part
-        for path, part in module.named_modules()
-        if type(part).get_extra_state is not nn.Module.get_extra_state
-    }
+    default = nn.Module.get_extra_state
+    owners = [(n, m) for n, m in module.named_modules() if type(m).get_extra_state is not default]
+    return {f"{path}._extra_state": part for path, part in owners}
 
 
 def _extra_state_entries(module: nn.Module, contents: _StateDictContents) -> dict[str, Any]:
     """Return the module's `state_dict()` entries that are neither parameters nor buffers."""
     if contents.is_fsdp1:
         return {key: m.get_extra_state() for key, m in _modules_with_extra_state(module).items()}
-    return {
-        strip_wrapper_prefixes(k): v
-        for k, v in contents.entries.items()
-        if k not in contents.aliases
-    }
+    entries = contents.entries.items()
+    return {strip_wrapper_prefixes(k): value for k, value in entries if k not in contents.aliases}
 
 
 def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:

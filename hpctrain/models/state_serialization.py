@@ -95,7 +95,7 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
     value = json.loads(text, object_hook=decode)
-    return _restore_into_live_objects(value, current) if deferred and current is not None else value
+    return _restore_objects(value, current) if deferred and current is not None else value
 
 
 def count_serialized_objects(text: str) -> int:
@@ -133,7 +133,7 @@ class _SavedObjectPlaceholder:
     content: Any
 
 
-def _restore_into_live_objects(value: Any, current: Any) -> Any:
+def _restore_objects(value: Any, current: Any) -> Any:
     """Load the saved states of custom Python objects into the objects that the script has now.
 
     `value` is a deserialized nested value with a placeholder for each object. Each is replaced by
@@ -150,18 +150,14 @@ def _restore_into_live_objects(value: Any, current: Any) -> Any:
                 f"the checkpoint holds the state of a {name}, where the script has a "
                 f"{type(current).__name__}. Create that object before hpctrain restores it"
             )
-        return stateful_objects.restore_object_state(
-            current, _restore_into_live_objects(state, live_state)
-        )
+        return stateful_objects.restore_object_state(current, _restore_objects(state, live_state))
     if isinstance(value, dict):
         known = current if isinstance(current, Mapping) else {}
         for key, entry in value.items():
-            value[key] = _restore_into_live_objects(entry, known.get(key))
+            value[key] = _restore_objects(entry, known.get(key))
     elif type(value) in (list, tuple):
         items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
-        return type(value)(
-            _restore_into_live_objects(entry, items.get(i)) for i, entry in enumerate(value)
-        )
+        return type(value)(_restore_objects(entry, items.get(i)) for i, entry in enumerate(value))
     return value
 
 
@@ -184,11 +180,8 @@ class _JsonStateEncoder:
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
             return self._encode_tensor(value.detach())
         if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
-            parts = [
-                *torch_compat.sparse_indices_and_values(value),
-                value.shape,
-                value.is_coalesced(),
-            ]
+            indices, values = torch_compat.sparse_indices_and_values(value)
+            parts = [indices, values, value.shape, value.is_coalesced()]
             return {"sparse": self.encode(parts, label)}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))

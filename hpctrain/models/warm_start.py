@@ -33,9 +33,7 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         ConfigError: None of its tensors matches.
     """
     state = unwrapped_state_dict(module)
-    plain = {
-        strip_wrapper_prefixes(name): value for name, value in _read_weights_file(path).items()
-    }
+    plain = {strip_wrapper_prefixes(n): value for n, value in _read_weights_file(path).items()}
     saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
     if not matched:

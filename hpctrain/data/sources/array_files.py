@@ -25,17 +25,13 @@ def open_array_datasets(
     """
     if bool(test_inputs) != bool(test_targets):
         raise DataError("data.test_inputs and data.test_targets: give both or neither")
-    train = _open_inputs_and_targets(root, inputs, targets, "")
+    train = _open_split(root, inputs, targets, "")
     if (test_inputs, test_targets) == (inputs, targets):
         return train, train
-    return train, _open_inputs_and_targets(
-        root, test_inputs, test_targets, "test_"
-    ) if test_inputs else None
+    return train, _open_split(root, test_inputs, test_targets, "test_") if test_inputs else None
 
 
-def _open_inputs_and_targets(
-    root: str, inputs: str, targets: str, prefix: str
-) -> OnDiskArrayDataset:
+def _open_split(root: str, inputs: str, targets: str, prefix: str) -> OnDiskArrayDataset:
     """Open and validate the input and target arrays of the training or the validation set."""
     names = ((inputs, "inputs"), (targets, "targets"))
     arrays = [_open_array(root, name, prefix + key) for name, key in names]

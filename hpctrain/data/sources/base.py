@@ -53,9 +53,8 @@ def build_image_datasets(
     """Wrap image and label arrays in shared memory as training and validation sets. Local."""
     arrays, mean, std = shared.arrays, tuple(shared.metadata["mean"]), tuple(shared.metadata["std"])
     augment_seed = seed if config.augment == "crop-flip" else None
-    train = InMemoryArrayDataset(
-        arrays["train_images"], arrays["train_labels"], mean, std, augment_seed
-    )
+    images, labels = arrays["train_images"], arrays["train_labels"]
+    train = InMemoryArrayDataset(images, labels, mean, std, augment_seed)
     test = InMemoryArrayDataset(arrays["test_images"], arrays["test_labels"], mean, std)
     spec = Spec("classification", train.inputs.shape[1:], "float32", n_classes)
     stats = {"mean": [m / 255 for m in mean], "std": [s / 255 for s in std]}

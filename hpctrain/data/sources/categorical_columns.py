@@ -31,10 +31,8 @@ def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
             has an input or output for each. Other texts are composed.
     """
     exact, by_form = set(known), {to_unicode_nfc(text): text for text in known}
-    spellings = {
-        text: text if text in exact else by_form.get(to_unicode_nfc(text), to_unicode_nfc(text))
-        for text in column.unique()
-    }
+    forms = ((text, to_unicode_nfc(text)) for text in column.unique())
+    spellings = {text: text if text in exact else by_form.get(nfc, nfc) for text, nfc in forms}
     return column.map(spellings)
 
 
@@ -71,7 +69,6 @@ def describe_similar_spellings(name: str, texts: Iterable[str]) -> str:
     similar = [group for group in groups.values() if len(group) > 1]
     if not similar:
         return ""
-    listed = ", ".join(
-        " and ".join(repr(text[:40]) for text in group) for group in similar[:_LISTED_SPELLINGS]
-    )
+    shown = similar[:_LISTED_SPELLINGS]
+    listed = ", ".join(" and ".join(repr(text[:40]) for text in group) for group in shown)
     return f"check the spelling in {name}: {listed} count as different categories"

@@ -49,9 +49,8 @@ def _plan_cifar_arrays(config: CifarBinary) -> ArrayLoadPlan:
     """
     base.check_image_config(config, *_SHAPE)
     path = config.find_data_files()["path"]
-    n_train = base.cap_sample_count(
-        config.train_files * config.records_per_file, config.limit_train
-    )
+    n_stored = config.train_files * config.records_per_file
+    n_train = base.cap_sample_count(n_stored, config.limit_train)
     n_test = base.cap_sample_count(config.records_per_file, config.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, count in (("train", n_train), ("test", n_test)):
@@ -70,10 +69,8 @@ def _plan_cifar_arrays(config: CifarBinary) -> ArrayLoadPlan:
 
 def _first_record_per_file(config: CifarBinary) -> dict[str, tuple[str, int]]:
     """Return, for each CIFAR-10 file, where its images go: ("train" or "test", first row)."""
-    train = {
-        f"data_batch_{number + 1}.bin": ("train", number * config.records_per_file)
-        for number in range(config.train_files)
-    }
+    per_file = config.records_per_file
+    train = {f"data_batch_{n + 1}.bin": ("train", n * per_file) for n in range(config.train_files)}
     return train | {_TEST_FILE: ("test", 0)}
 
 
@@ -140,8 +137,7 @@ def _read_records(
                 )
             block += piece
         records = np.frombuffer(block, np.uint8).reshape(count, _RECORD_BYTES)
-        bad = np.flatnonzero(records[:, 0] >= _CLASSES)
-        if len(bad):
+        if len(bad := np.flatnonzero(records[:, 0] >= _CLASSES)):
             number = done + int(bad[0])
             raise DataError(
                 f"{label}: label {records[bad[0], 0]} of record {number} (byte "

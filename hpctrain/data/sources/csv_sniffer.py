@@ -6,7 +6,6 @@ import codecs
 import io
 import re
 import warnings
-from collections.abc import Iterable
 from itertools import dropwhile, groupby, islice
 from pathlib import Path
 from typing import Any
@@ -171,22 +170,20 @@ def _detect_separator(rows: list[str]) -> str:
 
     Blanks also occur inside cells, so they are chosen only where no separator fits half the rows.
     """
-    fits = {
-        sep: _longest_run_of_equal_width(_count_cells(row, sep) for row in rows)
-        for sep in _SEPARATORS
-    }
+    fits = {sep: _longest_run_of_equal_width(rows, sep) for sep in _SEPARATORS}
     best = max(fits, key=fits.__getitem__)
     if 2 * fits[best] >= len(rows):
         return best
-    blanks = _longest_run_of_equal_width(_count_cells(row, _BLANKS) for row in rows)
+    blanks = _longest_run_of_equal_width(rows, _BLANKS)
     return best if fits[best] and (blanks < len(rows) or best in rows[0]) else _BLANKS
 
 
-def _longest_run_of_equal_width(widths: Iterable[int]) -> int:
+def _longest_run_of_equal_width(rows: list[str], sep: str) -> int:
     """Return the most consecutive CSV rows that have the same number of cells (above 1).
 
     This scores how well a candidate separator fits the file.
     """
+    widths = (_count_cells(row, sep) for row in rows)
     return max((len(list(run)) for width, run in groupby(widths) if width > 1), default=0)
 
 

@@ -48,7 +48,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     reader = _make_batch_collator(config.kind, config.collate)
     with temporary_seed(_FACTORY_SEED):
         train, test = factory(*arguments)
-        spec, question = _infer_task_and_shapes(config, train, reader)
+        spec, question = _infer_spec(config, train, reader)
     if test is None:
         remedy = "provide a separate held-out set"
         train_rows, test_rows = train_test_split(None, len(train), config.test_fraction, remedy)
@@ -57,10 +57,8 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
         rows = [(train, np.arange(len(train))), (test, np.arange(len(test)))]
     workers = None
     if config.workers:
-        worker_args = (config.kind, factory, arguments, config.collate)
-        workers = DataWorkerPool(
-            config.workers, _make_worker_batch_reader, worker_args, seed, config.kind
-        )
+        args = (config.kind, factory, arguments, config.collate)
+        workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
     limits = {"training": config.limit_train, "held-out": config.limit_test}
     splits = [
         TorchDatasetAdapter(dataset, indices[: limits[name]], spec, reader, name, workers)
@@ -88,9 +86,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     )
 
 
-def _infer_task_and_shapes(
-    config: ItemSource, dataset: Any, reader: BatchCollator
-) -> tuple[Spec, str]:
+def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tuple[Spec, str]:
     """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
@@ -123,11 +119,8 @@ def _infer_task_and_shapes(
     )
     is_float = targets.is_floating_point()
     n_outputs = config.n_outputs
-    classes = (
-        _targets_to_class_indices(config, targets)
-        if is_float and task == "classification"
-        else None
-    )
+    float_labels = is_float and task == "classification"
+    classes = _targets_to_class_indices(config, targets) if float_labels else None
     if classes is not None:
         if n_outputs is None and targets[0].numel() > 1:
             n_outputs = targets[0].numel()
@@ -153,9 +146,8 @@ def _infer_task_and_shapes(
         n_outputs = dataset.num_classes
     if n_outputs is None and task == "classification":
         labels = [all_targets] if all_targets is not None else _iter_all_labels(dataset, reader)
-        if spans := [
-            label_type_detection.min_max_class_label(part, config.ignore_index) for part in labels
-        ]:
+        ignored = config.ignore_index
+        if spans := [label_type_detection.min_max_class_label(part, ignored) for part in labels]:
             lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
             question = f"the smallest label is {lowest}" if lowest > 0 else ""
     if n_outputs is None and task == "language":
@@ -246,12 +238,11 @@ def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:
 
 
 def _make_batch_collator(kind: str, collate: str | None) -> BatchCollator:
-    return BatchCollator(
-        kind, import_user_function("data.collate", collate, []) if collate else None
-    )
+    function = import_user_function("data.collate", collate, []) if collate else None
+    return BatchCollator(kind, function)
 
 
-def _make_worker_batch_reader(
+def _make_worker_reader(
     kind: str, make: Callable[..., tuple[Any, Any]], arguments: tuple[Any, ...], collate: str | None
 ) -> BatchReader:
     """Recreate the datasets in a data-loading process, and return a function that reads batches."""

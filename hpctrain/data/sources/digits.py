@@ -39,12 +39,10 @@ def load_digits_dataset(config: Digits, node: Communicator, seed: int) -> DataSe
     """Load the digits into the node's shared memory; `seed` is unused. Collective over the node."""
     shared = load_into_shared_memory(node, lambda: _plan_digits_arrays(config))
     arrays = shared.arrays
-    splits = [
-        InMemoryArrayDataset(arrays[f"{split}_images"], arrays[f"{split}_labels"], std_C=(16.0,))
-        for split in ("train", "test")
-    ]
+    train = InMemoryArrayDataset(arrays["train_images"], arrays["train_labels"], std_C=(16.0,))
+    test = InMemoryArrayDataset(arrays["test_images"], arrays["test_labels"], std_C=(16.0,))
     spec = Spec("classification", (1, 8, 8), "float32", 10)
-    return DataSets(splits[0], splits[1], spec, windows=shared.windows)
+    return DataSets(train, test, spec, windows=shared.windows)
 
 
 def _plan_digits_arrays(config: Digits) -> ArrayLoadPlan:

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _Box = tuple[float, float, float, float]
 """A crop as (left, top, right, bottom), in pixels."""
+_Request = tuple[Sequence[str], bool]
+"""The image paths of a batch, and whether they are training images."""
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
 _SYSTEM_FOLDERS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
@@ -78,11 +80,9 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
     args = (config.side, config.augment, seed)
     n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
-    workers = (
-        DataWorkerPool(n_procs, make_image_batch_reader, args, seed, config.kind)
-        if n_procs
-        else None
-    )
+    workers = None
+    if n_procs:
+        workers = DataWorkerPool(n_procs, make_image_batch_reader, args, seed, config.kind)
     read = make_image_batch_reader(*args)
     limits = (config.limit_train, config.limit_test)
     mean = tuple(255 * value for value in config.mean or _MEAN)
@@ -264,9 +264,7 @@ def make_image_batch_reader(side: int, augment: str, seed: int) -> BatchReader:
     batch position to error text for the corrupt files.
     """
 
-    def read(
-        request: tuple[Sequence[str], bool], rows: Sequence[int], epoch: int
-    ) -> tuple[Tensor, dict[int, str]]:
+    def read(request: _Request, rows: Sequence[int], epoch: int) -> tuple[Tensor, dict[int, str]]:
         files, is_train = request
         crop = augment == "crop-flip" and is_train
         bits = per_sample_seeds(RngPurpose.AUGMENT, seed, epoch, np.asarray(rows)) if crop else None

@@ -160,9 +160,8 @@ def _plan_libsvm_arrays(config: Libsvm) -> ArrayLoadPlan:
         for split, chosen in rows.items():
             examples, mapped = files[split]
             if keep_sparse:
-                _copy_rows_as_sparse(
-                    examples.rows, chosen, [arrays[f"{split}_{p}"] for p in _SPARSE]
-                )
+                csr_arrays = [arrays[f"{split}_{part}"] for part in _SPARSE]
+                _copy_rows_as_sparse(examples.rows, chosen, csr_arrays)
             else:
                 _copy_rows_as_dense(examples.rows, chosen, arrays[f"{split}_inputs"])
             labels = arrays[f"{split}_labels"]
@@ -214,8 +213,7 @@ def _check_free_memory(path: Path, examples: int, n_features: int, need: int) ->
 def _encode_test_labels(test: LibsvmFile, values: np.ndarray, train_path: Path) -> np.ndarray:
     """Map validation labels to the training set's class indices; raise for an unseen label."""
     classes = np.searchsorted(values, test.labels).clip(max=len(values) - 1)
-    bad = np.flatnonzero(values[classes] != test.labels)
-    if len(bad):
+    if len(bad := np.flatnonzero(values[classes] != test.labels)):
         raise DataError(
             f"{test.path}: line {test.lines[bad[0]]}: label {test.labels[bad[0]]:g} does not occur "
             f"in {train_path}, whose labels are {', '.join(f'{value:g}' for value in values[:20])}"

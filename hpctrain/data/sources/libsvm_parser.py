@@ -142,9 +142,8 @@ def _parse_lines(
         if bad.any():
             entry = int(np.argmax(bad))
             row = int(np.searchsorted(before, entry, side="right")) - 1
-            index = _shorten_for_message(
-                texts[row].split()[1 + entry - before[row]].partition(b":")[0]
-            )
+            pair = texts[row].split()[1 + entry - before[row]]
+            index = _shorten_for_message(pair.partition(b":")[0])
             raise DataError(f"{path}: line {numbers[row]}: index {index}{reason}")
     columns = (indices - first_index).astype(np.int32)
     return np.array(numbers, np.int64), labels, entries, columns, values.astype(np.float32)

@@ -79,8 +79,7 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
 
 
 def _check_label_range(config: Idx, path: Path, labels: np.ndarray) -> None:
-    bad = np.flatnonzero(labels >= config.classes)
-    if len(bad):
+    if len(bad := np.flatnonzero(labels >= config.classes)):
         raise DataError(
             f"{path}: label {labels[bad[0]]} of record {bad[0]} (byte {8 + bad[0]}) is not in "
             f"0..{config.classes - 1}; set data.classes, or fetch the file again"

@@ -39,13 +39,11 @@ def generate_synthetic_dataset(config: Synthetic, node: Communicator, seed: int)
     The data depends on `teacher_seed`, not on `seed`.
     """
     shared = load_into_shared_memory(node, lambda: _plan_synthetic_arrays(config))
-    splits = [
-        InMemoryArrayDataset(shared.arrays[f"{split}_inputs"], shared.arrays[f"{split}_targets"])
-        for split in _SPLITS
-    ]
+    train = InMemoryArrayDataset(shared.arrays["train_inputs"], shared.arrays["train_targets"])
+    test = InMemoryArrayDataset(shared.arrays["test_inputs"], shared.arrays["test_targets"])
     task: Task = "regression" if config.task == "linear" else "classification"
     spec = Spec(task, (config.features,), "float32", config.outputs)
-    return DataSets(splits[0], splits[1], spec, sample_teacher_weights(config), shared.windows)
+    return DataSets(train, test, spec, sample_teacher_weights(config), shared.windows)
 
 
 def sample_teacher_weights(config: Synthetic) -> dict[str, np.ndarray]:

@@ -25,6 +25,9 @@ from hpctrain.transport.communicator import Communicator
 if TYPE_CHECKING:
     from hpctrain.data.config import NamedColumns
 
+_Files = Mapping[str, Path]
+"""The path of the "train" file, and of the "test" file if there is one."""
+
 MAX_CELL_CHARACTERS = 10_000
 MAX_CLASSES = 100_000
 MAX_MAGNITUDE = 1e100
@@ -54,10 +57,8 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
     """
     shared = load_into_shared_memory(node, lambda: parse_table_for_loading(config))
     arrays, meta = shared.arrays, shared.metadata
-    train, test = (
-        InMemoryArrayDataset(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
-        for split in ("train", "test")
-    )
+    train = InMemoryArrayDataset(arrays["train_inputs"], arrays["train_targets"])
+    test = InMemoryArrayDataset(arrays["test_inputs"], arrays["test_targets"])
     mean, std = (tuple(meta["found"].get(key, ())) for key in ("target_mean", "target_std"))
     task, shape = meta["task"], train.inputs.shape[1:]
     spec = Spec(task, shape, "float32", meta["n_outputs"], target_mean=mean, target_std=std)
@@ -89,10 +90,8 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
     files, config = config.find_data_files(), _normalize_column_names(config)
-    path, frames = (
-        files["train"],
-        {key: _read_dataframe(file, config) for key, file in files.items()},
-    )
+    path = files["train"]
+    frames = {key: _read_dataframe(file, config) for key, file in files.items()}
     inputs, targets, left_out = _select_columns(config, files, frames)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, dropped = _drop_incomplete_rows(config, files, data)
@@ -198,7 +197,7 @@ def _read_dataframe(path: Path, config: NamedColumns) -> Any:
 
 
 def _select_columns(
-    config: NamedColumns, files: Mapping[str, Path], frames: Mapping[str, Any]
+    config: NamedColumns, files: _Files, frames: Mapping[str, Any]
 ) -> tuple[list[str], list[str], list[str]]:
     """Return the names of the input columns, the target columns and the unused columns."""
     columns = list(frames["train"])
@@ -224,9 +223,7 @@ def _select_columns(
     return inputs, targets, [name for name in columns if name not in used]
 
 
-def _drop_incomplete_rows(
-    config: NamedColumns, files: Mapping[str, Path], data: Any
-) -> tuple[Any, str]:
+def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tuple[Any, str]:
     """Return the rows without empty or infinite cells, and a note on the dropped rows.
 
     Raises:
@@ -281,9 +278,7 @@ def _cell_text_lengths(path: Path, column: Any) -> Any:
     )
 
 
-def _parse_column(
-    config: NamedColumns, files: Mapping[str, Path], column: Any, known: Sequence[str]
-) -> Any:
+def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Sequence[str]) -> Any:
     """Convert a table column to float64 numbers or, if it holds categories, to strings.
 
     Strings that match one of the `known` categories get its Unicode spelling.
@@ -315,7 +310,7 @@ def _parse_column(
 
 
 def _raise_mixed_type_column(
-    config: NamedColumns, files: Mapping[str, Path], texts: Any, is_number: Any, is_word: Any
+    config: NamedColumns, files: _Files, texts: Any, is_number: Any, is_word: Any
 ) -> NoReturn:
     """Raise the error for a column that holds neither only numbers nor only words."""
     name = texts.name

@@ -61,19 +61,17 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     test = _open_text_file(config, paths["test"], tokenizer) if config.test else None
     split_at = train.count if test else _validation_start_position(config, train)
     start, end = (0, test.count) if test else (split_at, train.count)
-    parts = {"train": _select_token_range(config, "train", train, 0, split_at)}
-    parts["test"] = _select_token_range(config, "test", test or train, start, end)
+    parts = {"train": _token_range(config, "train", train, 0, split_at)}
+    parts["test"] = _token_range(config, "test", test or train, start, end)
     n_tokens, vocabulary = 256, None
     valid = parts["test"]
-    if (
-        isinstance(train, ChunkedTextCorpus)
-        and isinstance(valid.file, ChunkedTextCorpus)
-        and config.tokens == "char"
-    ):
+    file = valid.file
+    by_char = config.tokens == "char"
+    if by_char and isinstance(train, ChunkedTextCorpus) and isinstance(file, ChunkedTextCorpus):
         stop = parts["train"].stop
         known = {code for code, first in train.first_position.items() if first < stop}
         if len(known) < len(train.first_position):  # some occur only after the training range
-            in_test = valid.file.unique_chars_in_range(valid.start, valid.stop)
+            in_test = file.unique_chars_in_range(valid.start, valid.stop)
             known |= train.first_position.keys() & in_test
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
@@ -116,9 +114,7 @@ def _validation_start_position(config: Text, file: _TextFile) -> int:
     return file.count - int(file.count * fraction)
 
 
-def _select_token_range(
-    config: Text, split: str, file: _TextFile, start: int, stop: int
-) -> _TokenRange:
+def _token_range(config: Text, split: str, file: _TextFile, start: int, stop: int) -> _TokenRange:
     """Return the range of a text file's tokens to use for training or for validation.
 
     The range is cut to the configured maximum number of samples. It raises `DataError` if the range
@@ -127,10 +123,8 @@ def _select_token_range(
     limit = config.limit_train if split == "train" else config.limit_test
     shifted = split == "train"
     if limit is not None:
-        stop = min(
-            stop,
-            start + TokenWindowDataset.tokens_for_windows(limit, config.context, shifted=shifted),
-        )
+        most = TokenWindowDataset.tokens_for_windows(limit, config.context, shifted=shifted)
+        stop = min(stop, start + most)
     least = TokenWindowDataset.tokens_for_windows(1, config.context, shifted=shifted)
     if stop - start < least:
         unit = "token" if config.tokenizer else config.tokens

@@ -120,8 +120,7 @@ class CharVocabulary:
             DataError: a character is not in the vocabulary; names it and its position.
         """
         tokens: np.ndarray = self._tokens[codes]
-        unknown = np.flatnonzero(tokens < 0)
-        if len(unknown):
+        if len(unknown := np.flatnonzero(tokens < 0)):
             code = int(codes[unknown[0]])
             raise DataError(
                 f"{path}: character {chr(code)!r} (U+{code:04X}) at character "
