@@ -43,6 +43,8 @@ from hpctrain.compress.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
 from hpctrain.transport.communicator import AsyncOpHandle
 
+_Handles = Sequence[AsyncOpHandle]
+
 Vector = TypeVar("Vector", np.ndarray, Tensor)
 
 
@@ -102,9 +104,7 @@ class ResidualBuffers(Generic[Vector]):
         """Drop the snapshot of the error-feedback residual; later steps can no longer be undone."""
         self._snapshot = None
 
-    def prefetch_topk(
-        self, k: int, start: int = 0, stop: int | None = None
-    ) -> Sequence[AsyncOpHandle]:
+    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> _Handles:
         """Start selecting the k largest gradient elements on the GPU; return handles to wait on.
 
         Once they complete, `select_topk` does not block; other buckets can proceed meanwhile. On
@@ -112,21 +112,21 @@ class ResidualBuffers(Generic[Vector]):
         """
         return ()
 
-    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> Sequence[AsyncOpHandle]:
+    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> _Handles:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices.
 
         Once the returned handles complete, `accumulator_values_at` does not block.
         """
         return ()
 
-    def prefetch_accumulator_sample(self, where: slice) -> Sequence[AsyncOpHandle]:
+    def prefetch_accumulator_sample(self, where: slice) -> _Handles:
         """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
 
         The sample is used to tune the top-k density. Returns handles to wait on.
         """
         return ()
 
-    def prefetch_full_accumulator(self) -> Sequence[AsyncOpHandle]:
+    def prefetch_full_accumulator(self) -> _Handles:
         """Start a GPU-to-CPU copy of the whole error-corrected gradient, for a dense all-reduce.
 
         Returns handles to wait on.
@@ -324,9 +324,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if self._accumulated:
             return selector.select_topk(self.acc_N[start:stop], k)
         assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
-        return selector.select_topk(
-            self.acc_N, k, sample=self.sample_accumulator, prepare=self.compute_accumulator_block
-        )
+        sample, prepare = self.sample_accumulator, self.compute_accumulator_block
+        return selector.select_topk(self.acc_N, k, sample=sample, prepare=prepare)
 
     def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the values of the error-corrected gradient (the accumulator) at given indices."""
@@ -417,9 +416,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
     def _compute_residual_norm_sq(self) -> float:
         """Compute the squared Euclidean norm of the error-feedback residual, block by block."""
-        return sum(
-            float(torch.dot(part, part)) for part in self._split_into_blocks(self.residual_N)
-        )
+        blocks = self._split_into_blocks(self.residual_N)
+        return sum(float(torch.dot(block, block)) for block in blocks)
 
     @property
     def _uses_residual(self) -> bool:

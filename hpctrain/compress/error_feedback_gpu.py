@@ -22,6 +22,8 @@ from hpctrain.compress.topk_select_gpu import select_topk_on_device
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
+_Handles = Sequence[AsyncOpHandle]
+
 
 class GpuErrorFeedback(ResidualBuffers[Tensor]):
     """Error feedback for top-k on a GPU: unsent gradient elements are kept for later steps.
@@ -97,7 +99,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
         return bool(self._finite.wait_and_get_tensor())
 
-    def prefetch_accumulator_sample(self, region: slice) -> Sequence[AsyncOpHandle]:
+    def prefetch_accumulator_sample(self, region: slice) -> _Handles:
         """Start a GPU-to-CPU copy of a strided sample of the error-corrected gradient.
 
         The sample is used to tune the top-k density. Returns the handle to wait on.
@@ -111,9 +113,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.prefetch_accumulator_sample(region)
         return self._wait_for_host_copy()
 
-    def prefetch_topk(
-        self, k: int, start: int = 0, stop: int | None = None
-    ) -> Sequence[AsyncOpHandle]:
+    def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> _Handles:
         """Start the top-k selection and the copy of its result to the host; return the handle."""
         self._add_update_to_residual()
         if (start, stop) != (0, None):
@@ -140,7 +140,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         nonzero = values != 0.0
         return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
 
-    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> Sequence[AsyncOpHandle]:
+    def prefetch_values_at_indices(self, indices_K: np.ndarray) -> _Handles:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices."""
         return self._start_host_copy(self._acc_N[self._indices_to_device(indices_K)])
 
@@ -160,7 +160,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if self._rule.masking:
             self._next_velocity_N[indices] = 0.0
 
-    def prefetch_full_accumulator(self) -> Sequence[AsyncOpHandle]:
+    def prefetch_full_accumulator(self) -> _Handles:
         """Start a GPU-to-CPU copy of the whole error-corrected gradient; return the handle."""
         self._add_update_to_residual()
         self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
@@ -237,7 +237,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if velocity_N is not None:
             self.velocity_N.copy_(velocity_N)
 
-    def _start_host_copy(self, values: Tensor) -> Sequence[AsyncOpHandle]:
+    def _start_host_copy(self, values: Tensor) -> _Handles:
         self._prefetched = AsyncHostCopy(values)
         return (self._prefetched,)
 

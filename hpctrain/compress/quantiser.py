@@ -25,6 +25,8 @@ from typing import Literal
 
 import numpy as np
 
+_CodesAndScales = tuple[np.ndarray, np.ndarray]
+
 Scheme = Literal["sign", "qsgd"]
 
 _BLOCK_ELEMENTS = 1 << 16
@@ -153,7 +155,7 @@ class Quantiser:
                     acc_N[where] -= read_N
         return True
 
-    def _quantize_sign(self, x_CK: np.ndarray, chunks: range) -> tuple[np.ndarray, np.ndarray]:
+    def _quantize_sign(self, x_CK: np.ndarray, chunks: range) -> _CodesAndScales:
         counts = np.full(len(x_CK), self.chunk, np.float32)
         if chunks.stop == self.n_chunks:
             counts[-1] = self.n - (self.n_chunks - 1) * self.chunk
@@ -161,26 +163,23 @@ class Quantiser:
             scale_C = np.abs(x_CK).sum(axis=1) / counts
         return (x_CK >= 0).view(np.uint8), scale_C
 
-    def _quantize_qsgd(
-        self, x_CK: np.ndarray, rng: np.random.Generator
-    ) -> tuple[np.ndarray, np.ndarray]:
+    def _quantize_qsgd(self, x_CK: np.ndarray, rng: np.random.Generator) -> _CodesAndScales:
+        max_level = np.float32(self.max_quantization_level)
         magnitude_CK = np.abs(x_CK)
         norm_C = magnitude_CK.max(axis=1)
         magnitude_CK /= np.where(norm_C > 0, norm_C, np.float32(1))[:, None]
-        magnitude_CK *= np.float32(self.max_quantization_level)
+        magnitude_CK *= max_level
         level_CK = rng.random(x_CK.shape, np.float32)
         level_CK += magnitude_CK
         # The sum may round up to the next integer.
-        np.minimum(
-            np.floor(level_CK, out=level_CK), np.float32(self.max_quantization_level), out=level_CK
-        )
-        scale_C = norm_C / np.float32(self.max_quantization_level)
+        np.minimum(np.floor(level_CK, out=level_CK), max_level, out=level_CK)
+        scale_C = norm_C / max_level
         if not self.unbiased:
             length_C = np.einsum("ck,ck->c", level_CK, level_CK)
             along_C = np.einsum("ck,ck->c", level_CK, magnitude_CK)
             scale_C *= along_C / np.maximum(length_C, np.float32(1))
         np.copysign(level_CK, x_CK, out=level_CK)
-        level_CK += np.float32(self.max_quantization_level)
+        level_CK += max_level
         return level_CK.astype(np.uint8), scale_C
 
     def _view_packed_codes(self, message: np.ndarray, chunks: range) -> np.ndarray:

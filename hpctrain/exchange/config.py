@@ -32,9 +32,12 @@ if TYPE_CHECKING:
     from hpctrain.optimiser import OptimiserConfig
     from hpctrain.transport.communicator import Communicator
 
+    _Labels = Sequence[Hashable]
+
 
 _Scope = Literal["world", "switch", "group", "node", "numa"]
 _SIZE_REGEX = r"^size:[1-9]\d{0,8}$"
+_SizeScope = Annotated[str, Field(pattern=_SIZE_REGEX)]
 
 
 def _validate_scope(scope: object) -> object:
@@ -70,9 +73,7 @@ class ExchangeSettings(KindConfig):
         """Number of steps between computing a gradient and applying it."""
         return 0
 
-    def horovod_groups(
-        self, replica_of: Sequence[int], node_of: Sequence[int]
-    ) -> Sequence[Hashable]:
+    def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
         The result is empty unless the configuration selects Horovod explicitly.
@@ -106,9 +107,7 @@ class Scoped(ExchangeSettings):
     All gradient exchanges that communicate derive from it.
     """
 
-    scope: Annotated[
-        _Scope | Annotated[str, Field(pattern=_SIZE_REGEX)], BeforeValidator(_validate_scope)
-    ] = "world"
+    scope: Annotated[_Scope | _SizeScope, BeforeValidator(_validate_scope)] = "world"
     """The ranks over which gradients are summed: all, those under one switch, a group of
     [topology], a node, a NUMA domain, or "size:N" for N consecutive ranks. With a scope narrower
     than world, [[sync]] methods synchronize the replicas.
@@ -163,9 +162,7 @@ class Dense(ExchangeTable):
         """
         return {"int4": (4,), "auto": (16, 4)}.get(self.wire_dtype, ())
 
-    def horovod_groups(
-        self, replica_of: Sequence[int], node_of: Sequence[int]
-    ) -> Sequence[Hashable]:
+    def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
         The label is the rank's model replica. The result is empty unless Horovod is selected, and
@@ -330,9 +327,7 @@ class TopkSettings(Scoped):
             )
         return self
 
-    def horovod_groups(
-        self, replica_of: Sequence[int], node_of: Sequence[int]
-    ) -> Sequence[Hashable]:
+    def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
         The label is (replica, node). The result is empty unless Horovod sums within nodes.

@@ -139,9 +139,7 @@ class DelayedAllreduceExchange(Exchange):
         self._unused.clear()
         for index in range(sum(name.startswith("sum.") for name in state.tensors)):
             mask = state.tensors.get(f"unreached.{index}")
-            unused = (
-                torch.nonzero(mask.tensor == 1.0).flatten().tolist() if mask is not None else []
-            )
+            unused = [] if mask is None else torch.nonzero(mask.tensor == 1.0).flatten().tolist()
             self._unused.append(unused)
             sum_P = state.tensors[f"sum.{index}"].tensor.clone()
             if not all_finite(sum_P):  # hpctrain 0.1 saved such sums; they can never be applied

@@ -230,7 +230,7 @@ class QuantizedReducer(QuantizationResidual):
         self._pipeline.close()
 
     @property
-    def _current_codec(self) -> Int4Codec | Bfloat16Codec:
+    def _codec(self) -> Int4Codec | Bfloat16Codec:
         """The int4 or bfloat16 encoder with which gradients are sent in the current step."""
         return self._codecs[self._bits]
 
@@ -263,21 +263,18 @@ class QuantizedReducer(QuantizationResidual):
             slices = split_into_rank_slices(acc_N, groups.count)
             rank = groups.inter_comm.rank
             if groups.count > 1:
-                yield from quantised.reduce_scatter(groups.inter_comm, self._current_codec, slices)
+                yield from quantised.reduce_scatter(groups.inter_comm, self._codec, slices)
             if self._scatter or groups.count == 1:
                 split_into_rank_slices(parts[shard], groups.count)[rank].copy_(slices[rank])
                 slices[rank].zero_()
                 return
-            yield quantised.all_gather(
-                groups.inter_comm, self._current_codec, slices, messages[shard][1]
-            )
+            yield quantised.all_gather(groups.inter_comm, self._codec, slices, messages[shard][1])
         if groups.intra_comm.size > 1:
             yield self._allgather_in_node([buffer for buffer, _ in messages])
         for part, (_, by_owner) in zip(parts, messages, strict=True):
-            for message, target in zip(
-                by_owner, split_into_rank_slices(part, groups.count), strict=True
-            ):
-                self._current_codec.decode_and_add(message, target, overwrite=True)
+            targets = split_into_rank_slices(part, groups.count)
+            for message, target in zip(by_owner, targets, strict=True):
+                self._codec.decode_and_add(message, target, overwrite=True)
 
     def _allocate_allgather_buffer(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
         """Allocate the byte buffer into which a quantized part of a bucket is all-gathered.
@@ -285,7 +282,7 @@ class QuantizedReducer(QuantizationResidual):
         Returns the buffer, and its view for each of the nodes or ranks that send a slice.
         """
         slices = split_into_rank_slices(part_N, self._groups.count)
-        lengths = [self._current_codec.message_bytes(len(piece)) for piece in slices]
+        lengths = [self._codec.message_bytes(len(piece)) for piece in slices]
         buffer = np.empty(sum(lengths), np.uint8)
         return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
 

@@ -174,9 +174,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         owned[0] = received.sum(0)
         gathered = links.all_gather(self._quantize(owned), inside=False)
         acc[real.stop - packed.start :] = 0
-        bucket.copy_(
-            self._dequantize(links.all_gather(gathered, inside=True)).view(-1)[: len(bucket)]
-        )
+        total = self._dequantize(links.all_gather(gathered, inside=True))
+        bucket.copy_(total.view(-1)[: len(bucket)])
         return outgoing.shape[1], 4 * len(part)
 
     def _quantize(self, x_PN: Tensor) -> Tensor:

@@ -70,9 +70,8 @@ class QuantiseExchange(CompressedExchange):
             if quantised:
                 self._packed_slices[position] = slice(offset, offset + region.stop - region.start)
                 offset = self._packed_slices[position].stop
-        self._quantiser = Quantiser(
-            self._quantized.n, config.scheme, config.bits, config.chunk, not config.feedback
-        )
+        n, unbiased = self._quantized.n, not config.feedback
+        self._quantiser = Quantiser(n, config.scheme, config.bits, config.chunk, unbiased)
         padded = self._quantiser.padded_length
         self._dense_buffer = torch.zeros(HEADER + self._dense.n, device="cpu")
         self._acc, self._total = (torch.zeros(padded, device="cpu") for _ in range(2))

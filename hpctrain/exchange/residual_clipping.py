@@ -24,6 +24,8 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
+_Norm = float | Tensor | None
+
 _OUTLIER_RATIO = 0.5
 """A step is an outlier if its clipping factor is less than this share of the usual one."""
 _SAMPLE_RUNS, _RUN_LENGTH = 4096, 8
@@ -48,9 +50,7 @@ class ResidualClipping:
         self._factor: float | AsyncHostCopy | None = None
         """The clipping factor of the last update, until `scale_residual_if_outlier` uses it."""
 
-    def record_gradient_clipping(
-        self, before: float | Tensor | None, limit: float | Tensor | None
-    ) -> None:
+    def record_gradient_clipping(self, before: _Norm, limit: _Norm) -> None:
         """Record that a gradient of norm `before` was clipped to `limit`; None if it was not.
 
         This does not wait for a GPU. Only the last call before `scale_residual_if_outlier` counts.
@@ -66,14 +66,11 @@ class ResidualClipping:
 
         Call it after the next forward pass: by then a GPU has computed the factor.
         """
-        observed, self._factor = self._factor, None
-        if observed is None:
+        factor, self._factor = self._factor, None
+        if factor is None:
             return
-        factor = (
-            float(observed.wait_and_get_tensor())
-            if isinstance(observed, AsyncHostCopy)
-            else observed
-        )
+        if isinstance(factor, AsyncHostCopy):
+            factor = float(factor.wait_and_get_tensor())
         if factor < _OUTLIER_RATIO * self._usual_factor:
             self.exchange.scale_residual(factor / self._usual_factor)
             self._usual_factor *= _OUTLIER_RATIO

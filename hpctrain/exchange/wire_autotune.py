@@ -24,6 +24,8 @@ import numpy as np
 
 from hpctrain.transport.communicator import Communicator
 
+_Clock = Callable[[], float]
+
 _SETTLING_STEPS = 5
 _MAX_ROUNDS = 20
 _MAX_SLOWDOWN = 1.02
@@ -49,10 +51,7 @@ class WireDtypeTuner:
     """
 
     def __init__(
-        self,
-        formats: Sequence[int],
-        comm: Communicator,
-        clock: Callable[[], float] = time.perf_counter,
+        self, formats: Sequence[int], comm: Communicator, clock: _Clock = time.perf_counter
     ) -> None:
         self._clock = clock
         self._formats, self._comm = tuple(formats), comm.duplicate()

@@ -96,9 +96,8 @@ class AdamWOptimiser(Optimiser):
             if not owned:
                 continue
             pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]
-            pieces += [
-                [vector[in_state] for _, in_state in owned] for vector in self.vectors.values()
-            ]
+            vectors = self.vectors.values()
+            pieces += [[vector[in_state] for _, in_state in owned] for vector in vectors]
             steps_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
             self._groups.append(_FusedAdamWGroup(pieces, steps_R, list(steps_R), *key))
 

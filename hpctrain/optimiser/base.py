@@ -133,10 +133,8 @@ class Optimiser(ABC):
         All are updated first. The unused ones, which weight decay and momentum moved, are then
         restored together with their optimizer state.
         """
-        slices = self._flat.slices
-        owned = [
-            pair for position in unreached for pair in self._local_shard_slices(slices[position])
-        ]
+        regions = [self._flat.slices[position] for position in unreached]
+        owned = [pair for region in regions for pair in self._local_shard_slices(region)]
         parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]
         parts += [vector[in_state] for vector in self.vectors.values() for _, in_state in owned]
         before = [part.clone() for part in parts]
@@ -158,11 +156,8 @@ class Optimiser(ABC):
 
         Each part is a pair: its slice of the parameter vector and of the optimizer state.
         """
-        return (
-            [(region, region)]
-            if self._shard is None
-            else list(self._shard.overlapping_slices(region))
-        )
+        shard = self._shard
+        return [(region, region)] if shard is None else list(shard.overlapping_slices(region))
 
     def _momentum_decay_exponent(self, batch: int | None) -> float:
         """Return the power to which momentum or beta2 is raised to adapt it to the batch size.

@@ -156,6 +156,10 @@ class SameGroup(Group):
     _check_args = field_validator("args")(_reject_lr_in_args)
 
 
+_AnyGroup = SameGroup | MuonGroup | ClassGroup
+_Beta = Annotated[float, Field(ge=0.0, lt=1.0)]
+
+
 class AdamW(OptimiserTable):
     """Configuration of Adam with decoupled weight decay: [optimiser] kind = "adamw".
 
@@ -171,9 +175,7 @@ class AdamW(OptimiserTable):
 
     kind: Literal["adamw"] = "adamw"
     """Adam with decoupled weight decay."""
-    betas: list[Annotated[float, Field(ge=0.0, lt=1.0)]] = Field(
-        default=[0.9, 0.999], min_length=2, max_length=2
-    )
+    betas: list[_Beta] = Field(default=[0.9, 0.999], min_length=2, max_length=2)
     """Per-step decay of the moving averages of the gradient and of its square."""
     eps: float = Field(default=1e-8, gt=0.0)
     """Added to the square root of the second moment."""
@@ -225,11 +227,7 @@ class CustomOptimiser(OptimiserTable):
     """The optimizer class: an importable module, a colon, and the class name."""
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
-    group: list[
-        Annotated[
-            SameGroup | MuonGroup | ClassGroup, TaggedConfigUnion("optimiser.group", default="same")
-        ]
-    ] = []
+    group: list[Annotated[_AnyGroup, TaggedConfigUnion("optimiser.group", default="same")]] = []
     """Parameter groups with their own arguments or their own optimizer."""
 
     _check_args = field_validator("args")(_reject_lr_in_args)

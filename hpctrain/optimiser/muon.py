@@ -62,14 +62,11 @@ class MuonOptimiser(Optimiser):
         self._lr_scale, self._momentum = lr_scale, momentum
         self._nesterov, self._weight_decay = nesterov, weight_decay
         buffer = self.vectors["momentum_buffer"]
+        params_P, grads_P = flat.params_P, flat.grads_P
         self._matrices = [
-            (
-                flat.params_P[flat.slices[i]].view(flat.shapes[i]),
-                flat.grads_P[flat.slices[i]].view(flat.shapes[i]),
-                buffer[in_state].view(flat.shapes[i]),
-            )
-            for i in positions
-            for _, in_state in shard.overlapping_slices(flat.slices[i])
+            (params_P[part].view(shape), grads_P[part].view(shape), buffer[in_state].view(shape))
+            for part, shape in ((flat.slices[i], flat.shapes[i]) for i in positions)
+            for _, in_state in shard.overlapping_slices(part)
         ]
         self._owners = [0] * len(positions)
         """The rank within the node that updates each matrix."""
@@ -196,8 +193,7 @@ def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
     """
     embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
     params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
-    invalid = [name for name, shape, p in params if len(shape) != 2 or p in embeddings]
-    if invalid:
+    if invalid := [name for name, shape, p in params if len(shape) != 2 or p in embeddings]:
         raise ConfigError(
             f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "
             f"parameter(s): {', '.join(invalid[:3])}{', ...' * (len(invalid) > 3)}. Let `match` of "

@@ -161,9 +161,8 @@ class AbortAllRanksGuard:
         """Print an exception and end all ranks with its exit code. Local."""
         code = exit_code_for_exception(error)
         if isinstance(error, errors.HpctrainError):
-            self.abort_all_ranks(
-                code, _format_error(error), _NONZERO_RANK_DELAY_S if self._rank else 0.0
-            )
+            delay_s = _NONZERO_RANK_DELAY_S if self._rank else 0.0
+            self.abort_all_ranks(code, _format_error(error), delay_s)
         text = "".join(traceback.format_exception(error))
         if code == errors.EXIT_PROCESS_LOST:
             time.sleep(_PEER_LOSS_DELAY_S)
@@ -190,9 +189,8 @@ class AbortAllRanksGuard:
         if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
             message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
-            timer = threading.Timer(
-                _EXIT_TIMEOUT_S, self.abort_all_ranks, (errors.EXIT_INTERNAL, message)
-            )
+            args = (errors.EXIT_INTERNAL, message)
+            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
             timer.daemon = True
             timer.start()
             raise SystemExit(0)
@@ -203,6 +201,5 @@ class AbortAllRanksGuard:
             return
         thread = args.thread.name if args.thread else "?"
         text = "".join(traceback.format_exception(args.exc_value))
-        self.abort_all_ranks(
-            exit_code_for_exception(args.exc_value), f"in thread {thread}:\n{text}"
-        )
+        code = exit_code_for_exception(args.exc_value)
+        self.abort_all_ranks(code, f"in thread {thread}:\n{text}")

@@ -57,6 +57,12 @@ class TrafficCounter:
         if source == "formula":
             self.source = "formula"
 
+    def move_bytes_to(self, other: TrafficCounter, seconds: float = 0.0) -> None:
+        """Add the bytes counted here, and `seconds`, to `other`; then count bytes from zero."""
+        intra, inter = self.bytes_sent_intra, self.bytes_sent_inter
+        other.add(intra=intra, inter=inter, seconds=seconds, source=self.source)
+        self.bytes_sent_intra = self.bytes_sent_inter = 0
+
 
 class AsyncOpHandle(Protocol):
     """Handle of a non-blocking communication call, like an MPI request.

@@ -213,6 +213,12 @@ class CommunicatorBase(ABC):
         """
         self.ledger.add(intra=sent[0], inter=sent[1], source="formula")
 
+    def _count_allgather_bytes(self, parts: Sequence[int]) -> None:
+        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, parts))
+
+    def _count_alltoall_bytes(self, nbytes: int) -> None:
+        self._count_collective_bytes(self.topology.alltoall_bytes(self.rank, nbytes // self.size))
+
     def _check_single_node(self) -> None:
         """Raise `BackendError` unless all ranks are on one node, as shared memory requires."""
         if self.topology.n_nodes > 1:

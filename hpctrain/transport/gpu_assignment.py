@@ -41,9 +41,8 @@ def unique_gpu_id(index: int) -> str:
 
     from hpctrain.torch_compat import gpu_uuid_from_nvml
 
-    visible = [
-        texts[index] for name in VISIBLE_DEVICES_ENVS if len(texts := _split_env_var(name)) > index
-    ]
+    id_lists = map(_split_env_var, VISIBLE_DEVICES_ENVS)
+    visible = [texts[index] for texts in id_lists if len(texts) > index]
     in_container = _split_env_var(_CONTAINER_ENV)[index : index + 1]
     for text in visible[:1] + in_container:
         if text.startswith(_MIG_PREFIX):
@@ -145,8 +144,7 @@ def assign_gpus_to_ranks(
     assigned: list[int | None] = [None] * len(visible)
     # Ranks that see the fewest GPUs choose first, since the others have more alternatives.
     for rank in sorted(range(len(visible)), key=lambda rank: len(visible[rank])):
-        free = [index for index, gpu in enumerate(visible[rank]) if gpu not in used]
-        if free:
+        if free := [index for index, gpu in enumerate(visible[rank]) if gpu not in used]:
             # Prefer a nearby GPU, then the one that is near to the fewest other ranks.
             best = min(free, key=lambda i: (i not in near[rank], demand[visible[rank][i]]))
             assigned[rank] = best
@@ -166,9 +164,8 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
     """
     if comm.size == 1:
         return
-    local = (
-        (unique_gpu_id(device.index or 0), visible_gpu_ids()) if device.type == "cuda" else ("", [])
-    )
+    on_gpu = device.type == "cuda"
+    local = (unique_gpu_id(device.index or 0), visible_gpu_ids()) if on_gpu else ("", [])
     gpus = comm.allgather_json(local)
     topology = comm.topology
     for ranks in topology.ranks_by_node:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Protocol
 
 import torch
+from torch import Tensor
 
 from hpctrain.transport.half_allreduce import HALF_DTYPES, CpuBucketAllreduce, WireDtype
 from hpctrain.transport.pinned_memory import empty_host_buffer
@@ -40,10 +41,10 @@ class GpuToHostBucketCopier:
 
     def __init__(self, wire_dtype: WireDtype) -> None:
         self._wire = HALF_DTYPES.get(wire_dtype)
-        self._buffers: dict[int, tuple[torch.Tensor | None, torch.Tensor]] = {}
+        self._buffers: dict[int, tuple[Tensor | None, Tensor]] = {}
         self._stream: torch.cuda.Stream | None = None
 
-    def start_copy_to_host(self, index: int, bucket: torch.Tensor) -> HostStagedBucket:
+    def start_copy_to_host(self, index: int, bucket: Tensor) -> HostStagedBucket:
         """Start an asynchronous copy of a gradient bucket from the GPU to host memory. Local.
 
         Call it in the thread that computed the bucket. A CPU bucket is not copied.
@@ -64,7 +65,7 @@ class GpuToHostBucketCopier:
 class _CpuGradientBucket:
     """A gradient bucket that is already on the CPU, and so is all-reduced without any copies."""
 
-    def __init__(self, bucket: torch.Tensor) -> None:
+    def __init__(self, bucket: Tensor) -> None:
         self._bucket = bucket
 
     def all_reduce(self, allreduce: CpuBucketAllreduce) -> None:
@@ -81,11 +82,7 @@ class _CudaGradientBucket:
     """
 
     def __init__(
-        self,
-        bucket: torch.Tensor,
-        rounded: torch.Tensor | None,
-        on_host: torch.Tensor,
-        stream: torch.cuda.Stream,
+        self, bucket: Tensor, rounded: Tensor | None, on_host: Tensor, stream: torch.cuda.Stream
     ) -> None:
         self._bucket, self._rounded, self._on_host = bucket, rounded, on_host
         self._stream = stream

@@ -31,6 +31,8 @@ from hpctrain.transport.io_progress_detection import exclude_threads_from_monito
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 
+_Ranks = tuple[int, ...]
+
 _FUSION_ENV = "HOROVOD_FUSION_THRESHOLD"
 _CYCLE_ENV = "HOROVOD_CYCLE_TIME"
 _CYCLE_MS = "0.1"
@@ -45,9 +47,9 @@ class _HorovodState:
     All rank numbers are those of the world communicator.
     """
 
-    ranks: tuple[int, ...] = ()
+    ranks: _Ranks = ()
     """The ranks on which hpctrain started it; empty if hpctrain did not."""
-    sets: ClassVar[dict[tuple[int, ...], Any]] = {}
+    sets: ClassVar[dict[_Ranks, Any]] = {}
     """The registered process sets, keyed by their ranks."""
     dynamic_sets = False
     """True if process sets can be added at run time; such a Horovod cannot be restarted."""
@@ -86,13 +88,13 @@ class HorovodReducer:
         stall_check_s: float | None = 60.0,
         device: torch.device = _CPU,
     ) -> None:
-        self._mpi_fallback: MpiReducer | None = None
+        self._fallback: MpiReducer | None = None
         self._current = -1
         self.completed = 0
         """The number of all-reduces that Horovod completed in the last step."""
         if wire_dtype == "bfloat16":
-            self._mpi_fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
-            self.algorithm = f"{self._mpi_fallback.algorithm} (by mpi4py: Horovod has no bfloat16)"
+            self._fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
+            self.algorithm = f"{self._fallback.algorithm} (by mpi4py: Horovod has no bfloat16)"
             return
         self._comm = comm
         self._half = wire_dtype == "float16"
@@ -132,20 +134,16 @@ class HorovodReducer:
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none."""
-        return (
-            self._current if self._mpi_fallback is None else self._mpi_fallback.awaited_bucket_index
-        )
+        return self._current if self._fallback is None else self._fallback.awaited_bucket_index
 
     def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
-        if self._mpi_fallback is not None:
-            self._mpi_fallback.start_bucket_reduce(index, bucket)
+        if self._fallback is not None:
+            self._fallback.start_bucket_reduce(index, bucket)
             return
         self._order.check_next_bucket(index, bucket)
-        wire = (
-            cast_to_cached_buffer(self._wires, index, bucket, torch.float16)
-            if self._half
-            else bucket
-        )
+        wire = bucket
+        if self._half:
+            wire = cast_to_cached_buffer(self._wires, index, bucket, torch.float16)
         name = f"{self._id}.{index}:{self._order.names[index]}"
         hvd = self._hvd
         handle = hvd.allreduce_async_(wire, name=name, op=hvd.Sum, process_set=self._set)
@@ -155,8 +153,8 @@ class HorovodReducer:
         self._comm.ledger.add(intra=intra, inter=inter, source="formula")
 
     def wait_for_all_buckets(self) -> None:
-        if self._mpi_fallback is not None:
-            self._mpi_fallback.wait_for_all_buckets()
+        if self._fallback is not None:
+            self._fallback.wait_for_all_buckets()
             return
         with time_communication(self._comm.ledger):
             for index, (handle, bucket, wire) in enumerate(self._started):
@@ -173,8 +171,8 @@ class HorovodReducer:
         self._order.reset_for_next_step()
 
     def close(self) -> None:
-        if self._mpi_fallback is not None:
-            self._mpi_fallback.close()
+        if self._fallback is not None:
+            self._fallback.close()
         elif self._open and not self._started:
             self._open = False
             _HorovodState.open_reducers -= 1
@@ -220,10 +218,7 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
 
 
 def _init_horovod(
-    hvd: ModuleType,
-    ranks: tuple[int, ...],
-    sets: Sequence[tuple[int, ...]],
-    stall_check_s: float | None,
+    hvd: ModuleType, ranks: _Ranks, sets: Sequence[_Ranks], stall_check_s: float | None
 ) -> None:
     """Start Horovod on these ranks, with these process sets. Collective over `ranks`."""
     world = _world_comm()
@@ -241,9 +236,8 @@ def _init_horovod(
     if _HorovodState.dynamic_sets:
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
     created = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
-    with (
-        exclude_threads_from_monitor()
-    ):  # without `comm`, a restart keeps the ranks of the last start
+    # Without `comm`, a restart keeps the ranks of the last start.
+    with exclude_threads_from_monitor():
         hvd.init(comm=list(ranks), process_sets=list(created.values()))
     _HorovodState.ranks = ranks
     _HorovodState.sets.clear()
@@ -264,7 +258,7 @@ def _shutdown_horovod_if_unused(hvd: ModuleType) -> None:
         _HorovodState.sets.clear()
 
 
-def _find_process_set(hvd: ModuleType, ranks: tuple[int, ...]) -> Any:
+def _find_process_set(hvd: ModuleType, ranks: _Ranks) -> Any:
     """Return the running Horovod's process set of these ranks, or None. Local."""
     by_script = not _HorovodState.ranks and hvd.size() == len(ranks) == _world_comm().size
     if by_script or ranks == _HorovodState.ranks:

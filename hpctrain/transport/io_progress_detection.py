@@ -91,10 +91,8 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
     pages = int((folder / "statm").read_text().split()[1])
     children: list[str] = []
     for thread in (folder / "task").iterdir():
-        is_main = thread.name == folder.name
-        with suppress(
-            *() if is_main else (FileNotFoundError, ProcessLookupError)
-        ):  # it may have ended
+        ignored = () if thread.name == folder.name else (FileNotFoundError, ProcessLookupError)
+        with suppress(*ignored):  # any thread but the main one may have ended
             children += (thread / "children").read_text().split()
             if thread.name != caller and thread.name not in _IGNORED_THREADS:
                 read += int((thread / "io").read_text().split()[1])

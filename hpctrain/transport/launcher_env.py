@@ -18,7 +18,7 @@ LauncherFamily = Literal["openmpi", "pals", "mpich", "pmix", "slurm", "none"]
 
 
 @dataclass(frozen=True)
-class _LauncherEnvNames:
+class _LauncherVars:
     """Names of the environment variables in which one launcher passes rank and world size."""
 
     family: LauncherFamily
@@ -29,20 +29,18 @@ class _LauncherEnvNames:
 
 
 _LAUNCHERS = (
-    _LauncherEnvNames(
+    _LauncherVars(
         "openmpi",
         "Open MPI's mpirun",
         "OMPI_COMM_WORLD_RANK",
         "OMPI_COMM_WORLD_SIZE",
         "OMPI_COMM_WORLD_LOCAL_RANK",
     ),
-    _LauncherEnvNames(
-        "pals", "PALS mpiexec (Cray)", "PALS_RANKID", "PMI_SIZE", "PALS_LOCAL_RANKID"
-    ),
-    _LauncherEnvNames("mpich", "MPICH's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
+    _LauncherVars("pals", "PALS mpiexec (Cray)", "PALS_RANKID", "PMI_SIZE", "PALS_LOCAL_RANKID"),
+    _LauncherVars("mpich", "MPICH's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
     # The step's size, not the job's: a batch script itself has SLURM_NTASKS but is one process.
-    _LauncherEnvNames("slurm", "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
-    _LauncherEnvNames("pmix", "a PMIx launcher", "PMIX_RANK", "", ""),
+    _LauncherVars("slurm", "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
+    _LauncherVars("pmix", "a PMIx launcher", "PMIX_RANK", "", ""),
 )
 _LOCAL_RANK_ENVS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
 _JOB_ID_ENVS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")

@@ -58,12 +58,11 @@ class MpiReducer:
         self._staging = GpuToHostBucketCopier(wire_dtype)
         self._pending: list[HostStagedBucket] = []
         self._progress = Condition()
-        self._main = _AllreduceWorker(comm, wire_dtype, scatter, self._progress)
+        worker_args = comm, wire_dtype, scatter, self._progress
+        self._main = _AllreduceWorker(*worker_args)
         """The worker that runs in the calling thread."""
         count = min(_N_WORKERS, len(names) - 1) if comm.any_thread else 0
-        self._workers = [
-            _AllreduceWorker(comm, wire_dtype, scatter, self._progress) for _ in range(count)
-        ]
+        self._workers = [_AllreduceWorker(*worker_args) for _ in range(count)]
         self._main_tasks: list[tuple[int, HostStagedBucket]] = []
         """Buckets that the calling thread reduces in `wait_for_all_buckets`."""
         for worker in self._workers:
@@ -102,12 +101,12 @@ class MpiReducer:
         self._order.reset_for_next_step()
         for worker in (self._main, *self._workers):
             worker.n_done = 0
-            self._collect_worker_bytes_sent(worker)
+            worker.ledger.move_bytes_to(self._ledger)
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
         with time_communication(self._ledger):
             self._main.allreduce.all_gather(vectors)
-        self._collect_worker_bytes_sent(self._main)
+        self._main.ledger.move_bytes_to(self._ledger)
 
     def close(self) -> None:
         for worker in self._workers:
@@ -119,14 +118,6 @@ class MpiReducer:
         done = sum(worker.n_done for worker in self._workers)
         queued = len(self._pending) - len(self._main_tasks)
         return done == queued or any(worker.error for worker in self._workers)
-
-    def _collect_worker_bytes_sent(self, worker: _AllreduceWorker) -> None:
-        """Move the count of bytes that a worker thread sent into the rank's traffic totals."""
-        counter = worker.ledger
-        self._ledger.add(
-            intra=counter.bytes_sent_intra, inter=counter.bytes_sent_inter, source=counter.source
-        )
-        counter.bytes_sent_intra = counter.bytes_sent_inter = 0
 
 
 class _AllreduceWorker:

@@ -28,6 +28,8 @@ from hpctrain.transport.half_allreduce import (
 )
 from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address
 
+_RankGroups = Sequence[Sequence[int]]
+
 FOREIGN_GROUP = "taken"
 """Status of a default process group that hpctrain did not create for these ranks."""
 _RENDEZVOUS_TIMEOUT_S = 1800.0
@@ -100,8 +102,7 @@ class NcclReducer:
         if self._device is not None:
             # A new thread defaults to GPU 0, where querying the work would create a context.
             torch.cuda.set_device(self._device)
-        pending = (i for i, work in enumerate(self._works) if not work.is_completed())
-        return next(pending, -1)
+        return next((i for i, work in enumerate(self._works) if not work.is_completed()), -1)
 
     def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
         self._order.check_next_bucket(index, bucket)
@@ -148,9 +149,7 @@ class NcclReducer:
                     self._all_gather_padded(vector)
                 self._count_ring_bytes_sent(vector, phases=1)
 
-    def make_two_level_collectives(
-        self, groups: Sequence[Sequence[int]]
-    ) -> NcclTwoLevelCollectives:
+    def make_two_level_collectives(self, groups: _RankGroups) -> NcclTwoLevelCollectives:
         """Create the process groups for a hierarchical reduction over groups of ranks.
 
         There is one within each of the equally large `groups`, and one across them for each local
@@ -217,7 +216,7 @@ class NcclTwoLevelCollectives:
         timeout_s: Timeout of the collectives; new groups do not inherit the default group's.
     """
 
-    def __init__(self, rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> None:
+    def __init__(self, rank: int, groups: _RankGroups, timeout_s: float) -> None:
         self._intra_group = _create_subgroups(rank, groups, timeout_s)
         self._inter_group = _create_subgroups(rank, list(zip(*groups, strict=True)), timeout_s)
         self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
@@ -256,9 +255,7 @@ class NcclTwoLevelCollectives:
         return gathered
 
 
-def _create_subgroups(
-    rank: int, groups: Sequence[Sequence[int]], timeout_s: float
-) -> dist.ProcessGroup:
+def _create_subgroups(rank: int, groups: _RankGroups, timeout_s: float) -> dist.ProcessGroup:
     """Create a process group for each list of ranks, and return this rank's. Collective.
 
     torch requires every rank to take part in creating every group.
@@ -285,10 +282,8 @@ def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -
     store = _create_tcp_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
     with nccl_network.detect_network_from_nccl_log() if detect else nullcontext():
-        timeout = timedelta(seconds=timeout_s)
-        dist.init_process_group(
-            backend, store=store, rank=comm.rank, world_size=comm.size, timeout=timeout
-        )
+        rank, size, timeout = comm.rank, comm.size, timedelta(seconds=timeout_s)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
         _warm_up_process_group(dist.group.WORLD)
     return store
 
@@ -370,7 +365,7 @@ def _release_process_group(group: dist.ProcessGroup | None) -> None:
 
 def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
-    timeout = timedelta(seconds=timeout_s)
+    size, timeout = comm.size, timedelta(seconds=timeout_s)
     host, problem = find_rank0_address(comm)
     if problem:
         raise BackendError(
@@ -380,14 +375,12 @@ def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
         )
     if comm.rank == 0:
         # Port 0: the system picks a free one; nobody has joined yet, so do not wait for them.
-        store = TCPStore(
-            host, 0, comm.size, is_master=True, timeout=timeout, wait_for_workers=False
-        )
+        store = TCPStore(host, 0, size, is_master=True, timeout=timeout, wait_for_workers=False)
         comm.broadcast_json(store.port)
         return store
     port = comm.broadcast_json(None)
     try:
-        return TCPStore(host, port, comm.size, is_master=False, timeout=timeout)
+        return TCPStore(host, port, size, is_master=False, timeout=timeout)
     except (RuntimeError, OSError) as error:
         raise BackendError(
             f"rank {comm.rank} on {comm.topology.hosts[comm.rank]} cannot reach rank 0's store at "

@@ -20,6 +20,8 @@ from hpctrain.transport.topology import Topology, labels_to_dense_ids
 if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator  # which loads NumPy
 
+_RuleOrGroups = str | Sequence[Sequence[int]]
+
 _ADDRESS, _PATTERN, _NODE = "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN", "SLURMD_NODENAME"
 
 
@@ -42,9 +44,8 @@ class SlurmTopologyAddress:
 
         Local.
         """
-        return SlurmTopologyAddress(
-            host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, "")
-        )
+        node, address, pattern = (env.get(name, "") for name in (_NODE, _ADDRESS, _PATTERN))
+        return SlurmTopologyAddress(host, node, address, pattern)
 
     def parse_switches_and_node(self) -> tuple[tuple[str, ...], str]:
         """Split SLURM's topology address into network switch names and the node name. Local.
@@ -139,15 +140,12 @@ def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, 
                     "not overlap"
                 )
             group_of[rank] = number
-    missing = [rank for rank in range(size) if rank not in group_of]
-    if missing:
-        raise UsageError(
-            f"no group has rank(s) {', '.join(map(str, missing))}; every rank needs one"
-        )
+    if missing := ", ".join(str(rank) for rank in range(size) if rank not in group_of):
+        raise UsageError(f"no group has rank(s) {missing}; every rank needs one")
     return tuple(group_of[rank] for rank in range(size))
 
 
-def check_rank_groups_config(groups: str | Sequence[Sequence[int]]) -> None:
+def check_rank_groups_config(groups: _RuleOrGroups) -> None:
     """Validate the `topology.groups` setting, which divides the ranks into groups. Local.
 
     The hardware is not known yet, so this checks only that the value could be valid on some
@@ -172,9 +170,7 @@ class HardwareHierarchy:
     """The NUMA domain that each rank is bound to, or None if it is not bound to one."""
 
     @staticmethod
-    def gather_from_all_ranks(
-        comm: Communicator, environment: Mapping[str, str]
-    ) -> HardwareHierarchy:
+    def gather_from_all_ranks(comm: Communicator, env: Mapping[str, str]) -> HardwareHierarchy:
         """Find the network switches, node and NUMA domain of every rank. Collective.
 
         Each rank reads its SLURM variables and CPU affinity, and these are all-gathered.
@@ -182,11 +178,10 @@ class HardwareHierarchy:
         The result is identical on all ranks.
         """
         topology = comm.topology
-        address = SlurmTopologyAddress.from_env(topology.hosts[comm.rank], environment)
+        address = SlurmTopologyAddress.from_env(topology.hosts[comm.rank], env)
         gathered = comm.allgather_json((asdict(address), current_numa_domain()))
-        switches = resolve_switch_paths(
-            [SlurmTopologyAddress(**fields) for fields, _ in gathered], topology
-        )
+        addresses = [SlurmTopologyAddress(**fields) for fields, _ in gathered]
+        switches = resolve_switch_paths(addresses, topology)
         return HardwareHierarchy(topology, switches, tuple(domain for _, domain in gathered))
 
     @staticmethod
@@ -197,13 +192,10 @@ class HardwareHierarchy:
         """
         size = nodes * ranks_per_node
         topology = Topology.from_node_labels([rank // ranks_per_node for rank in range(size)])
-        return HardwareHierarchy(
-            topology, NetworkSwitchPaths(None, "the job has not started"), (None,) * size
-        )
+        switches = NetworkSwitchPaths(None, "the job has not started")
+        return HardwareHierarchy(topology, switches, (None,) * size)
 
-    def group_id_per_rank(
-        self, scope: str, groups: str | Sequence[Sequence[int]]
-    ) -> tuple[int, ...]:
+    def group_id_per_rank(self, scope: str, groups: _RuleOrGroups) -> tuple[int, ...]:
         """Divide the ranks into groups as `scope` says, and return each rank's group number. Local.
 
         "rank" puts every rank in a group of its own, a level such as "node" groups by hardware, and
@@ -242,10 +234,8 @@ class HardwareHierarchy:
         if rule == "switch":
             paths = self.switches.paths
             if paths is None or not all(paths):
-                reason = self.switches.reason or "not every node has a switch"
-                raise UsageError(
-                    f'groups by "switch": {reason}; use node, nodes:N, world or size:N'
-                )
+                why = self.switches.reason or "not every node has a switch"
+                raise UsageError(f'groups by "switch": {why}; use node, nodes:N, world or size:N')
             return labels_to_dense_ids(paths)
         unit, _, number = rule.partition(":")
         indices = {"size": range(topology.size), "nodes": topology.node_of}.get(unit)

@@ -76,9 +76,7 @@ class NodeFailureDetector:
                 self._accept_node_connections(server, token, count, hosts)
         self.note = next(filter(None, problems), self.note)
         if self._peers:
-            threading.Thread(
-                target=self._monitor_node_connections, name="node watch", daemon=True
-            ).start()
+            threading.Thread(target=self._monitor_peers, name="node watch", daemon=True).start()
 
     def close(self) -> None:
         """Close the TCP keepalive connections and stop reporting failed nodes, at exit. Local."""
@@ -122,7 +120,7 @@ class NodeFailureDetector:
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, NODE_TIMEOUT_S // _KEEPALIVE_S - 1)
         self._peers[peer] = host
 
-    def _monitor_node_connections(self) -> None:
+    def _monitor_peers(self) -> None:
         """Watch the TCP connections to other nodes for failures, until all are closed or lost.
 
         Runs in a background thread.

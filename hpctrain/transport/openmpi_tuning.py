@@ -124,14 +124,13 @@ def choose_mca_params(
     title = f"Open MPI {version[1]}.{version[2]}"
     if int(version[1]) not in (4, 5):
         return OpenMpiTuning({}, {}, f"library default ({title})")
-    others = _tcp_eager_limit_params(environ, conf_files)
+    others = _eager_limit_params(environ, conf_files)
     others |= _exclude_bridges_params(bridges, environ, conf_files)
     if memory:
         others |= _shm_dir_params(memory, version[1], environ, conf_files)
     if version[1] == "5":
-        others |= _disable_one_sided_params(environ, conf_files)
-    set_by_site = sorted(name for name in environ if name.startswith("OMPI_MCA_coll"))
-    if set_by_site:
+        others |= _no_one_sided_params(environ, conf_files)
+    if set_by_site := sorted(name for name in environ if name.startswith("OMPI_MCA_coll")):
         shown = ", ".join(f"{name}={environ[name]}" for name in set_by_site)
         return OpenMpiTuning({}, others, f"as the site set it ({title}: {shown})")
     for path in conf_files:
@@ -261,13 +260,11 @@ def _shm_dir_params(
     return {
         f"OMPI_MCA_{name}_backing_directory": str(memory)
         for name in names
-        if not _is_mca_param_already_set(f"{name}_backing_directory", environ, conf_files)
+        if not _is_param_set(f"{name}_backing_directory", environ, conf_files)
     }
 
 
-def _disable_one_sided_params(
-    environ: Mapping[str, str], conf_files: Sequence[Path]
-) -> dict[str, str]:
+def _no_one_sided_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
     """Return the variables that disable Open MPI 5's unused inter-node one-sided components.
 
     hpctrain's windows live in shared memory. Where UCX does not work it prints an error for each of
@@ -278,18 +275,16 @@ def _disable_one_sided_params(
     return {
         f"OMPI_MCA_{name}": exclusion
         for name, exclusion in unused.items()
-        if not _is_mca_param_already_set(name, environ, conf_files)
+        if not _is_param_set(name, environ, conf_files)
     }
 
 
-def _tcp_eager_limit_params(
-    environ: Mapping[str, str], conf_files: Sequence[Path]
-) -> dict[str, str]:
+def _eager_limit_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
     """Return environment variables that raise Open MPI's size limit for eager TCP sends.
 
     The result is empty if the site has already set these TCP sizes.
     """
-    if _is_mca_param_already_set("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
+    if _is_param_set("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
         return {}
     names = [f"OMPI_MCA_btl_tcp_{name}" for name in ("eager_limit", "max_send_size")]
     return dict.fromkeys(names, str(EAGER_BYTES + _HEADER_BYTES))
@@ -302,18 +297,15 @@ def _exclude_bridges_params(
 
     The result is empty if the site has already chosen the TCP interfaces.
     """
-    if not bridges or _is_mca_param_already_set("btl_tcp_if_(in|ex)clude", environ, conf_files):
+    if not bridges or _is_param_set("btl_tcp_if_(in|ex)clude", environ, conf_files):
         return {}
     return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_DEFAULT_EXCLUDES, *bridges])}
 
 
-def _is_mca_param_already_set(
-    parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]
-) -> bool:
+def _is_param_set(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
     """Return whether the environment or a file sets an MCA parameter that matches a regex."""
-    return any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ) or any(
-        _find_mca_param_line(parameter, path) for path in conf_files
-    )
+    in_environ = any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ)
+    return in_environ or any(_find_mca_param_line(parameter, path) for path in conf_files)
 
 
 def _find_mca_param_line(parameter: str, path: Path) -> str:

@@ -58,10 +58,8 @@ def own_hostname_and_ips(name: str | None = None) -> list[str]:
     if configured := os.environ.get(HOST_ENV):
         return [interfaces.get(configured, configured)]
     excluded = {"lo", *find_virtual_bridges()}
-    return [
-        name or socket.gethostname(),
-        *(address for interface, address in interfaces.items() if interface not in excluded),
-    ]
+    ips = [address for interface, address in interfaces.items() if interface not in excluded]
+    return [name or socket.gethostname(), *ips]
 
 
 def _interface_addresses() -> dict[str, str]:

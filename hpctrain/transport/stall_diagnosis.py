@@ -109,17 +109,14 @@ def diagnose_stall(
         for rank, beat in enumerate(heartbeats)
         if beat.status is not None and beat.status.waits and not silent[rank]
     }
-    stalled_s = min(beat.seconds_since_progress for beat in heartbeats)
+    idle_s = [beat.seconds_since_progress for beat in heartbeats]
+    stalled_s = min(idle_s)
     if asynchronous and any(beat.status and beat.status.step >= 0 for beat in heartbeats):
-        busy = [
-            beat.seconds_since_progress for rank, beat in enumerate(heartbeats) if rank not in waits
-        ]
+        busy = [seconds for rank, seconds in enumerate(idle_s) if rank not in waits]
         stalled_s = max([stalled_s, *busy])
     if stalled_s < warn_s:
         return None
-    stalled = [
-        rank for rank, beat in enumerate(heartbeats) if beat.seconds_since_progress >= warn_s
-    ]
+    stalled = [rank for rank, seconds in enumerate(idle_s) if seconds >= warn_s]
     furthest = max(((waits[r].step, waits[r].bucket) for r in stalled if r in waits), default=None)
     waiting: dict[tuple[str, int], list[int]] = defaultdict(list)
     missing: list[int] = []
@@ -134,13 +131,13 @@ def diagnose_stall(
     if len(stalled) < len(heartbeats):
         lines[0] += f" on {len(stalled)} of {len(heartbeats)} ranks"
     for (where, bucket), ranks in waiting.items():
-        since_s = max(heartbeats[rank].seconds_since_progress for rank in ranks)
+        since_s = max(idle_s[rank] for rank in ranks)
         position = where + _format_bucket_label(bucket, bucket_names)
         lines.append(f"  waiting: {format_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
         lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
     for rank in missing:
-        lines.append(f"  {_describe_missing_rank(rank, heartbeats[rank], silent[rank], hosts)}")
+        lines.append(f"  {_describe_missing(rank, heartbeats[rank], silent[rank], hosts)}")
     if not missing:
         lines.append("  no rank is missing: the network or the communication library has stalled")
     elif not waiting and len(heartbeats) > 1:
@@ -149,9 +146,7 @@ def diagnose_stall(
     return StallReport("\n".join(lines), stalled_s, key)
 
 
-def _describe_missing_rank(
-    rank: int, beat: LastHeartbeat, silent: bool, hosts: Sequence[str]
-) -> str:
+def _describe_missing(rank: int, beat: LastHeartbeat, silent: bool, hosts: Sequence[str]) -> str:
     label = f"{'missing: ' if len(hosts) > 1 else ''}rank {rank} ({hosts[rank]})"
     status = beat.status
     if status is None:

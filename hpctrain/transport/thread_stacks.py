@@ -75,9 +75,8 @@ def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bo
     if uses_ddp and stack and _module_name(stack[0]) in _DDP_MODULES:
         return True, line
     if any(_module_name(frame) == _BACKWARD_MODULE for frame in stack):
-        python_threads = {
-            t.ident for t in threading.enumerate() if not isinstance(t, threading._DummyThread)
-        }
+        threads = threading.enumerate()
+        python_threads = {t.ident for t in threads if not isinstance(t, threading._DummyThread)}
         for ident in stacks.keys() - python_threads:
             if (hook := _find_comm_call_in_stack(stacks[ident]))[0]:
                 return hook

@@ -117,10 +117,8 @@ class Topology:
 
         hop = (self.node_of[rank] - root_node) % self.n_nodes
         leader = leader_at(hop)
-        chain = [
-            leader,
-            *(other for other in self.ranks_on_node(self.node_of[rank]) if other != leader),
-        ]
+        others = [other for other in self.ranks_on_node(self.node_of[rank]) if other != leader]
+        chain = [leader, *others]
         index = chain.index(rank)
         destinations = []
         if rank == leader and hop + 1 < self.n_nodes:

@@ -320,15 +320,13 @@ class Watchdog:
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._startup_phase()
-            if (
-                self._activity.did_io_or_cpu_work() and not waits
-            ):  # waiting in MPI may spin on a CPU
+            # Waiting in MPI may spin on a CPU.
+            if self._activity.did_io_or_cpu_work() and not waits:
                 self._progress_at_s = time.monotonic()
         bucket = self._bucket()
         bucket = self._bucket_index if bucket < 0 else bucket
-        return RankProgressStatus(
-            step, phase, bucket, time.monotonic() - self._progress_at_s, waits, at
-        )
+        idle_s = time.monotonic() - self._progress_at_s
+        return RankProgressStatus(step, phase, bucket, idle_s, waits, at)
 
     def _send_heartbeat_message(self, rank: int, payload: bytes) -> None:
         self._mailbox.post(rank, np.frombuffer(payload, np.uint8))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import queue
-import threading
 import time
 from collections.abc import Iterator
+from threading import Event, Thread
 
 import torch
 
@@ -72,13 +72,11 @@ class BucketPipeline:
         self._active: list[_BucketCommunication] = []
         self._deferred: list[tuple[int, BucketTask]] = []
         self._queue: queue.SimpleQueue[tuple[int, BucketTask] | bool] = queue.SimpleQueue()
-        self._drained = threading.Event()
+        self._drained = Event()
         self._error: BaseException | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
         if threaded:
-            self._thread = threading.Thread(
-                target=self._background_thread_loop, name="top-k buckets", daemon=True
-            )
+            self._thread = Thread(target=self._thread_loop, name="top-k buckets", daemon=True)
             self._thread.start()
 
     def start(self, index: int, task: BucketTask) -> None:
@@ -119,7 +117,7 @@ class BucketPipeline:
                 self._thread.join()
             self._thread = None
 
-    def _background_thread_loop(self) -> None:
+    def _thread_loop(self) -> None:
         """Run the background thread, which starts and polls the gradient buckets' communication.
 
         Besides tasks, its queue may hold True (complete all running tasks) or False (exit).

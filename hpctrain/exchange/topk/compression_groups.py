@@ -90,10 +90,7 @@ class CompressionGroups:
 
         `seconds`, the time spent waiting for the communication, is added too.
         """
-        sent = self.ledger
-        intra, inter = sent.bytes_sent_intra, sent.bytes_sent_inter
-        ledger.add(intra=intra, inter=inter, seconds=seconds, source=sent.source)
-        sent.bytes_sent_intra = sent.bytes_sent_inter = 0
+        self.ledger.move_bytes_to(ledger, seconds)
 
 
 class NodeSharedMemory:
@@ -335,9 +332,7 @@ class TopkGradientShards:
         self._reports = [part.view(np.float64).reshape(-1, _REPORT_COLUMNS) for part in reports]
         if self._on_host:
             context.flat.place_gradients(torch.from_numpy(self._gradients[groups.intra_comm.rank]))
-        self.by_bucket = [
-            [self._build_grad_shard(p, i) for i, p in enumerate(row)] for row in plans
-        ]
+        self.by_bucket = [[self._build_shard(p, i) for i, p in enumerate(row)] for row in plans]
         index = groups.shard_id
         self.local = [None if index is None else shards[index] for shards in self.by_bucket]
         """This rank's shard of each bucket; None on a rank without a shard."""
@@ -553,7 +548,7 @@ class TopkGradientShards:
         self.by_bucket, self.local, self._gradients, self._reports = [], [], [], []
         self.memory.close()
 
-    def _build_grad_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
+    def _build_shard(self, plan: ShardLayout, shard_id: int) -> GradientShard:
         groups, where = self.groups, slice(plan.start, plan.stop)
         is_local = shard_id == groups.shard_id
         inbox = self.memory.slices[shard_id][plan.inbox]

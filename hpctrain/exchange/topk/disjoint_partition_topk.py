@@ -50,9 +50,8 @@ class DisjointPartitionTopk(SparseCollective):
         """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
         part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
         index_bytes = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
-        return size * (
-            index_bytes + SparseEncoding("none", coding.value).message_nbytes(part, k_part)
-        )
+        value_bytes = SparseEncoding("none", coding.value).message_nbytes(part, k_part)
+        return size * (index_bytes + value_bytes)
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:

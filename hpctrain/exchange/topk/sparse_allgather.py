@@ -20,12 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import (
-    SparseEncoding,
-    SparseMessageBuffer,
-    SparseMessageHeader,
-    split_into_slots,
-)
+from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
 from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -194,7 +189,7 @@ class SparseAllgather(SparseCollective):
         self._received = self._inbox[: self._size * nbytes]
         self._outbox = np.zeros(nbytes, np.uint8)
         self._slots = split_into_slots(self._received, self._size, self._n, k, self._coding)
-        self._out_slot = SparseMessageBuffer(self._outbox, self._n, k, self._coding)
+        (self._out_slot,) = split_into_slots(self._outbox, 1, self._n, k, self._coding)
 
     def exchange(
         self,

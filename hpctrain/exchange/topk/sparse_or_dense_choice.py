@@ -238,9 +238,8 @@ class TopkCountScheduler:
             return 0
         region = slice(None, None, max(1, feedback.n // _MAX_SAMPLES))
         yield from feedback.prefetch_accumulator_sample(region)
-        return self._tuner.propose_topk_count(
-            np.abs(feedback.sample_accumulator(region)), feedback.n
-        )
+        magnitudes = np.abs(feedback.sample_accumulator(region))
+        return self._tuner.propose_topk_count(magnitudes, feedback.n)
 
     def adopt_proposed_counts(self, proposed_k: np.ndarray, compute_s: float) -> None:
         """Set the next step's top-k sizes to the mean of the sizes that the nodes proposed.

@@ -23,12 +23,7 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import (
-    SparseEncoding,
-    SparseMessageBuffer,
-    SparseMessageHeader,
-    split_into_slots,
-)
+from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
 from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
 from hpctrain.exchange.topk.sparse_allgather import CombinedHeader, SparseCollective
 from hpctrain.state import StridedRange
@@ -57,9 +52,8 @@ class SparseReduceScatter(SparseCollective):
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed to all-gather up to `k` summed elements."""
-        return size * coding.message_nbytes(
-            BlockCyclicPartition(n, size).part_length(0), -(-k // size)
-        )
+        part_length = BlockCyclicPartition(n, size).part_length(0)
+        return size * coding.message_nbytes(part_length, -(-k // size))
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
@@ -77,7 +71,7 @@ class SparseReduceScatter(SparseCollective):
         self._received = self._inbox[: size * nbytes]
         self._results = split_into_slots(self._received, size, n, self._k_out, coding)
         self._outbox = np.zeros(nbytes, np.uint8)
-        self._out_slot = SparseMessageBuffer(self._outbox, n, self._k_out, coding)
+        (self._out_slot,) = split_into_slots(self._outbox, 1, n, self._k_out, coding)
         self._capacity = min(n, k, int(np.ceil(k / size + 4 * np.sqrt(k / size))))
         if self._rank is not None:
             nbytes = size * coding.message_nbytes(n, self._capacity)
@@ -138,7 +132,7 @@ class SparseReduceScatter(SparseCollective):
             return pending_N, ()
         if self._has_snapshot and self._undo_log:
             pending_N = pending_N.copy()
-            _revert_residual_changes(pending_N, self._undo_log)
+            _revert_changes(pending_N, self._undo_log)
         parts, stop = self.partition, start + self.partition.n
         stride = parts.block * parts.parts
         span = StridedRange(start + self._rank * parts.block, stop, parts.block, stride)
@@ -163,7 +157,7 @@ class SparseReduceScatter(SparseCollective):
         """
         changes = self._undo_log[self._step_log_start :]
         if parts is None:
-            _revert_residual_changes(self.owner_residual_N, changes)
+            _revert_changes(self.owner_residual_N, changes)
             del self._undo_log[self._step_log_start :]
             return
         assert self._rank is not None
@@ -185,7 +179,7 @@ class SparseReduceScatter(SparseCollective):
 
         All changes since `remember` are reverted. Local.
         """
-        _revert_residual_changes(self.owner_residual_N, self._undo_log)
+        _revert_changes(self.owner_residual_N, self._undo_log)
         self._undo_log = []
 
     def forget(self) -> None:
@@ -221,16 +215,13 @@ class SparseReduceScatter(SparseCollective):
             picked = NO_ENTRIES
         for part, chosen in enumerate(self.partition.group_indices_by_part(picked.indices_K)):
             owned = trim_to_topk(picked.subset(chosen), self._capacity)
-            entries = SparseEntries(
-                self.partition.to_local_indices(owned.indices_K), owned.values_K
-            )
+            positions_K = self.partition.to_local_indices(owned.indices_K)
+            entries = SparseEntries(positions_K, owned.values_K)
             written = self._send_slots[part].encode(step, bucket, entries, header)
             feedback.subtract_sent_values(owned.indices_K, written)
 
 
-def _revert_residual_changes(
-    pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]
-) -> None:
+def _revert_changes(pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]) -> None:
     for positions, values in reversed(changes):
         pending_N[positions] = values
 

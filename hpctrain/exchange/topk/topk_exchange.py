@@ -113,9 +113,8 @@ class TopkExchange(Exchange):
     @property
     def current(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
-        return max(
-            self._pipeline.current, self._reducer.awaited_bucket_index if self._reducer else -1
-        )
+        reducer = self._reducer
+        return max(self._pipeline.current, reducer.awaited_bucket_index if reducer else -1)
 
     def look_ahead(self) -> None:
         """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
@@ -208,13 +207,10 @@ class TopkExchange(Exchange):
             for region, values in zip(unused, before, strict=True):
                 flat.params_P[region] = values
             self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._report)
-            self._metrics |= self._policy.timing_overhead_metrics() | horovod_step_metrics(
-                self._reducer
-            )
-            exchange_s = self._pipeline.task_seconds
-            self._policy.retune_k_and_modes(
-                self._report.proposed_k, self._exposed_s, exchange_s, apply_s
-            )
+            self._metrics |= self._policy.timing_overhead_metrics()
+            self._metrics |= horovod_step_metrics(self._reducer)
+            proposed_k, exchange_s = self._report.proposed_k, self._pipeline.task_seconds
+            self._policy.retune_k_and_modes(proposed_k, self._exposed_s, exchange_s, apply_s)
         if self._policy.sums_use_gradient_memory:
             # Another rank may still be reading a sum from memory that the next backward overwrites.
             self._shards.memory.fence()
@@ -296,7 +292,7 @@ class TopkExchange(Exchange):
                 )
         self.forget()
         self._step = int(state.counters["step"] or 0)
-        self._shards.load_state(state, norm_tracked=_step_measures_residual_norm(self._step - 1))
+        self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._policy.restore_k_and_modes(state.counters)
 
     def _on_bucket_ready(self, bucket: int) -> None:
@@ -305,10 +301,8 @@ class TopkExchange(Exchange):
         With Horovod, only the all-reduce within the node starts here; `finish` does the rest.
         """
         if self._reducer:
-            region = self._buckets[bucket]
-            self._reducer.start_bucket_reduce(
-                bucket, self._flat.grads_P[region.start : region.stop]
-            )
+            start, stop = self._buckets[bucket].start, self._buckets[bucket].stop
+            self._reducer.start_bucket_reduce(bucket, self._flat.grads_P[start:stop])
         else:
             self._enqueue_bucket_communication(bucket)
 
@@ -336,9 +330,7 @@ class TopkExchange(Exchange):
         feedback, phases, every = shard.feedback, self._groups.phase_comms, self._config.xi_every
         xi = [0.0, 0.0]
         step, selector = self._step, self._selector
-        feedback.begin_step(
-            lr, self._clip, track_norm=_step_measures_residual_norm(step), step=step
-        )
+        feedback.begin_step(lr, self._clip, track_norm=_step_tracks_norm(step), step=step)
         if self._policy.is_dense[bucket] or shard.sparse is None:
             yield from feedback.prefetch_full_accumulator()
             outcome = shard.dense_allreduce(feedback, phases[-1])
@@ -386,7 +378,7 @@ class TopkExchange(Exchange):
                     part.mul_(1.0 - self._lr * self._weight_decay)
 
 
-def _step_measures_residual_norm(step: int) -> bool:
+def _step_tracks_norm(step: int) -> bool:
     """Return True if the error-feedback residual's norm is computed in this step, for logging.
 
     The next step's messages carry the value to the other ranks.

@@ -139,11 +139,10 @@ def get_mpi_info() -> dict[str, str]:
         MPI.THREAD_SERIALIZED: "serialized",
         MPI.THREAD_MULTIPLE: "multiple",
     }
-    problem = _MpiState.heartbeat.note if _MpiState.heartbeat else ""
+    note = _MpiState.heartbeat.note if _MpiState.heartbeat else ""
+    lost_node = f"noticed by the launcher alone: {note}" if note else f"after {NODE_TIMEOUT_S} s"
     return {
-        "lost_node": f"noticed by the launcher alone: {problem}"
-        if problem
-        else f"after {NODE_TIMEOUT_S} s",
+        "lost_node": lost_node,
         "mpi_library": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "mpi_standard": ".".join(map(str, MPI.Get_version())),
         "mpi_thread_level": levels[MPI.Query_thread()],

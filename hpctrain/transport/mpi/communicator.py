@@ -145,18 +145,14 @@ class MpiCommunicator(CommunicatorBase):
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
         with time_communication(self.ledger):
             request = self._comm.Iallgather(_as_mpi_buffer(send), _as_mpi_buffer(recv))
-        self._count_collective_bytes(
-            self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size)
-        )
+        self._count_allgather_bytes([send.nbytes] * self.size)
         return MpiRequestHandle(request, self.ledger, send, recv)
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         with time_communication(self.ledger):
             request = self._comm.Ialltoall(_as_mpi_buffer(send), _as_mpi_buffer(recv))
-        self._count_collective_bytes(
-            self.topology.alltoall_bytes(self.rank, send.nbytes // self.size)
-        )
+        self._count_alltoall_bytes(send.nbytes)
         return MpiRequestHandle(request, self.ledger, send, recv)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
@@ -167,7 +163,7 @@ class MpiCommunicator(CommunicatorBase):
             self._comm.Reduce_scatter(flat, shard, counts, MPI.SUM)
             flat[start : start + len(shard)] = shard
         nbytes = [count * buffer.itemsize for count in counts]
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+        self._count_allgather_bytes(nbytes)
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_contiguous_array(buffer)
@@ -176,7 +172,7 @@ class MpiCommunicator(CommunicatorBase):
         starts = [0, *accumulate(nbytes)][:-1]
         with time_communication(self.ledger):
             self._comm.Allgatherv(MPI.IN_PLACE, [as_uint8_view(flat), (nbytes, starts), MPI.BYTE])
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+        self._count_allgather_bytes(nbytes)
 
     def _shard_counts_and_offset(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
         """Return the flattened buffer, every rank's shard length, and this rank's shard offset."""
@@ -192,8 +188,8 @@ class MpiCommunicator(CommunicatorBase):
             starts = [0, *accumulate(counts)]
             gathered = bytearray(starts[-1])
             self._comm.Allgatherv([payload, MPI.BYTE], [gathered, (counts, starts[:-1]), MPI.BYTE])
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, counts))
+        self._count_allgather_bytes([8] * self.size)
+        self._count_allgather_bytes(counts)
         return [bytes(gathered[start:stop]) for start, stop in pairwise(starts)]
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
@@ -224,9 +220,8 @@ class MpiCommunicator(CommunicatorBase):
         if color is None:
             return None
         assert isinstance(comm, MPI.Intracomm)
-        return MpiCommunicator(
-            comm, self.topology.for_rank_subset(members), self.ledger, self.algorithm
-        )
+        topology = self.topology.for_rank_subset(members)
+        return MpiCommunicator(comm, topology, self.ledger, self.algorithm)
 
     def window(self, nbytes: int) -> MpiSharedMemoryWindow:
         from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow
@@ -254,9 +249,8 @@ class MpiCommunicator(CommunicatorBase):
         check_contiguous_array(buffer)
         request = self._comm.Irecv(_as_mpi_buffer(buffer), source, tag)
         self._resource.unmatched -= 1
-        return MpiRequestHandle(
-            request, ledger or self.ledger, buffer, expected_bytes=buffer.nbytes
-        )
+        ledger = ledger or self.ledger
+        return MpiRequestHandle(request, ledger, buffer, expected_bytes=buffer.nbytes)
 
 
 def _as_mpi_buffer(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:

@@ -66,9 +66,8 @@ def run_threads(
             f"node_of {node_of}"
         )
     scheduler = RankThreadScheduler(size, interleave, only_waits=only_waits)
-    group = SharedThreadCommState(
-        scheduler, Topology.from_node_labels(node_of or [0] * size), tuple(range(size))
-    )
+    topology = Topology.from_node_labels(node_of or [0] * size)
+    group = SharedThreadCommState(scheduler, topology, tuple(range(size)))
     results: list[Any] = [None] * size
 
     def run_rank(rank: int) -> None:

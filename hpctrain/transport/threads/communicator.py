@@ -10,13 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import (
-    AsyncMailbox,
-    AsyncOpHandle,
-    ReduceOp,
-    SharedMemoryWindow,
-    TrafficCounter,
-)
+from hpctrain.transport.communicator import AsyncOpHandle, ReduceOp, TrafficCounter
 from hpctrain.transport.communicator_base import (
     CommunicatorBase,
     as_uint8_view,
@@ -27,6 +21,9 @@ from hpctrain.transport.communicator_base import (
 )
 from hpctrain.transport.threads.rank_thread_scheduler import RankThreadScheduler
 from hpctrain.transport.topology import Topology
+
+_Compute = Callable[[list[Any]], Any]
+_Message = tuple[int, np.ndarray]
 
 _RELAY_TAG = -1
 _UFUNCS: dict[ReduceOp, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np.minimum}
@@ -65,6 +62,10 @@ class SharedThreadCommState:
     collectives: dict[int, _PendingCollective] = field(default_factory=dict)
     sends: _Queues = field(default_factory=dict)
     receives: _Queues = field(default_factory=dict)
+
+
+_Placement = dict[int, tuple[SharedThreadCommState, int]]
+"""For each rank of a split, its new group and its rank in that group."""
 
 
 class _SimulatedRequest:
@@ -139,9 +140,7 @@ class ThreadCommunicator(CommunicatorBase):
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
-        self._count_collective_bytes(
-            self.topology.allgather_sent_bytes(self.rank, [send.nbytes] * self.size)
-        )
+        self._count_allgather_bytes([send.nbytes] * self.size)
 
         def gather(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
             parts = [part.reshape(-1).copy() for part, _ in inputs]
@@ -153,9 +152,7 @@ class ThreadCommunicator(CommunicatorBase):
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
-        self._count_collective_bytes(
-            self.topology.alltoall_bytes(self.rank, send.nbytes // self.size)
-        )
+        self._count_alltoall_bytes(send.nbytes)
 
         def exchange(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
             sent = [part.reshape(self.size, -1).copy() for part, _ in inputs]
@@ -198,15 +195,13 @@ class ThreadCommunicator(CommunicatorBase):
         """
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         nbytes = [(stop - start) * buffer.itemsize for start, stop in bounds]
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, nbytes))
+        self._count_allgather_bytes(nbytes)
         return bounds
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         parts: list[bytes] = self.simulate_collective("allgather_bytes", bytes(payload), list)
-        self._count_collective_bytes(self.topology.allgather_sent_bytes(self.rank, [8] * self.size))
-        self._count_collective_bytes(
-            self.topology.allgather_sent_bytes(self.rank, list(map(len, parts)))
-        )
+        self._count_allgather_bytes([8] * self.size)
+        self._count_allgather_bytes(list(map(len, parts)))
         return list(parts)
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
@@ -224,10 +219,8 @@ class ThreadCommunicator(CommunicatorBase):
         return self._start_recv(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> ThreadCommunicator | None:
-        def make_groups(
-            inputs: list[tuple[int | None, int]],
-        ) -> dict[int, tuple[SharedThreadCommState, int]]:
-            placement: dict[int, tuple[SharedThreadCommState, int]] = {}
+        def make_groups(inputs: list[tuple[int | None, int]]) -> _Placement:
+            placement: _Placement = {}
             for chosen in {value for value, _ in inputs if value is not None}:
                 members = [rank for rank, (value, _) in enumerate(inputs) if value == chosen]
                 members.sort(key=lambda rank: (inputs[rank][1], rank))
@@ -245,14 +238,14 @@ class ThreadCommunicator(CommunicatorBase):
         group, rank = assignment
         return ThreadCommunicator(group, rank, self.ledger)
 
-    def window(self, nbytes: int) -> SharedMemoryWindow:
+    def window(self, nbytes: int) -> ThreadSharedMemoryWindow:
         self._check_single_node()
         slices = self.simulate_collective(
             "window", nbytes, lambda ns: [np.zeros(n, np.uint8) for n in ns]
         )
         return ThreadSharedMemoryWindow(self, slices)
 
-    def mailbox(self) -> AsyncMailbox:
+    def mailbox(self) -> ThreadMailbox:
         boxes = self.simulate_collective("mailbox", None, lambda inputs: [deque() for _ in inputs])
         return ThreadMailbox(self, boxes)
 
@@ -270,9 +263,7 @@ class ThreadCommunicator(CommunicatorBase):
         name += f"({op}) of {buffer.size} {buffer.dtype}"
         return self._start_collective(name, buffer, reduce)[0]
 
-    def simulate_collective(
-        self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
-    ) -> Any:
+    def simulate_collective(self, name: str, contribution: Any, compute: _Compute) -> Any:
         """Simulate a blocking collective among the threads that act as ranks. Collective.
 
         Once all ranks have called it, `compute` is applied once to the list of their contributions,
@@ -283,7 +274,7 @@ class ThreadCommunicator(CommunicatorBase):
         return call.result
 
     def _start_collective(
-        self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
+        self, name: str, contribution: Any, compute: _Compute
     ) -> tuple[AsyncOpHandle, _PendingCollective]:
         self.yield_to_other_ranks()
         number, self._calls = self._calls, self._calls + 1
@@ -385,9 +376,7 @@ class ThreadMailbox:
         boxes: One queue of (source, payload) per rank.
     """
 
-    def __init__(
-        self, comm: ThreadCommunicator, boxes: list[deque[tuple[int, np.ndarray]]]
-    ) -> None:
+    def __init__(self, comm: ThreadCommunicator, boxes: list[deque[_Message]]) -> None:
         self._comm, self._boxes = comm, boxes
 
     def post(self, dest: int, payload: np.ndarray) -> None:
@@ -396,15 +385,15 @@ class ThreadMailbox:
         self._comm.count_p2p_bytes_sent(dest, payload.nbytes)
         self._boxes[dest].append((self._comm.rank, as_uint8_view(payload).copy()))
 
-    def poll(self) -> list[tuple[int, np.ndarray]]:
+    def poll(self) -> list[_Message]:
         self._comm.yield_to_other_ranks(polls=True)
         return self._pop_received_messages()
 
-    def drain(self) -> list[tuple[int, np.ndarray]]:
+    def drain(self) -> list[_Message]:
         self._comm.simulate_collective("mailbox drain", None, lambda inputs: None)
         return self._pop_received_messages()
 
-    def _pop_received_messages(self) -> list[tuple[int, np.ndarray]]:
+    def _pop_received_messages(self) -> list[_Message]:
         box = self._boxes[self._comm.rank]
         arrived = list(box)
         box.clear()

@@ -157,9 +157,7 @@ class RankThreadScheduler:
         """
         before = _PerRankRngStates()
         threads = [
-            Thread(
-                target=self._rank_thread_main, args=(rank, body), name=f"rank-{rank}", daemon=True
-            )
+            Thread(target=self._run_rank, args=(rank, body), name=f"rank-{rank}", daemon=True)
             for rank, body in enumerate(bodies)
         ]
         for thread in threads:
@@ -199,7 +197,7 @@ class RankThreadScheduler:
         self._switch_to_next_rank(rank)
         self._waiting[rank] = None
 
-    def _rank_thread_main(self, rank: int, body: Callable[[], None]) -> None:
+    def _run_rank(self, rank: int, body: Callable[[], None]) -> None:
         self._gates[rank].acquire()
         try:
             if self.failure is None:
