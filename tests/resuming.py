@@ -47,10 +47,7 @@ class Script:
 
     def result(self):
         tensors = [*self.model.parameters(), *self.model.buffers()]
-        return [
-            (t.to_local() if hasattr(t, "to_local") else t).tolist()
-            for t in tensors
-        ]
+        return [(t.to_local() if hasattr(t, "to_local") else t).tolist() for t in tensors]
 
 
 def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
