@@ -18,6 +18,7 @@ from hpctrain.regularise import RegulariserConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
+from hpctrain.sync.rule_order import check_rule_order
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
 IS_SAVED_CONFIG = "of a run"
@@ -178,12 +179,7 @@ class Run(Table):
         It checks the [[sync]] sections against each other, and against the gradient and optimizer
         settings.
         """
-        if inner := next((rule for rule in self.sync[:-1] if rule.counts_from_start), None):
-            raise ValueError(
-                f'[[sync]] kind = "{inner.kind}" uses the change since its round began, and would '
-                "mistake the updates of later rules for its replicas' progress: put it last, or a "
-                "plain average without outer in its place"
-            )
+        check_rule_order(self.sync)
         modes = {rule.momentum for rule in self.sync} - {"keep"}
         if modes and self.exchange.gives == "update":
             raise ValueError(

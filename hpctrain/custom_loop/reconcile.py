@@ -44,6 +44,7 @@ from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.rule_order import check_rule_order
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
@@ -94,12 +95,10 @@ def reconcile(
     optimizer_step_checks.check_model_and_optimizer(model, optimizer)
     for rule in rules:
         _check_sync_options_supported(rule)
-    for rule in rules[:-1]:
-        if rule.counts_from_start:
-            raise UsageError(
-                f"reconcile(..., {type(rule).__name__}(...), ...): this rule would mistake the "
-                "updates of the rules after it for local training progress: put it last"
-            )
+    try:
+        check_rule_order(rules)
+    except ValueError as error:
+        raise UsageError(f"reconcile: {error}") from None
     handle = LocalSgdHandle(model, optimizer, rules, comm)
     handle.watchdog.update_timeouts(abort_s=limit_s)
     warn_about_idle_cores(comm)

@@ -12,13 +12,14 @@ The methods, one file per `kind`:
     downpour.py            DOWNPOUR; shares parameter_server.py with asynchronous EASGD
     gossip.py              decentralized SGD; gossip_mixing.py builds the mixing matrices
     fedaware.py            FedAWARE aggregation
-    qsparse.py             Qsparse-local-SGD (top-k of the parameter change)
+    qsparse.py             Qsparse-local-SGD and SparseLoCo (top-k of the parameter change)
 
 Shared by all methods:
 
     config.py                     the `[[sync]]` configuration sections
     rule.py                       the `Rule` interface and base classes; start here to add a method
     rule_chain.py                 runs all configured rules at each training step
+    rule_order.py                 checks that several rules can be nested
     sync_schedule.py              decides when a synchronization round is due
     replica_layout.py             assigns ranks to replicas, and replicas to groups
     replica_group.py              collectives between the replicas of a group

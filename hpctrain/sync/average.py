@@ -151,6 +151,11 @@ class LocalSgdRule(PeriodicRule):
             self.members.mean(extras.numpy())
         return mean_N
 
+    def restart_round_from(self, params_P: Tensor) -> None:
+        """Take the (P,) parameters that an outer rule has set as the round's start. Local."""
+        assert self._start_P is not None
+        self._start_P.copy_(params_P)
+
     def state(self) -> State:
         """Return the local SGD state to save in a checkpoint. Local.
 

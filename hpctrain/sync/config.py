@@ -426,6 +426,25 @@ class Qsparse(RuleTable):
     """Fraction of the elements that a replica sends in a synchronization round."""
     value: Literal["float32", "float16", "bfloat16"] = "float16"
     """Data type in which the selected values are sent."""
+    chunk: int | None = Field(default=None, ge=1)
+    """Select the largest elements within every chunk of this many consecutive parameters, so that
+    all layers get their share of the message. By default they are selected over the whole model.
+    """
+    mean_over: Literal["replicas", "senders"] = "replicas"
+    """Divisor of an element's sum: the number of replicas, or the number of replicas that sent this
+    element (SparseLoCo).
+    """
+    residual_decay: float = Field(default=1.0, gt=0.0, le=1.0)
+    """Factor on the error-feedback residual in every round; below 1 it forgets stale updates."""
+    outer_lr: float | None = Field(default=None, gt=0.0)
+    """Outer learning rate: the factor on the combined update. By default it is set in every round
+    from the decay and from how much the replicas' messages overlap, so that it suits any number of
+    replicas. That gives 1 if `mean_over` and `residual_decay` have their defaults.
+    """
+    clip_to_median: bool = False
+    """Scale down each replica's message to the median norm of all messages of the round, so that a
+    replica with a spike cannot move the model further than a typical one.
+    """
 
     @property
     def counts_from_start(self) -> bool:

@@ -1,24 +1,29 @@
-"""Qsparse-local-SGD: local SGD that exchanges only the top-k of each replica's parameter change.
+"""Qsparse-local-SGD and SparseLoCo: local SGD that exchanges only the top-k of parameter changes.
 
-    every `every` steps:  acc_i = m_i + (centre - x_i);  sent_i = the largest elements of acc_i,
-                          rounded to the wire format;  m_i <- acc_i - sent_i
-                          centre <- centre - mean of sent_i;  x_i <- centre
+    every `every` steps:  m_i <- residual_decay * m_i + (centre - x_i)
+                          sent_i = the largest elements of m_i (of each `chunk`), rounded to the
+                                   wire format;  m_i <- m_i - sent_i
+                          sent_i <- sent_i * min(1, median_j |sent_j| / |sent_i|)  (clip_to_median)
+                          centre <- centre - outer_lr * (sum of sent_i) / n;  x_i <- centre
 
-The error-feedback residual m_i holds the change that a replica has not sent yet, so the centre
-minus the mean of all m_i is what plain averaging would give. With density = 1 in float32 this is
-local SGD with periodic averaging. Each round costs one all-gather of density * P elements per rank
-(4 bytes each in float16). The rule keeps three extra vectors. A single replica is left unchanged.
+n is the number of replicas, or with mean_over = "senders", for each element, the number of replicas
+that sent it. The error-feedback residual m_i holds the change that a replica has not sent yet. With
+the default keys, the centre minus the mean of all m_i is what plain averaging would give, and with
+density = 1 in float32 this is local SGD. Each round costs one all-gather of density * P elements
+per rank (4 bytes each in float16). The rule keeps three extra vectors. A single replica is left
+unchanged. Buffers and momentum in the payload are averaged without compression.
 
-Buffers and momentum in the payload are averaged without compression.
-
-Source: Basu et al. 2019, arXiv 1906.02367, algorithm 1 with Q the rounding to `value` and Comp_k
-the top k. Difference: k is counted over the whole vector (over each rank's part of it in a replica
-of several ranks), not layer by layer.
+Sources: Basu et al. 2019, arXiv 1906.02367, algorithm 1, with Q the rounding to `value` and Comp_k
+the top k; k is counted over the whole vector (over each rank's part of it in a replica of several
+ranks), not layer by layer. Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706, for the decay, the
+outer learning rate and the chunks. The mean over the senders and the clipping are in their
+implementation, not in the paper; they clip each tensor, and this rule clips the whole message.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -26,13 +31,42 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageBuffer, SparseMessageHeader
-from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
+from hpctrain.compress.topk_by_chunk import count_chunked_topk, select_topk_by_chunk
+from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
+
+GAIN_PER_SQRT_AMPLIFICATION = 0.65
+"""The constant of `auto_outer_lr`, fitted with 4 replicas (docs/benchmarks.md)."""
+
+
+def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
+    """Return the outer learning rate that gives a lasting parameter change the right total gain.
+
+    Three factors multiply such a change on its way to the centre: the outer learning rate, the
+    amplification A, and the fraction g that is sent before the residual's decay has removed it:
+
+        g = 1 / (1 + (1 - decay) * (1 / density - 1) / 6)
+
+    An element of the residual is a random walk that is reset when it is sent, on average every
+    1 / density rounds, and holds a sixth of that many rounds' change. Adam divides each replica's
+    update by that replica's own noise, so the mean of A independent updates is sqrt(A) times
+    shorter than the update of dense training. The total gain is therefore set in proportion to
+    sqrt(A), and to at least 1, which is plain averaging.
+
+    Args:
+        amplification: The number of replicas divided by the mean number of senders of a sent
+            element; 1 for the mean over all replicas. It falls when the replicas agree.
+        density: Fraction of the elements that a replica sends in a round.
+        decay: Factor on the residual in every round.
+    """
+    delivered = 1.0 / (1.0 + (1.0 - decay) * (1.0 / density - 1.0) / 6.0)
+    gain = max(1.0, GAIN_PER_SQRT_AMPLIFICATION * math.sqrt(amplification))
+    return gain / (amplification * delivered)
 
 
 class QsparseLocalSgdRule(PeriodicRule):
@@ -46,9 +80,11 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._residual_P = torch.zeros_like(params_P)
         self._part = slice(*context.members.part.indices(context.payload.n_params)[:2])
         n = max(self._part.stop - self._part.start, 0)
-        self._k = math.ceil(config.density * n)
+        self._config = config
+        self._k = count_chunked_topk(n, config.chunk or max(n, 1), config.density)
         self._coding = SparseEncoding("block16", config.value)
-        self._topk = TopkSelector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
+        uses_selector = self.members.size > 1 and config.chunk is None
+        self._topk = TopkSelector(max(n, 1), kernel="auto" if uses_selector else "numpy")
         self._n_rounds = 0
         self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
@@ -64,19 +100,29 @@ class QsparseLocalSgdRule(PeriodicRule):
         if members.size == 1:
             self.held(at, {})
             return
-        square = np.zeros(1)
+        square, messages = np.zeros(1), []
         if members.across is not None:
-            square[0] = self._allgather_topk_updates(vector_N)
+            messages = self._allgather_topk_updates(vector_N)
+            norm = torch.linalg.vector_norm(self._residual_P[self._part], dtype=torch.float64)
+            square[0] = float(norm) ** 2 if all(m.finite for m in messages) else math.inf
         members.sum_pieces(square)
         if not math.isfinite(square[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
+        if self._config.clip_to_median:
+            self._clip_to_median_norm(messages)
+        outer_lr = self._apply_messages(messages)
         members.spread(self._centre_P.numpy())
         vector_N[:n_params] = self._centre_P
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
         self._residual_gathered = members.inside.size == 1
         self._n_rounds += 1
-        self.held(at, {"memory_norm": math.sqrt(square[0] / members.size)})
+        metrics = {"memory_norm": math.sqrt(square[0] / members.size)}
+        self.held(at, metrics if outer_lr == 1.0 else metrics | {"outer_lr": outer_lr})
+
+    def restart_round_from(self, params_P: Tensor) -> None:
+        """Take the (P,) parameters that an outer rule has set as the new centre. Local."""
+        self._centre_P.copy_(params_P)
 
     def finish_pending(self) -> None:
         """All-gather the parts of the error-feedback residual. Collective over the replica."""
@@ -102,32 +148,76 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._trigger.load_checkpoint_counters(state.counters)
         self._n_rounds = int(state.counters["meetings"] or 0)
 
-    def _allgather_topk_updates(self, vector_N: Tensor) -> float:
-        """All-gather the replicas' top-k parameter changes and apply their mean.
-
-        Only this rank's slice of the shared parameters (the centre) is updated.
+    def _allgather_topk_updates(self, vector_N: Tensor) -> list[SparseEntries]:
+        """Add the parameter change to the residual, and all-gather the residual's top-k.
 
         Collective over the corresponding ranks of all replicas.
 
         Returns:
-            The squared norm of that part of the residual; inf if some replica's change is not
-                finite.
+            Each replica's message, with indices into this rank's part of the vector.
         """
-        members, part = self.members, self._part
+        config, part, coding = self._config, self._part, self._coding
+        if config.residual_decay != 1.0:
+            self._residual_P[part] *= config.residual_decay
         self._residual_P[part] += self._centre_P[part] - vector_N[part]
-        centre_K, residual_K = self._centre_P[part].numpy(), self._residual_P[part].numpy()
-        n, coding = len(residual_K), self._coding
-        message = np.zeros(coding.message_nbytes(n, self._k), np.uint8)
-        slot = SparseMessageBuffer(message, n, self._k, coding)
-        picked = self._topk.select_topk(residual_K, self._k)
-        entries = picked if picked.finite else NO_ENTRIES
+        residual_K = self._residual_P[part].numpy()
+        if config.chunk is None:
+            picked = self._topk.select_topk(residual_K, self._k)
+        else:
+            picked = select_topk_by_chunk(residual_K, config.chunk, config.density)
+        entries, n = picked if picked.finite else NO_ENTRIES, len(residual_K)
+        encoded = np.zeros(coding.message_nbytes(n, self._k), np.uint8)
+        slot = SparseMessageBuffer(encoded, n, self._k, coding)
         sent_K = slot.encode(self._n_rounds, 0, entries, SparseMessageHeader(picked.finite))
         residual_K[entries.indices_K] -= sent_K
-        for row in members.gather_rows(message):
-            header, indices, values = SparseMessageBuffer(row, n, self._k, coding).decode(
-                self._n_rounds, 0
-            )
-            if not header.finite:
-                return math.inf
-            centre_K[indices] -= values / np.float32(members.size)
-        return float(torch.linalg.vector_norm(self._residual_P[part], dtype=torch.float64)) ** 2
+        messages = []
+        for row in self.members.gather_rows(encoded):
+            received = SparseMessageBuffer(row, n, self._k, coding)
+            header, indices, values = received.decode(self._n_rounds, 0)
+            messages.append(SparseEntries(indices, values, header.finite))
+        return messages
+
+    def _clip_to_median_norm(self, messages: list[SparseEntries]) -> None:
+        """Scale the messages in place to at most their median norm. Collective over the replica.
+
+        With an even number of messages the lower median is used, so that one of two replicas
+        cannot raise it. Empty messages do not count.
+        """
+        squares_M = np.zeros(self.members.size)
+        for replica, message in enumerate(messages):
+            squares_M[replica] = np.square(message.values_K, dtype=np.float64).sum()
+        self._sum_over_replica(squares_M)
+        median = statistics.median_low(squares_M[squares_M > 0.0]) if squares_M.any() else 0.0
+        for message, square in zip(messages, squares_M, strict=False):  # a surplus rank has none
+            if square > median:
+                message.values_K[:] *= np.float32(math.sqrt(median / square))
+
+    def _apply_messages(self, messages: list[SparseEntries]) -> float:
+        """Subtract the mean of the messages, times the outer learning rate, from the centre.
+
+        Only this rank's part of the centre changes. Collective over the replica.
+
+        Returns:
+            The outer learning rate of this round.
+        """
+        config, centre_K = self._config, self._centre_P[self._part].numpy()
+        senders_K, amplification = None, 1.0
+        if config.mean_over == "senders":
+            senders_K = np.zeros(len(centre_K), np.min_scalar_type(self.members.size))
+            for message in messages:
+                senders_K[message.indices_K] += 1
+            sent = sum(len(message.indices_K) for message in messages)
+            counts = np.array([np.count_nonzero(senders_K), sent], np.float64)
+            self._sum_over_replica(counts)
+            if counts[1]:
+                amplification = self.members.size * float(counts[0] / counts[1])
+        lr = config.outer_lr or auto_outer_lr(amplification, config.density, config.residual_decay)
+        for message in messages:
+            count = self.members.size if senders_K is None else senders_K[message.indices_K]
+            centre_K[message.indices_K] -= message.values_K / np.float32(count) * np.float32(lr)
+        return lr
+
+    def _sum_over_replica(self, numbers: np.ndarray) -> None:
+        """All-reduce in place what each rank counted in its part. Collective over the replica."""
+        if self.members.inside.size > 1:
+            self.members.inside.allreduce(numbers)

@@ -211,6 +211,12 @@ class PeriodicRule:
         """Return the metrics of the last parameter synchronization, for logging. Local."""
         return self._metrics
 
+    def restart_round_from(self, params_P: Tensor) -> None:
+        """Start the next round from the (P,) parameters that an outer rule has just set. Local.
+
+        It is called only for the inner rules of `check_rule_order`, which override it.
+        """
+
     def recall(self, tally: dict[str, float]) -> None:
         """Restore the logged metrics of the last parameter sync from a checkpoint. Local."""
         self._metrics = tally

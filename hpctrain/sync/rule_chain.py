@@ -20,6 +20,10 @@ class NamedSyncRule:
     """Prefix of the rule's metrics and checkpoint keys: its index in the list and its kind."""
     rule: Rule
     payload: FlatParameterPacker
+    restarts_after_outer: bool = False
+    """True if the rule measures the parameter change since its last round, and so must be told of
+    the changes that the rules after it make (`RuleTable.counts_from_start`).
+    """
 
 
 class RuleChain:
@@ -133,10 +137,20 @@ class RuleChain:
         Each method whose `phase` matches is told about the step, and synchronizes the replicas'
         parameters if that is due.
         """
-        for named in self._rules:
+        restarting: list[PeriodicRule] = []
+        for position, named in enumerate(self._rules):
             rule = named.rule
-            if rule.phase == phase:
-                rule.observe(at)
-                if rule.due(at):
-                    rule.meet(at, named.payload.pack())
-                    named.payload.unpack()
+            if rule.phase != phase:
+                continue
+            rule.observe(at)
+            # An inner rule's round comes before every outer one, so that the outer rule finds the
+            # replicas of each inner group equal, and leaves them equal.
+            outer = self._rules[position + 1 :] if named.restarts_after_outer else []
+            if rule.due(at) or any(other.rule.due(at) for other in outer):
+                vector_N = named.payload.pack()
+                rule.meet(at, vector_N)
+                for inner in restarting:
+                    inner.restart_round_from(vector_N[: named.payload.n_params])
+                named.payload.unpack()
+            if outer and isinstance(rule, PeriodicRule):
+                restarting.append(rule)

@@ -29,6 +29,7 @@ from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ranks_to_sync_groups
 from hpctrain.sync.rule import RuleContext
 from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
+from hpctrain.sync.rule_order import check_groups_nested
 from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_gradient_reducer, register_horovod_process_sets
@@ -122,6 +123,7 @@ def build_sync_rules(
     groups = assign_ranks_to_sync_groups(
         [config.scope for config in configs], scopes, comm.topology, replicas.replica_of_rank
     )
+    check_groups_nested(configs, groups)
     rules = []
     for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
@@ -133,7 +135,8 @@ def build_sync_rules(
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
         rule = config.build(make_context(members, payload, probe=probe))
-        rules.append(NamedSyncRule(f"{number}_{config.label}", rule, payload))
+        name = f"{number}_{config.label}"
+        rules.append(NamedSyncRule(name, rule, payload, config.counts_from_start))
     return RuleChain(rules)
 
 

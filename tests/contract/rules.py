@@ -65,7 +65,8 @@ class Replica:
             payload = FlatParameterPacker(self.flat, {}, alone, config.buffers)
             members = ReplicaGroup(comm, range(comm.size), group_of, payload.size)
             context = RuleContext(members, payload, gradient_norm=self.flat.grad_norm)
-            running.append(NamedSyncRule(f"{number}", config.build(context), payload))
+            rule = config.build(context)
+            running.append(NamedSyncRule(f"{number}", rule, payload, config.counts_from_start))
         self.rules = RuleChain(running)
 
     def step(self, step: int, rank: int) -> np.ndarray:
@@ -225,6 +226,41 @@ def qsparse(density: float) -> Recursion:
     return exchange
 
 
+def sparse_round(x_MN: np.ndarray, memory: dict[str, np.ndarray], rule: Qsparse) -> None:
+    """Run one round of SparseLoCo in place, with any combination of the rule's keys."""
+    centre = memory.setdefault("centre", start_N())
+    m_MN = memory.setdefault("m", np.zeros_like(x_MN))
+    m_MN[:] = rule.residual_decay * m_MN + centre - x_MN
+    sent_MN = np.zeros_like(x_MN)
+    for m, sent in zip(m_MN, sent_MN, strict=True):
+        for chunk in np.split(np.arange(N), range(rule.chunk or N, N, rule.chunk or N)):
+            largest = chunk[np.argsort(-abs(m[chunk]))[: int(np.ceil(rule.density * len(chunk)))]]
+            sent[largest] = m[largest]
+    m_MN -= sent_MN
+    if rule.clip_to_median:
+        norms_M = np.linalg.norm(sent_MN, axis=1)
+        sent_MN *= np.minimum(1, np.sort(norms_M)[(len(norms_M) - 1) // 2] / norms_M)[:, None]
+    senders_N, amplification = np.full(N, len(x_MN)), 1.0
+    if rule.mean_over == "senders":
+        senders_N = (sent_MN != 0).sum(0)
+        amplification = len(x_MN) / senders_N[senders_N > 0].mean()
+    delivered = 6 / (6 + (1 - rule.residual_decay) * (1 / rule.density - 1))
+    lr = rule.outer_lr or max(1, 0.65 * amplification**0.5) / amplification / delivered
+    centre -= lr * sent_MN.sum(0) / np.maximum(senders_N, 1)
+    x_MN[:] = centre
+
+
+def sparse_case(**keys: object) -> Case:
+    """Return the case of a sparse rule with these keys and a round at every second step."""
+    rule = Qsparse(**{"every": 2, "density": 0.3, "value": "float32"} | keys)
+
+    def recursion(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
+        if step % 2 == 0 and len(x_MN) > 1:
+            sparse_round(x_MN, memory, rule)
+
+    return Case(rule, recursion, dtype=torch.float32)
+
+
 def int4_average(node_of: Sequence[int]) -> Recursion:
     """Return the recursion that averages parameter changes in 4 bits between nodes.
 
@@ -277,6 +313,13 @@ CASES = {
     "fedaware": Case(FedAware(every=3), fedaware),
     "qsparse": Case(
         Qsparse(every=2, density=0.4, value="float32"), qsparse(0.4), dtype=torch.float32
+    ),
+    "qsparse, by chunk": sparse_case(chunk=3),
+    "qsparse, decay": sparse_case(residual_decay=0.8),
+    "qsparse, outer_lr": sparse_case(outer_lr=0.7, mean_over="senders"),
+    "qsparse, clipped": sparse_case(clip_to_median=True),
+    "sparseloco": sparse_case(
+        density=0.1, chunk=5, mean_over="senders", residual_decay=0.9, clip_to_median=True
     ),
 }
 

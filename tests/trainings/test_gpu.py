@@ -67,6 +67,14 @@ CASES: dict[str, dict[str, Any]] = {
             "qsparse": {},
         }.items()
     },
+    "sparseloco": {
+        "exchange": {"kind": "none"},
+        "sync": [
+            {"kind": "qsparse", "every": 3, "chunk": 64, "mean_over": "senders"}
+            | {"residual_decay": 0.9, "outer_lr": 0.8, "clip_to_median": True},
+            {"kind": "average", "every": 7},
+        ],
+    },
     **{
         kind: {"batch": {"kind": kind, "batch_global": 64, "batch_max": 128}}
         for kind in ("goodput", "divebatch", "normtest")

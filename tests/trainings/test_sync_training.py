@@ -33,6 +33,8 @@ BASE: dict[str, Any] = MLP | {
 }
 
 NODES = [0, 1, 0, 1]
+SPARSELOCO = {"kind": "qsparse", "every": 2, "density": 0.1, "chunk": 64, "mean_over": "senders"}
+SPARSELOCO |= {"residual_decay": 0.9, "clip_to_median": True}
 RULES: dict[str, list[dict[str, Any]]] = {
     "average": [{"kind": "average", "every": 4}],
     "average, mixed momentum": [{"kind": "average", "every": 4, "momentum": "mix"}],
@@ -52,6 +54,12 @@ RULES: dict[str, list[dict[str, Any]]] = {
     "gossip": [{"kind": "gossip", "graph": "ring"}],
     "fedaware": [{"kind": "fedaware", "every": 4}],
     "qsparse": [{"kind": "qsparse", "every": 4, "density": 0.1}],
+    "qsparse, sparseloco": [SPARSELOCO],
+    "qsparse inside nodes": [SPARSELOCO | {"scope": "node"}, {"kind": "average", "every": 5}],
+    "diloco inside nodes": [
+        {"kind": "average", "scope": "node", "every": 2, "outer": {"kind": "nesterov", "lr": 0.2}},
+        {"kind": "leader", "every": 8, "pull": 0.5},
+    ],
     "downpour": [{"kind": "downpour", "every": 2}],
     "elastic, asynchronous": [{"kind": "elastic", "every": 3, "asynchronous": True}],
     "leader, asynchronous": [{"kind": "leader", "every": 4, "asynchronous": True}],
@@ -100,7 +108,7 @@ def test_averaging_at_every_step_is_synchronous_sgd(size, tmp_path):
 def tree_of(name: str) -> dict[str, Any]:
     """A run under this rule that also saves on its way."""
     lr = 0.03 if name == "downpour" else 0.1  # the steps of all ranks add up
-    dtype = "float32" if name == "qsparse" else "float64"
+    dtype = "float32" if name.startswith("qsparse") else "float64"
     tree = BASE | {
         "sync": RULES[name],
         "lr": {"base": lr},
@@ -134,7 +142,7 @@ def test_other_ranks_start_at_the_average(name, size, tmp_path):
     reference = trained(tree, NODES)
     folder = reference.left_at(reference.saved()[-1], tmp_path / "run")
     again = train(tree, size, folder, resume="auto")[0].results
-    rel = 1e-5 if name == "qsparse" else 1e-9
+    rel = 1e-5 if name.startswith("qsparse") else 1e-9
     assert again["loss"] == pytest.approx(reference.outcomes[0].results["loss"], rel=rel)
 
 
@@ -190,6 +198,19 @@ def test_qsparse_between_nodes(node_of, tmp_path):
     straight = trained(tree, node_of)
     cut = train(tree, size, straight.left_at(14, tmp_path / "cut"), node_of, resume="auto")
     assert cut[0].results == straight.outcomes[0].results
+
+
+@pytest.mark.parametrize("node_of", [[0, 0, 1, 1], [0, 1, 1]], ids=str)
+def test_sparseloco_does_not_depend_on_the_ranks_of_a_node(node_of, tmp_path):
+    """Norms and senders are counted over the whole message, not over a rank's part of it."""
+    exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
+    rule = SPARSELOCO | {"chunk": 1, "value": "float32"}  # chunks of one are the same in any part
+    tree = BASE | {"train": {"steps": 10}, "exchange": exchange, "sync": [rule]}
+    results = train(tree, len(node_of), tmp_path / "run", node_of)[0].results
+    assert results["replica_loss_min"] == pytest.approx(results["replica_loss_max"], rel=1e-6)
+    if len(node_of) == 4:
+        single_ranks = train(tree, 2, tmp_path / "single", [0, 1])[0].results
+        assert results["loss"] == pytest.approx(single_ranks["loss"], rel=1e-5)
 
 
 @pytest.mark.parametrize("rule", ["leader", "qsparse"])
@@ -291,7 +312,7 @@ def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_pa
             '"average" uses the change since its round began',
         ),
         (
-            {"sync": [*RULES["qsparse"], *RULES["slowmo"]]},
+            {"sync": [*RULES["qsparse"], *RULES["gossip"]]},
             '"qsparse" uses the change since its round began',
         ),
         (

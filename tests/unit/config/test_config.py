@@ -88,7 +88,7 @@ kind = "none"
 [[sync]]
 kind = "qsparse"
 [[sync]]
-kind = "average"
+kind = "gossip"
 """
     )
     assert "put it last" in error_of(write(text))

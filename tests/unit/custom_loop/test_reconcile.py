@@ -245,7 +245,7 @@ def test_unsupported_rule_options_are_rejected():
         with pytest.raises(UsageError, match=word):
             reconcile(model, optimizer, rule)
     with pytest.raises(UsageError, match="put it last"):
-        reconcile(model, optimizer, Qsparse(), Average())
+        reconcile(model, optimizer, Qsparse(), Leader(drip=0.1))
     with pytest.raises(UsageError, match=r"torch\.optim\.SGD"):
         reconcile(model, Average())
 

@@ -1,0 +1,60 @@
+"""Top-k selection by magnitude within each chunk of a vector, on the CPU.
+
+Selecting by chunk gives every layer its share of a sparse message, whatever the scale of its
+updates. Source: Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706, which uses tiles of 64 x 64
+elements; the chunks here are consecutive elements of the flat vector.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+
+import numpy as np
+
+from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries
+
+
+def count_chunked_topk(n: int, chunk: int, density: float) -> int:
+    """Return the largest number of elements that `select_topk_by_chunk` selects out of `n`."""
+    whole_chunks, rest = divmod(n, chunk)
+    return whole_chunks * math.ceil(density * chunk) + math.ceil(density * rest)
+
+
+def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseEntries:
+    """Return the ceil(density * length) elements of largest magnitude in each chunk. Local.
+
+    Zeros are never selected, and ties go to the lowest indices.
+
+    Args:
+        x_N: (N,) float32, contiguous, with N below 2^32.
+        chunk: Number of elements in a chunk; the last chunk holds the remaining ones.
+        density: Fraction of each chunk to select, in (0, 1].
+    """
+    last_chunk = len(x_N) - len(x_N) % chunk
+    block = max(BLOCK_ELEMENTS // chunk, 1) * chunk  # whole chunks that fit the CPU's cache
+    edges = sorted({*range(0, last_chunk, block), last_chunk, len(x_N)})
+    indices = [np.empty(0, np.int64)]
+    for start, stop in pairwise(edges):
+        magnitudes_CL = np.abs(x_N[start:stop]).reshape(-1, min(chunk, stop - start))
+        k = math.ceil(density * magnitudes_CL.shape[1])
+        indices.append(start + _find_topk_of_rows(magnitudes_CL, k))
+    indices_K = np.concatenate(indices)
+    values_K = x_N[indices_K]
+    return SparseEntries(indices_K.astype(np.uint32), values_K, bool(np.isfinite(values_K).all()))
+
+
+def _find_topk_of_rows(magnitudes_CL: np.ndarray, k: int) -> np.ndarray:
+    """Return the ascending flat indices of the k largest non-zero elements of each row."""
+    # Non-negative floats sort like their bits, with inf and NaN last, so these are selected.
+    bits_CL = magnitudes_CL.view(np.int32)
+    length = bits_CL.shape[1]
+    kth_C1 = np.maximum(np.partition(bits_CL, length - k, axis=1)[:, length - k, None], 1)
+    selected_CL = bits_CL >= kth_C1
+    indices = np.flatnonzero(selected_CL)
+    surplus_C = np.bincount(indices // length, minlength=len(bits_CL)) - k
+    tied_rows = np.flatnonzero(surplus_C > 0)
+    for row in tied_rows:
+        ties = np.flatnonzero(bits_CL[row] == kth_C1[row])
+        selected_CL[row, ties[-surplus_C[row] :]] = False
+    return np.flatnonzero(selected_CL) if len(tied_rows) else indices
