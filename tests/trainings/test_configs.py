@@ -43,7 +43,7 @@ def test_config_trains_three_steps(path, tmp_path, request):
     if getattr(run.data, "tokenizer", None):
         overrides += overrides_for(save_tiny_model(tmp_path / "tiny"))
     reference = load_config(path, overrides)
-    train = reference.run.train.model_copy(update={"epochs": None, "steps": 3})
+    train = reference.run.train.model_copy(update={"epochs": None, "samples": None, "steps": 3})
     loaded = replace(reference, run=reference.run.model_copy(update={"train": train}))
     outcomes = run_threads(
         2,

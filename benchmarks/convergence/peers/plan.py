@@ -90,6 +90,7 @@ PLANS = {
             MUON,
             "hpctrain dense int4, Muon",
             "hpctrain DiLoCo, every 32, Muon",
+            "hpctrain SparseLoCo, every 4",
             "hpctrain SlowMo in int4, every 32",
             "hpctrain SlowMo in int4, every 32, Muon",
             NEVER_SYNCED,

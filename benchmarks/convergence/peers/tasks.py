@@ -235,6 +235,22 @@ SLOWMO_INT4 = local_sgd_system(
         "outer": {"kind": "slowmo", "lr": 1.0, "momentum": 0.6},
     }
 )
+SPARSELOCO = {
+    "kind": "qsparse",
+    "every": 4,
+    "density": 1 / 64,
+    "chunk": 4096,
+    "mean_over": "senders",
+    "residual_decay": 0.95,
+    "clip_to_median": True,
+}
+"""The rule of configs/gpt-sparse.toml."""
+
+
+def with_fewer_evaluations(system: System) -> System:
+    """Return a copy of a system that is evaluated every 100 steps, which saves a third of a run."""
+    return replace(system, tables={**system.tables, "evaluate": {"every_steps": 100}})
+
 
 SYSTEMS = {
     DENSE: System("horovod", linear=True),
@@ -359,6 +375,7 @@ SYSTEMS = {
     "hpctrain DiLoCo, every 32": DILOCO,
     "hpctrain dense int4, Muon": with_muon(dense_system("int4", 4)),
     "hpctrain DiLoCo, every 32, Muon": with_muon(DILOCO),
+    "hpctrain SparseLoCo, every 4": with_fewer_evaluations(local_sgd_system(SPARSELOCO)),
     "hpctrain SlowMo in int4, every 32": SLOWMO_INT4,
     "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_INT4),
 }
