@@ -9,10 +9,11 @@ The policies, one file per `batch.kind`:
     fixed_batch_size.py         a constant batch size
     goodput.py                  maximizes goodput (Pollux) from the gradient noise and step times
     adabatch.py                 grows by a constant factor every few epochs (AdaBatch)
+    seesaw.py                   doubles where the schedule halves the learning rate (Seesaw)
     divebatch.py                follows the gradient diversity of an epoch (DiveBatch)
     norm_test_policy.py         grows until the gradient passes the norm test
     gradient_cosine_policy.py   holds the cosine between two half-batch gradients (SimiGrad)
-    replay_policy.py            repeats the batch sizes of a recorded run
+    replay_policy.py            repeats the batch sizes of a recorded run, or follows a list
     custom_policy.py            loads a user-defined policy
 
 Shared by the policies:
@@ -44,6 +45,7 @@ from hpctrain.batch.config import (
     Goodput,
     NormTest,
     Replay,
+    Seesaw,
 )
 from hpctrain.batch.policy import BatchPolicy, Decision, Seen, StepTimes
 
@@ -62,5 +64,6 @@ __all__ = [
     "NormTest",
     "Replay",
     "Seen",
+    "Seesaw",
     "StepTimes",
 ]

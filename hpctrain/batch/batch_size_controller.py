@@ -88,6 +88,7 @@ class BatchController:
         self._flat, self._measurement, self._exact_diversity = flat, measurement, exact_diversity
         self._policy = config.build()
         self._config_hash = crc32(f"{config!r} {lr!r} {replicas}".encode())
+        """Identifies the settings in checkpoints, also in those of earlier releases."""
         self._decision: Decision | None = None
         self._decision_outdated = False
         """True if the restored decision was made under a different configuration."""
@@ -223,6 +224,11 @@ class BatchController:
 
     def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
         """Collect the training progress and measurements from which the batch size is chosen."""
+        lr_decay = 1.0
+        if self._config.follows_schedule:
+            lr_decay = self._lr.decay_at(
+                clock.samples, clock.total_samples, clock.samples_per_epoch
+            )
         return Seen(
             step=clock.step,
             samples=clock.samples,
@@ -235,6 +241,7 @@ class BatchController:
             epoch_diversity=self._epoch_b_s,
             losses=tuple(self._losses),
             splits=self._measurement.form == "pieces",
+            lr_decay=lr_decay,
         )
 
     def _broadcast_noise_estimate(self, inputs: Seen) -> Seen:

@@ -7,9 +7,10 @@ describes the algorithm.
 from __future__ import annotations
 
 from abc import abstractmethod
+from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config_base import IMPORT_PATH_RE, KindConfig, TaggedConfigUnion, Train
@@ -43,15 +44,26 @@ class BatchTable(KindConfig):
     measure and never skip steps to save time, so that decisions based only on noise are the same in
     every run.
     """
+    # Not in the repr, whose hash tells a resumed run whether its settings have changed.
+    metric: Literal["euclidean", "optimizer"] = Field(default="euclidean", repr=False)
+    """The norm in which the gradient noise is measured. "optimizer" divides each element of the
+    gradient by Adam's denominator first, and a matrix of Muon by a scale from its momentum.
+    """
     check_every: int = Field(default=10, ge=1)
     """Number of steps between two batch size decisions that use measurements."""
 
     adaptive: ClassVar[bool] = False
     """True if the policy changes the batch size during a run."""
-    replays: ClassVar[bool] = False
-    """True if `Decision.gain` is a recorded run's complete learning rate factor, so that no other
-    gain is applied.
-    """
+    follows_schedule: ClassVar[bool] = False
+    """True if the policy reads the learning rate schedule's factor, `Seen.lr_decay`."""
+
+    @property
+    def replays(self) -> bool:
+        """True if `Decision.gain` is a recorded run's complete learning rate factor. Local.
+
+        No other gain is then applied.
+        """
+        return False
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
@@ -91,6 +103,20 @@ class BatchTable(KindConfig):
             raise ValueError(
                 f'measure = "off" and kind = "{getattr(self, "kind", "")}" contradict: this policy '
                 "decides by the measured gradient noise; drop measure"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_metric(self) -> BatchTable:
+        if self.metric == "optimizer" and self.measure == "off":
+            raise ValueError(
+                'metric = "optimizer" has no effect with measure = "off"; drop one of the two'
+            )
+        if self.metric == "optimizer" and self.needs & {"epoch", "oracle"}:
+            raise ValueError(
+                f'kind = "{self.kind}" decides by the gradient diversity of a whole epoch, over '
+                'which the denominator of metric = "optimizer" changes; drop metric, or set kind = '
+                '"goodput", "normtest" or "cosine"'
             )
         return self
 
@@ -251,6 +277,54 @@ class AdaBatch(AdaptiveTable):
         return AdaBatchPolicy(self)
 
 
+class Seesaw(AdaptiveTable):
+    """Configuration of Seesaw, which follows the learning rate's decay: [batch] kind = "seesaw"."""
+
+    kind: Literal["seesaw"] = "seesaw"
+    """Double the batch size wherever `lr.schedule` has halved the learning rate, and multiply the
+    learning rate by sqrt(batch / batch_global) (Seesaw).
+    """
+
+    follows_schedule: ClassVar[bool] = True
+
+    def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
+        """Check that Seesaw is compatible with the rest of the configuration. Local.
+
+        In addition to the base class's checks, the schedule must halve the learning rate at a known
+        sample, and [lr] must not scale it with the batch size.
+        """
+        super().require_fit(train, lr, exact=exact, own_pace=own_pace)
+        if lr.kind != "none":
+            raise ValueError(
+                f'batch.kind = "seesaw" and lr.kind = "{lr.kind}" both scale the learning rate '
+                'with the batch; set lr.kind = "none", drop lr.reference_batch, and give as '
+                "lr.base the peak for batch_global"
+            )
+        if train.budget is not None:
+            raise ValueError(
+                'batch.kind = "seesaw" follows a schedule in samples, and with train.budget the '
+                "schedule follows the clock: give train.samples or epochs"
+            )
+        lowest, remedy = lr.final_fraction, "set lr.final_fraction below 0.5"
+        if lr.schedule == "constant":
+            lowest, remedy = 1.0, 'set lr.schedule = "cosine", "wsd" or "step"'
+        elif lr.schedule == "step":
+            lowest, remedy = lr.gamma ** len(lr.milestones), "set lr.gamma to 0.5 or less"
+        # The other schedules reach their final fraction only after the last step.
+        if lowest > 0.5 or lr.final_fraction == 0.5:
+            raise ValueError(
+                'batch.kind = "seesaw" doubles the batch where the learning rate has halved, which '
+                f'it never does with this lr.schedule = "{lr.schedule}": {remedy}, or choose '
+                "another batch.kind"
+            )
+
+    def build(self) -> BatchPolicy:
+        """Create the Seesaw batch size policy. Local."""
+        from hpctrain.batch.seesaw import SeesawPolicy
+
+        return SeesawPolicy(self)
+
+
 class DiveBatch(AdaptiveTable):
     """Configuration of DiveBatch, driven by gradient diversity: [batch] kind = "divebatch"."""
 
@@ -388,17 +462,59 @@ class Goodput(AdaptiveTable):
 
 
 class Replay(BatchTable):
-    """Configuration for replaying the batch sizes of a recorded run: [batch] kind = "replay"."""
+    """Configuration of recorded or listed batch sizes: [batch] kind = "replay"."""
 
     kind: Literal["replay"] = "replay"
-    """Repeat the batch sizes and learning rate factors of a recorded run."""
-    plan: str
-    """Path of a batch_plan.jsonl, or of the run directory that contains one. `batch_global` must
-    equal its first batch size.
+    """Repeat the batch sizes and learning rate factors of a recorded run, or follow a list."""
+    plan: str | list[list[int]]
+    """Path of a batch_plan.jsonl, or of the run directory that contains one; or a list of [samples,
+    batch size], such as [[0, 16], [8000, 32]]. `batch_global` must equal its first batch size, and
+    may be left out with a list.
     """
 
     adaptive: ClassVar[bool] = True
-    replays: ClassVar[bool] = True
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_first_listed_size(cls, values: Any) -> Any:
+        match values:
+            case {"plan": [[_, int(first)], *_]} if first >= 1 and not isinstance(first, bool):
+                return {"batch_global": first, **values}
+        return values
+
+    @field_validator("plan", mode="before")
+    @classmethod
+    def _check_listed_plan(cls, plan: Any) -> Any:
+        if isinstance(plan, str):
+            return plan
+        example = "[samples, batch size], such as [[0, 16], [8000, 32]]"
+        if not isinstance(plan, list) or not plan:
+            raise ValueError(f"must be a path, or a list of {example}")
+        for entry in plan:
+            if not isinstance(entry, list) or [type(number) for number in entry] != [int, int]:
+                raise ValueError(f"{entry!r} is no pair of integers; list {example}")
+            if entry[1] < 1:
+                raise ValueError(f"{entry} has no sample in a batch; list {example}")
+        if plan[0][0] != 0:
+            raise ValueError(f"starts at sample {plan[0][0]}, and must start at 0; list {example}")
+        for before, entry in pairwise(plan):
+            if entry[0] <= before[0]:
+                raise ValueError(f"{entry} comes after {before}; the samples must increase")
+        return plan
+
+    @model_validator(mode="after")
+    def _check_first_listed_size(self) -> Replay:
+        if not isinstance(self.plan, str) and (first := self.plan[0][1]) != self.batch_global:
+            raise ValueError(
+                f"plan starts with a batch of {first}, and batch_global = {self.batch_global}; set "
+                f"batch_global = {first}"
+            )
+        return self
+
+    @property
+    def replays(self) -> bool:
+        """True for a recorded plan; a list has no learning rate factors of its own. Local."""
+        return isinstance(self.plan, str)
 
     @property
     def largest(self) -> int:
@@ -407,7 +523,8 @@ class Replay(BatchTable):
         The recorded batch sizes that are replayed may exceed it, so it is chosen to let any
         `micro_batch` pass.
         """
-        return max(self.batch_global, self.micro_batch or 0)
+        listed = [] if isinstance(self.plan, str) else [batch for _, batch in self.plan]
+        return max(self.batch_global, self.micro_batch or 0, *listed)
 
     def starting_with(self, batch_global: int) -> BatchTable:
         """Return a config with the given constant batch size, for a trial run. Local.
@@ -416,7 +533,7 @@ class Replay(BatchTable):
         another.
         """
         keys = {"batch_global": batch_global, "micro_batch": self.micro_batch}
-        return Fixed().model_copy(update={**keys, "measure": self.measure})
+        return Fixed().model_copy(update={**keys, "measure": self.measure, "metric": self.metric})
 
     def build(self) -> BatchPolicy:
         """Read an earlier run's batch sizes from a file, and create a policy repeating them.
@@ -469,7 +586,16 @@ class CustomBatch(AdaptiveTable):
 
 
 BatchConfig = Annotated[
-    Fixed | AdaBatch | DiveBatch | NormTest | Cosine | Goodput | Replay | CustomBatch | BatchTable,
+    Fixed
+    | AdaBatch
+    | Seesaw
+    | DiveBatch
+    | NormTest
+    | Cosine
+    | Goodput
+    | Replay
+    | CustomBatch
+    | BatchTable,
     TaggedConfigUnion("batch", default="fixed"),
 ]
 """Type of the `[batch]` configuration section: the union of all policies, selected by `kind`."""

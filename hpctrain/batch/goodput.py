@@ -157,12 +157,15 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         state.counters["resolved"] = self.noise_resolved
         state.counters |= {"tried": self.trial_world_size, "base": self.pre_trial_batch}
         state.counters |= State.nested({"guard": self.guard.state()}).counters
+        if self._config.metric != "euclidean":
+            state.counters["metric"] = self._config.metric
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the batch size and the history of its changes from a checkpoint. Local.
 
-        The batch size is rounded down to one that the current configuration allows.
+        The batch size is rounded down to one that the current configuration allows. Values of B_S
+        in another metric are forgotten, so that they cannot cause a rollback.
         """
         super().load_state(state)
         self.batch_size = max([self._sizes[0], *(b for b in self._sizes if b <= self.batch_size)])
@@ -170,6 +173,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         self.trial_world_size = int(state.counters.get("tried") or 0)
         self.guard.load_state(state.below("guard"))
         growths = self.guard.rollback.growths
+        if state.counters.get("metric", "euclidean") != self._config.metric:
+            growths, self.noise_resolved = [(before, 0.0) for before, _ in growths], False
         self.guard.rollback.growths = [growth for growth in growths if growth[0] in self._sizes]
         base = int(state.counters.get("base") or 0)
         self.pre_trial_batch = base if base in self._sizes else None

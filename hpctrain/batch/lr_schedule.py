@@ -216,28 +216,12 @@ class LrConfig(Table):
                 kind = "adascale".
             budget_factor: The budget's decay factor (`LrDecaySegment`); replaces the schedule's.
         """
-        warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
+        warmup = self._warmup_length(total_samples, samples_per_epoch)
         ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
-        decay_factor = 1.0
         if self.schedule == "onecycle":
-            warmup = warmup or _ONECYCLE_WARMUP * total_samples
             half_wave = (1.0 - math.cos(math.pi * min(1.0, samples_seen / warmup))) / 2.0
             ramp = _ONECYCLE_INITIAL + (1.0 - _ONECYCLE_INITIAL) * half_wave
-        if self.schedule in ("cosine", "onecycle"):
-            rest = max(total_samples - warmup, 1)
-            done = min(max((samples_seen - warmup) / rest, 0.0), 1.0)
-            half_wave = (1.0 + math.cos(math.pi * done)) / 2.0
-            decay_factor = self.final_fraction + (1.0 - self.final_fraction) * half_wave
-        elif self.schedule == "wsd":
-            decay = self.decay_fraction * total_samples
-            left = min(max((total_samples - samples_seen) / decay, 0.0), 1.0)
-            decay_factor = self.final_fraction + (1.0 - self.final_fraction) * left
-        elif self.schedule == "step":
-            passed = sum(samples_seen >= epoch * samples_per_epoch for epoch in self.milestones)
-            decay_factor = self.gamma**passed
-        elif ":" in self.schedule:
-            epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
-            decay_factor = call_custom_lr_schedule(self.schedule, *epochs)
+        decay_factor = self.decay_at(samples_seen, total_samples, samples_per_epoch)
         if budget_factor is not None:
             decay_factor = budget_factor
         batch_update = batch_update or batch_global
@@ -250,3 +234,31 @@ class LrConfig(Table):
             return float(peak * ramp * decay_factor * gain)
         scale = (batch_update / (self.reference_batch or batch_update)) ** _EXPONENT[self.kind]
         return float(self.base * scale * ramp * decay_factor * gain)
+
+    def decay_at(self, samples_seen: int, total_samples: int, samples_per_epoch: int) -> float:
+        """Return the schedule's factor on the learning rate, without the warm-up. Local, pure.
+
+        The arguments are those of `lr_at`.
+        """
+        if self.schedule in ("cosine", "onecycle"):
+            warmup = self._warmup_length(total_samples, samples_per_epoch)
+            rest = max(total_samples - warmup, 1)
+            done = min(max((samples_seen - warmup) / rest, 0.0), 1.0)
+            half_wave = (1.0 + math.cos(math.pi * done)) / 2.0
+            return self.final_fraction + (1.0 - self.final_fraction) * half_wave
+        if self.schedule == "wsd":
+            decay = self.decay_fraction * total_samples
+            left = min(max((total_samples - samples_seen) / decay, 0.0), 1.0)
+            return self.final_fraction + (1.0 - self.final_fraction) * left
+        if self.schedule == "step":
+            passed = sum(samples_seen >= epoch * samples_per_epoch for epoch in self.milestones)
+            return self.gamma**passed
+        if ":" in self.schedule:
+            epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
+            return call_custom_lr_schedule(self.schedule, *epochs)
+        return 1.0
+
+    def _warmup_length(self, total_samples: int, samples_per_epoch: int) -> float:
+        """Return the number of samples in the warm-up; 0 if there is none."""
+        default = _ONECYCLE_WARMUP * total_samples if self.schedule == "onecycle" else 0.0
+        return self.warmup_samples or self.warmup_epochs * samples_per_epoch or default

@@ -61,6 +61,10 @@ class Seen:
     """The last `LOSS_HISTORY_LENGTH` all-reduced (step, mean training loss) pairs, oldest first."""
     splits: bool = False
     """True if a single rank splits some batches into two micro-batches to measure the noise."""
+    lr_decay: float = 1.0
+    """The factor of `lr.schedule` at this step, without the warm-up. Set only if the policy's
+    section declares `follows_schedule`.
+    """
 
     @property
     def resolved(self) -> bool:

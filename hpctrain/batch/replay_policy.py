@@ -4,6 +4,8 @@ batch_plan.jsonl has one line per decision, with the sample at which it starts, 
 the learning rate factor. A step uses the last line at or before its first sample. Policies that
 depend on measured times decide differently in every run. Replaying their plan with the same
 configuration, seed and world size gives bitwise identical parameters.
+
+A plan that is a list of [samples, batch size] in the configuration has no learning rate factors.
 """
 
 from __future__ import annotations
@@ -32,13 +34,14 @@ PLAN_FORMAT_VERSION = 1
 def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
     """Create a policy that repeats the batch sizes which an earlier run recorded. Local.
 
-    They are read from that run's batch_plan.jsonl, the batch plan.
+    They are read from that run's batch_plan.jsonl, the batch plan, unless `batch.plan` lists them.
 
     Raises:
         ConfigError: the plan cannot be read, or starts with another batch size.
     """
-    path, lines = Path(config.plan).expanduser(), load_recorded_batch_sizes(config)
-    if lines[0].batch_global != config.batch_global:
+    lines = load_recorded_batch_sizes(config)
+    if isinstance(config.plan, str) and lines[0].batch_global != config.batch_global:
+        path = Path(config.plan).expanduser()
         raise ConfigError(
             f"{path} starts with batch_global = {lines[0].batch_global}, and [batch] with "
             f"{config.batch_global}; set batch.batch_global = {lines[0].batch_global}"
@@ -49,11 +52,17 @@ def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
 def load_recorded_batch_sizes(config: Replay) -> list[RecordedBatchDecision]:
     """Read the batch sizes that an earlier run recorded in its batch_plan.jsonl. Local.
 
-    The config key `batch.plan` names that file, or the run directory that contains it.
+    The config key `batch.plan` names that file, or the run directory that contains it, or lists
+    the batch sizes itself.
 
     Raises:
         ConfigError: the file cannot be read or is not a valid plan.
     """
+    if not isinstance(config.plan, str):
+        return [
+            RecordedBatchDecision(samples=samples, batch_global=batch, reason=f"{batch}: as listed")
+            for samples, batch in config.plan
+        ]
     path = Path(config.plan).expanduser()
     return read_batch_plan_file(path / PLAN_FILENAME if path.is_dir() else path)
 

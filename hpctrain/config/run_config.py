@@ -135,6 +135,8 @@ class Run(Table):
         if self.lr.kind == "adascale" and self.optimiser.kind != "sgd":
             problem = 'lr.kind = "adascale" is a rule for optimiser.kind = "sgd"'
             raise ValueError(f'{problem}; with "{self.optimiser.kind}" set lr.kind = "sqrt"')
+        if self.batch.metric == "optimizer":
+            self._check_optimizer_metric()
         exact = self.has_full_mean_gradient and self.exchange.scope == "world"
         self.batch.require_fit(self.train, self.lr, exact=exact, own_pace=self.is_asynchronous)
         if not (info.context or {}).get(IS_SAVED_CONFIG):
@@ -149,6 +151,20 @@ class Run(Table):
         Local.
         """
         return {self.exchange.scope, *(rule.scope for rule in self.sync)}
+
+    def _check_optimizer_metric(self) -> None:
+        """Reject settings that leave no second moments to measure the gradient noise by."""
+        self.optimiser.check_keeps_second_moments()
+        if self.exchange.gives == "update":
+            raise ValueError(
+                'batch.metric = "optimizer" does not reach the second moments of exchange.gives = '
+                '"update"; drop it, or set exchange.gives = "gradient"'
+            )
+        if any(rule.momentum == "reset" for rule in self.sync):
+            raise ValueError(
+                'batch.metric = "optimizer" needs the second moments, which sync.momentum = '
+                '"reset" clears in every round; drop one of the two'
+            )
 
     def _check_startup_requirements(self) -> None:
         """Reject settings that would otherwise fail only when the job starts, after queueing."""

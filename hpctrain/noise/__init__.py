@@ -8,6 +8,7 @@ During training, from the gradients of ranks or micro-batches:
     noise_monitor.py          drives the measurement at each step; start here
     estimator_choice.py       chooses how a run is measured
     grad_norms.py             squared gradient norms, taken during the backward pass
+    optimizer_metric.py       divides gradients by Adam's denominator before they are measured
     gradient_sketches.py      random projections, for runs in which no rank has the mean gradient
     noise_scale_estimate.py   the single-step estimator and the result types
     running_average.py        averages over steps, with confidence_interval.py

@@ -7,12 +7,16 @@ If the step's loss is a mean over the B samples of a replica, the backward pass 
 The rank's gradient is measured bucket by bucket, as the backward pass completes each and before the
 gradient exchange modifies it. On some steps the micro-batches are measured too, by hooks that see
 each gradient before it is accumulated. That needs no second buffer and no extra pass.
+
+With an `OptimizerMetric`, these norms and the sketch are those of the scaled gradient.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -20,6 +24,7 @@ from torch import Tensor
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
+from hpctrain.noise.optimizer_metric import OptimizerMetric
 
 
 @dataclass(frozen=True)
@@ -44,10 +49,11 @@ class GradNormMeter:
 
     Args:
         flat: The model.
+        metric: Scales the gradients before they are measured; None for the Euclidean norm.
     """
 
-    def __init__(self, flat: FlatModel) -> None:
-        self._flat = flat
+    def __init__(self, flat: FlatModel, metric: OptimizerMetric | None = None) -> None:
+        self._flat, self._metric = flat, metric
         self.elapsed_s = 0.0
         """Total seconds spent measuring."""
         self._sketch: GradientRandomProjection | None = None
@@ -78,9 +84,12 @@ class GradNormMeter:
         self._measured_ranges, self._bucket_sq = [], []
         self._micro_batch_sq, self.n_micro_batches = [], 0
         self._flat.on_ready = self._record_bucket_norm
+        if self._metric is not None:
+            self._metric.begin_step()
         if pieces:
             self._hooks = [
-                p.register_hook(self._record_micro_batch_norm) for p in self._flat.parameters
+                p.register_hook(partial(self._record_micro_batch_norm, position))
+                for position, p in enumerate(self._flat.parameters)
             ]
 
     def begin_micro_batch(self, samples: int) -> None:
@@ -113,11 +122,25 @@ class GradNormMeter:
         return sums
 
     def squared_grad_norm(self) -> Tensor:
-        """Return the squared norm of the current flat gradient as (1,) float64 on its device."""
+        """Return the flat gradient's squared Euclidean norm as (1,) float64 on its device."""
         began = time.perf_counter()
         square = _squared_norm(self._flat.grads_P).view(1)
         self.elapsed_s += time.perf_counter() - began
         return square
+
+    def squared_grad_norm_in_metric(self) -> Tensor:
+        """Return the flat gradient's squared norm in the metric as (1,) float64 on its device."""
+        began = time.perf_counter()
+        blocks = self._gradient_in_metric(0, self._flat.n_params)
+        square = torch.stack([_squared_norm(block) for _, block in blocks]).sum().view(1)
+        self.elapsed_s += time.perf_counter() - began
+        return square
+
+    def _gradient_in_metric(self, start: int, stop: int) -> Iterable[tuple[int, Tensor]]:
+        """Return the gradient's elements [start, stop) in the metric, as (offset, block) pairs."""
+        if self._metric is None:
+            return [(start, self._flat.grads_P[start:stop])]
+        return self._metric.iter_scaled_blocks(start, stop)
 
     def _record_bucket_norm(self, start: int, stop: int) -> None:
         """Record the squared norm of a gradient bucket that the backward pass has completed.
@@ -126,17 +149,19 @@ class GradNormMeter:
         computed.
         """
         began = time.perf_counter()
-        part = self._flat.grads_P[start:stop]
         self._measured_ranges.append((start, stop))
-        self._bucket_sq.append(_squared_norm(part))
-        if self._sketch is not None:
-            self._sketch.add_gradient_slice(start, part)
+        for offset, block in self._gradient_in_metric(start, stop):
+            self._bucket_sq.append(_squared_norm(block))
+            if self._sketch is not None:
+                self._sketch.add_gradient_slice(offset, block)
         self.elapsed_s += time.perf_counter() - began
 
-    def _record_micro_batch_norm(self, grad: Tensor) -> None:
+    def _record_micro_batch_norm(self, position: int, grad: Tensor) -> None:
         """Record the weighted squared norm of one parameter's gradient before it is accumulated."""
         began = time.perf_counter()
         dense = grad.to_dense() if grad.is_sparse else grad
+        if self._metric is not None:
+            dense = self._metric.scale_parameter_gradient(position, dense)
         self._micro_batch_sq.append(_squared_norm(dense.flatten()) * self._micro_batch_weight)
         self.elapsed_s += time.perf_counter() - began
 

@@ -25,6 +25,7 @@ from hpctrain.noise.estimator_choice import NoiseEstimatorKind
 from hpctrain.noise.grad_norms import GradNormMeter, SquaredGradNormSums
 from hpctrain.noise.gradient_sketches import GradientProjectionAllreduce, GradientRandomProjection
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
+from hpctrain.noise.optimizer_metric import WARMUP_STEPS, OptimizerMetric
 from hpctrain.noise.running_average import NoiseAverage
 from hpctrain.state import Counter, Placed, State
 from hpctrain.transport.communicator import Communicator
@@ -93,7 +94,9 @@ class StepGradNormMeasurement:
     n_micro_batches: int = 0
     """Number of micro-batches that were measured individually."""
     mean_sq: AsyncHostCopy | None = None
-    """Squared norm of the mean gradient after the gradient exchange."""
+    """Squared norms of the mean gradient after the gradient exchange: first the Euclidean one, last
+    the one in the metric of the noise. They are one element unless both are needed and differ.
+    """
 
 
 class GradientNoiseMonitor:
@@ -108,6 +111,7 @@ class GradientNoiseMonitor:
         seed: Seed of the sketches; identical on all ranks.
         sketch_every: Number of measured steps between two sketches.
         throttled: Measure less often if measuring takes too much time.
+        metric: The optimizer's metric, to measure in; None for the Euclidean one.
     """
 
     def __init__(
@@ -119,10 +123,11 @@ class GradientNoiseMonitor:
         *,
         sketch_every: int = 4,
         throttled: bool = True,
+        metric: OptimizerMetric | None = None,
     ) -> None:
         self.form, self.comm, self._seed = form, comm, seed
         self._sketch_every, self._throttled = sketch_every, throttled
-        self._meter = GradNormMeter(flat)
+        self._meter, self._scaled = GradNormMeter(flat, metric), metric is not None
         self._reducer = GradientProjectionAllreduce(comm) if form == "sketch" else None
         self._sketch: GradientRandomProjection | None = None
         self._pending_sums: GroupSums | None = None
@@ -167,7 +172,8 @@ class GradientNoiseMonitor:
         pieces = self.form in pieces_every and nth % pieces_every[self.form] == 0
         sketch = nth % self._sketch_every == 0
         due = {"off": False, "groups": True, "pieces": pieces, "sketch": sketch}
-        self._measuring = rest == 0 and due[self.form]
+        too_early = self._scaled and step < WARMUP_STEPS
+        self._measuring = rest == 0 and due[self.form] and not too_early
         if not self._measuring:
             return batch.micro_batches
         if self._reducer is not None:
@@ -217,12 +223,16 @@ class GradientNoiseMonitor:
             needed: Compute it even if the noise measurement does not need it.
 
         Returns:
-            The squared norm as (1,) float64 on the gradient's device; None if it is not computed.
+            The squared Euclidean norm, whatever the metric of the noise, as (1,) float64 on the
+            gradient's device; None if it is not computed.
         """
-        if not needed and not (self._measuring and self.form == "groups"):
+        for_noise = self._measuring and self.form == "groups"
+        if not needed and not for_noise:
             return None
-        square = self._meter.squared_grad_norm()
-        self.current_step.mean_sq = AsyncHostCopy(square)
+        squares = square = self._meter.squared_grad_norm()
+        if for_noise and self._scaled:
+            squares = torch.cat([square, self._meter.squared_grad_norm_in_metric()])
+        self.current_step.mean_sq = AsyncHostCopy(squares)
         return square
 
     def read_grad_norms(self) -> tuple[list[float], SquaredGradNormSums]:
@@ -251,7 +261,7 @@ class GradientNoiseMonitor:
     def reduced_grad_is_finite(self) -> bool:
         """False if the all-reduced gradient's norm was measured and is inf or NaN, else True."""
         return self.current_step.mean_sq is None or math.isfinite(
-            self.current_step.mean_sq.wait_and_get_tensor()
+            self.current_step.mean_sq.wait_and_get_tensor()[0]
         )
 
     def record_reduced_grad_norms(self, sums: SummedStepStats, samples: int) -> GroupSums | None:
@@ -276,7 +286,7 @@ class GradientNoiseMonitor:
         mean_sq = sums.weighted_sq / samples
         if self.form == "groups":
             assert self.current_step.mean_sq is not None, "after_exchange comes first"
-            mean_sq = float(self.current_step.mean_sq.wait_and_get_tensor())
+            mean_sq = float(self.current_step.mean_sq.wait_and_get_tensor()[-1])
         group_sums = GroupSums(groups, samples, weighted_sq, mean_sq)
         self._add_to_noise_average(group_sums)
         if self.form == "groups" and sums.pieces > groups:
@@ -337,6 +347,8 @@ class GradientNoiseMonitor:
         """
         history = torch.tensor(list(self._skew_history), dtype=torch.float64).view(-1, 2)
         counters: dict[str, Counter] = {"every": self._throttle.interval}
+        if self._scaled:
+            counters["metric"] = "optimizer"
         for name, sums in (("arrived", self._pending_sums), ("latest", self.latest)):
             if sums is not None:
                 counters |= {f"{name}.{key}": value for key, value in asdict(sums).items()}
@@ -345,7 +357,12 @@ class GradientNoiseMonitor:
         return State(state.tensors | average.tensors, state.counters | average.counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the gradient noise measurements and their interval from a checkpoint. Local."""
+        """Restore the gradient noise measurements and their interval from a checkpoint. Local.
+
+        Measurements in another metric are not restored, so the estimate starts anew.
+        """
+        if (state.counters.get("metric") == "optimizer") != self._scaled:
+            return
         self._average.load_state(state.below("average"))
         self._skew_history.clear()
         self._skew_history.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())

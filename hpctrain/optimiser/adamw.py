@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from hpctrain.models.flat import FlatModel
+from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
@@ -70,6 +71,22 @@ class AdamWOptimiser(Optimiser):
                 maximize=False,
                 found_inf=self._found_inf,
             )
+
+    def second_moment(self, position: int) -> SecondMoment | None:
+        """Return a parameter's second moment, with the bias correction of its last update. Local.
+
+        It is None before the first update, and unless this optimizer updates the whole parameter.
+        """
+        region = self._flat.slices[position]
+        owned = self._local_shard_slices(region)
+        missed, samples_missed = self._missed[:, position].tolist()
+        decays = self._updates - missed
+        if self._half_life_batch is not None:
+            decays = (self._samples - samples_missed) / self._half_life_batch
+        if decays <= 0 or [in_flat for in_flat, _ in owned] != [region]:
+            return None
+        ((_, in_state),) = owned
+        return SecondMoment(self.vectors["exp_avg_sq"][in_state], 1.0 - self._b2**decays, self._eps)
 
     def state(self) -> State:
         """Return AdamW's moments and its step counts (for bias correction) to checkpoint. Local.

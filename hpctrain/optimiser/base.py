@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import torch
@@ -24,6 +24,9 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
+
+if TYPE_CHECKING:
+    from hpctrain.noise.optimizer_metric import SecondMoment
 
 
 class Optimiser(ABC):
@@ -107,6 +110,13 @@ class Optimiser(ABC):
 
         The default does nothing; Muon splits its matrices among the ranks of a node.
         """
+
+    def second_moment(self, position: int) -> SecondMoment | None:
+        """Return the running mean of the squared gradient of parameter number `position`. Local.
+
+        It is None if this optimizer keeps none, or has not updated that parameter.
+        """
+        return None
 
     def reset(self) -> None:
         """Zero the optimizer state and the update counts. Local."""
@@ -223,6 +233,9 @@ class NoOpOptimiser:
 
     def step(self, *_: object) -> None:
         """Do nothing: the gradient communication has already updated the parameters. Local."""
+
+    def second_moment(self, position: int) -> None:
+        """Return None, because the gradient exchange holds the moments. Local."""
 
     def reset(self) -> None:
         """Do nothing, because this placeholder optimizer has no momentum to reset.

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from hpctrain.optimiser.base import Optimiser
     from hpctrain.optimiser.param_shard import ParameterShard
 
+_ADAM_CLASSES = tuple(f"torch.optim:{name}" for name in ("Adam", "AdamW", "NAdam", "RAdam"))
+"""The optimizer classes whose second moments can be read."""
+
 
 def _reject_lr_in_args(args: dict[str, Any]) -> dict[str, Any]:
     """Check that an optimizer's `args` do not set the learning rate, and return them."""
@@ -44,6 +47,28 @@ class OptimiserTable(Table):
         Each such vector has one element for each element of the model's parameters.
         """
         return True
+
+    def check_keeps_second_moments(self) -> None:
+        """Check that every rank has a denominator for every parameter, to measure noise by. Local.
+
+        Raises:
+            ValueError: `batch.metric = "optimizer"` cannot work with this section.
+        """
+        kinds = [("optimiser.kind", getattr(self, "kind", ""))]
+        kinds += [("optimiser.group.kind", group.kind) for group in getattr(self, "group", ())]
+        for key, kind in kinds:
+            if kind not in ("adamw", "muon", "same", *_ADAM_CLASSES):
+                builtin = "adamw" if key == "optimiser.kind" else "muon"
+                raise ValueError(
+                    'batch.metric = "optimizer" divides gradients by Adam\'s denominator, and none '
+                    f'is known of {key} = "{kind}": drop batch.metric, or set {key} = "{builtin}" '
+                    f"or one of {', '.join(_ADAM_CLASSES)}"
+                )
+        if self.sharded:
+            raise ValueError(
+                'batch.metric = "optimizer" needs all second moments on every rank, and '
+                "optimiser.sharded = true leaves each a part: drop one of the two"
+            )
 
     @abstractmethod
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:

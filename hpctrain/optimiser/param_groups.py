@@ -8,6 +8,7 @@ from typing import Any
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
+from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
 from hpctrain.optimiser.param_shard import ParameterShard
@@ -100,6 +101,11 @@ class GroupedOptimiser(Optimiser):
         """Let each parameter group's optimizer split its computation among ranks. Collective."""
         for optimizer in self._optimizers.values():
             optimizer.distribute_work(comm)
+
+    def second_moment(self, position: int) -> SecondMoment | None:
+        """Return a parameter's second moment from the optimizer that updates it, if any. Local."""
+        moments = (optimizer.second_moment(position) for optimizer in self._optimizers.values())
+        return next((moment for moment in moments if moment is not None), None)
 
     def reset(self) -> None:
         """Zero the state of every group's optimizer. Local."""

@@ -14,6 +14,7 @@ from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.memory_format import match_optimizer_state_strides
+from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.muon import check_params_suit_muon
 from hpctrain.state import Counter, Placed, State
@@ -107,6 +108,19 @@ class TorchOptimiserWrapper(Optimiser):
                 "with the [optimiser] table the run was started with"
             ) from error
         self._resumed = False
+
+    def second_moment(self, position: int) -> SecondMoment | None:
+        """Return a parameter's second moment, if the class keeps it as torch's Adam does. Local."""
+        parameter = self._flat.parameters[position]
+        state = self._optimizer.state.get(parameter, {})
+        if "exp_avg_sq" not in state:
+            return None
+        groups = self._optimizer.param_groups
+        group = next(g for g in groups if any(p is parameter for p in g["params"]))
+        values = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # the former with amsgrad
+        # torch gives the state the strides of its parameter, so this is the flat vector's order.
+        values_N = values.as_strided((values.numel(),), (1,))
+        return SecondMoment(values_N, 1.0 - group["betas"][1] ** state["step"], group["eps"])
 
     def reset(self) -> None:
         """Restore the wrapped optimizer's initial state. Local."""

@@ -43,7 +43,7 @@ class NodeHourBudget:
         )
         self._plan: list[RecordedBatchDecision] | None = None
         """The decisions of a recorded run that is being replayed; otherwise None."""
-        if isinstance(run.batch, Replay):
+        if isinstance(run.batch, Replay) and run.batch.replays:
             self._plan = [
                 line for line in load_recorded_batch_sizes(run.batch) if line.lr_height is not None
             ]

@@ -32,6 +32,7 @@ from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
+from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.regularise.regularisers import RegulariserChain
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
@@ -298,6 +299,7 @@ class TrainingContext:
             replicas=replicas,
             asynchronous=config.is_asynchronous,
         )
+        scaled = config.batch.metric == "optimizer"
         return GradientNoiseMonitor(
             estimator,
             self.comm,
@@ -305,4 +307,5 @@ class TrainingContext:
             config.seed,
             sketch_every=4 if replicas == 1 else 8,
             throttled=config.batch.measure == "auto" and "epoch" not in config.batch.needs,
+            metric=OptimizerMetric(self.flat, self.optimizer.second_moment) if scaled else None,
         )

@@ -33,6 +33,7 @@ from hpctrain.transport.threads import ThreadReducer, run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.fake_gpu import FakeGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
+from tests.recorded import lines
 
 TREE: dict[str, Any] = {
     "data": {"kind": "digits"},
@@ -90,6 +91,11 @@ CASES: dict[str, dict[str, Any]] = {
     },
     "sharded": {"optimiser": {"kind": "adamw", "clip_norm": 0.5, "sharded": True}},
     "adamw": {"optimiser": {"kind": "adamw", "clip_norm": 0.5}},
+    "seesaw": {
+        "lr": {"base": 0.2, "schedule": "step", "milestones": [0.1, 0.3], "gamma": 0.5},
+        "batch": {"kind": "seesaw", "batch_global": 64, "batch_max": 256},
+    },
+    "listed": {"batch": {"kind": "replay", "plan": [[0, 64], [192, 128], [600, 32]]}},
 }
 
 
@@ -125,6 +131,29 @@ def test_a_run_on_a_gpu_ends_as_on_the_cpu_and_resumes(case, tmp_path, monkeypat
         loss = train(tree, tmp_path / "gpu", "auto")
     # A rule that never waits takes what has come, which a stop changes.
     assert loss == pytest.approx(expected, rel=0.1 if case == "downpour" else 1e-4)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"optimiser": {"kind": "adamw", "clip_norm": 0.5}},
+        {"optimiser": {"kind": "adamw", "group": [{"kind": "muon", "match": ["*.weight"]}]}},
+        {"optimiser": {"kind": "torch.optim:AdamW"}},
+        {"optimiser": {"kind": "adamw"}, "exchange": {"wire_dtype": "int4"}},
+    ],
+    ids=["adamw", "muon", "class", "sketch"],
+)
+def test_noise_in_the_optimizers_metric_is_as_on_the_cpu(tables, tmp_path, monkeypatch):
+    batch = {"batch_global": 64, "measure": "on", "metric": "optimizer"}
+    tree, steps = TREE | tables | {"lr": {"base": 0.003}, "batch": batch}, 14
+    if "exchange" in tables:
+        steps = 42  # a sketch is taken at every fourth step
+    train(tree | {"train": {"steps": steps, "device": "cpu"}}, tmp_path / "cpu")
+    with one_gpu(monkeypatch):
+        train(tree | {"train": TREE["train"] | {"steps": steps}}, tmp_path / "gpu")
+    expected, found = (lines(tmp_path / device)[-1]["noise_s2"] for device in ("cpu", "gpu"))
+    assert expected > 0.0
+    assert found == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.parametrize(

@@ -61,6 +61,7 @@ class Waits:
 BUCKETS = {"kind": "topk", "bucket_mib": 0.001, **SPARSE}
 INT4 = {"wire_dtype": "int4", "bucket_mib": 0.001}
 OWN = {"kind": "torch.optim:RMSprop"}
+ADAMW = {"kind": "adamw"}
 
 
 @pytest.fixture
@@ -77,6 +78,7 @@ def waits(monkeypatch):
         ({"optimiser": {"sharded": True, "clip_norm": 0.5}}, 1),
         ({"optimiser": OWN}, 1),
         ({"batch": {"kind": "goodput", "batch_global": 64, "batch_max": 64}}, 1),
+        ({"optimiser": ADAMW, "batch": {"metric": "optimizer", "measure": "on"}}, 0),
         ({"exchange": BUCKETS}, 1),
         ({"exchange": BUCKETS | {"algorithm": "owner"}}, 1),
         ({"exchange": BUCKETS | {"algorithm": "exclusive"}}, 2),
@@ -86,7 +88,7 @@ def waits(monkeypatch):
         ({"exchange": INT4, "optimiser": {"sharded": True}}, 2),
     ],
     ids=[
-        *("dense", "clipped", "sharded", "both", "own", "goodput"),
+        *("dense", "clipped", "sharded", "both", "own", "goodput", "metric"),
         *("topk", "owner", "exclusive", "tuned", "int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
@@ -100,7 +102,8 @@ def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monk
 
     monkeypatch.setattr(StepTimer, "begin_step", begun)
     tree = TREE | {
-        table: keys if keys is OWN else TREE.get(table, {}) | keys for table, keys in tables.items()
+        table: keys if keys in (OWN, ADAMW) else TREE.get(table, {}) | keys
+        for table, keys in tables.items()
     }
     result = []
     for steps in (8, 24):

@@ -39,7 +39,8 @@ TABLES = [
 
 @pytest.mark.parametrize("tables", TABLES)
 def test_a_configuration_on_a_page_is_taken(tables, tmp_path):
-    (tmp_path / "my.toml").write_text(REST + tables)
+    (tmp_path / "rest.toml").write_text(REST)
+    (tmp_path / "my.toml").write_text('base = "rest.toml"\n' + tables)
     load_config(tmp_path / "my.toml")
 
 
