@@ -332,6 +332,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         "Event": lambda **_: FakeStream(gpu),
         "device": lambda _: contextlib.nullcontext(),
         "stream": lambda _: contextlib.nullcontext(),
+        "is_current_stream_capturing": lambda: False,
         "current_stream": lambda *_: FakeStream(gpu),
         "get_rng_state": lambda *_: torch.zeros(16, dtype=torch.uint8),
         "set_rng_state": lambda *_: None,

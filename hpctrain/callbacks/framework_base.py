@@ -82,6 +82,11 @@ class FrameworkCheckpointer:
         """Add metric values to the next row of the metrics file. Local."""
         self._manager.metrics.add_values(values, samples=1.0)
 
+    def check_loss(self, loss: Any) -> None:
+        """Check this rank's loss of a training batch for a spike. Local."""
+        if self._manager.observer:
+            self._manager.observer.record_loss(loss)
+
     def register_ddp_wrapper(self, wrapper: nn.Module) -> None:
         """Register the framework's DDP wrapper, so checkpoints detect diverged ranks. Local."""
         if isinstance(self._handle.model, CheckpointedModel):

@@ -148,7 +148,9 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """Log the batch's loss and the metrics from `self.log`. Local."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self._tracker and loss is not None:
-            self._tracker.log_metrics({"loss": loss * trainer.accumulate_grad_batches})
+            loss = loss * trainer.accumulate_grad_batches
+            self._tracker.log_metrics({"loss": loss})
+            self._tracker.check_loss(loss)
         if self._tracker and self._state and not self._state_checked:
             self._state_checked = True
             self._state.state_dict()  # refuses now what would fail at the first save

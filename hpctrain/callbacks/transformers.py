@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import asdict
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -62,6 +62,7 @@ def track(
     options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
     callback = _ResumeCallback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
     trainer.add_callback(callback)
+    trainer.training_step = callback.watch_losses(trainer.training_step)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
     if lock.run.checkpoint is None:
         return None
@@ -160,6 +161,23 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             if not is_builtin and not hasattr(callback, "load_state_dict"):
                 attributes.watch_object_attributes(f"the callback {name}", callback, remedy)
         return attributes
+
+    def watch_losses(self, training_step: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the Trainer's `training_step`, so that its losses are checked for spikes. Local.
+
+        Callbacks get only a mean over all ranks and many steps.
+        """
+
+        @wraps(training_step)
+        def watched_step(*args: Any, **kwargs: Any) -> Any:
+            loss = training_step(*args, **kwargs)
+            if self._tracker and loss.numel() == 1:
+                # The Trainer has divided it by the number of batches in this update.
+                n_batches = getattr(self._trainer, "current_gradient_accumulation_steps", 1)
+                self._tracker.check_loss(loss * n_batches)
+            return loss
+
+        return watched_step
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Write the numbers that the Trainer logs to the run's metrics file. Local."""

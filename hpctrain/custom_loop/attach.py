@@ -170,6 +170,8 @@ def share(
             coordinator.is_padding_batch = weight == 0
         for handle in get_training_services(comm).handles:
             handle.has_samples = weight > 0
+        if observer := get_training_services(comm).observer:
+            observer.share = weight
 
     def on_epoch_start(training: bool) -> None:
         coordinator = BackwardCoordinator.for_communicator(comm)

@@ -18,6 +18,7 @@ from hpctrain.custom_loop.dist_info import world_communicator
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
 from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
@@ -64,6 +65,8 @@ class LoopHandle:
         self._context = get_training_services(comm)
         self._context.handles.append(self)
         self.watchdog = self._context.get_or_start_watchdog(comm)
+        if self._context.observer is None and not comm.is_simulated:
+            self._context.observer = StepObserver(comm, model.user_model, model.optimizer)
         if self._context.abort_guard:
             exit_code_tracking.patch_exit_to_record_code()
             atexit.register(self._finish_or_abort_at_exit)
@@ -75,6 +78,11 @@ class LoopHandle:
         """
         manager = self._context.resume_manager
         self.watchdog.mark_progress(manager.step if manager else 0, point.description)
+
+    def _record_batch_size(self, samples: int) -> None:
+        """Note the size of this rank's batch, so that a larger one does not look slow. Local."""
+        if self._context.observer:
+            self._context.observer.samples = samples
 
     def _wait_for_all_ranks(self) -> None:
         """Wait for the other ranks to finish training, before the final checkpoint. Collective."""
@@ -198,6 +206,8 @@ class LoopHandle:
             ignore_warnings=ignore_warnings,
         )
         self._context.resume_manager = manager
+        if observer := self._context.observer:
+            manager.observer, observer.manager = observer, manager
         if guard := self._context.abort_guard:
             # A weak reference, because the guard lives as long as the process.
             weak_check = WeakMethod(manager.is_harmless_rerun_error)
@@ -227,6 +237,8 @@ class LoopHandle:
                 "before the loop, or hpctrain.track(model, optimizer)"
             )
         self._context.resume_manager.metrics.add_values(values, samples)
+        if self._context.observer and "loss" in values:
+            self._context.observer.record_loss(values["loss"])
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epoch numbers below `count` that are not finished yet. Collective.
@@ -360,6 +372,8 @@ class SharedTrainingServices:
     def __init__(self) -> None:
         self.handles: list[LoopHandle] = []
         self.resume_manager: ResumeManager | None = None
+        self.observer: StepObserver | None = None
+        """Warns of slow nodes and loss spikes; None if the ranks are simulated."""
         self.abort_guard: AbortAllRanksGuard | None = None
         """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
         self._watchdog: TrainingLoopWatchdog | None = None
@@ -390,6 +404,9 @@ class SharedTrainingServices:
 
         Collective if the exit code is 0.
         """
+        if self.observer:
+            self.observer.close(collective=not code)
+            self.observer = None
         if self.resume_manager:
             self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None

@@ -223,6 +223,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
             loss: The mean loss over this rank's samples, or None if it has none.
             samples: The number of these samples. With 0 the replica skips its update.
         """
+        self._record_batch_size(samples)
         if loss is not None:
             loss.backward()
         if self._elects_by_loss or not samples:

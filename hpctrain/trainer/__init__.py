@@ -8,5 +8,6 @@ Read in this order:
 - `evaluator.py` validates the model.
 - `control_plane.py` all-reduces losses, stop requests and checkpoint progress.
 - `stop_request.py` handles SIGUSR1, SIGTERM, the walltime limit and the STOP file.
+- `anomaly_monitor.py` warns of slow nodes and loss spikes, for users' own loops too.
 - `run_manager.py` owns the output folder, checkpoints and metrics, for users' own loops too.
 """

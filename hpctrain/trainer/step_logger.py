@@ -49,6 +49,12 @@ class StepLogger:
             if warning not in self._logged_warnings:
                 self._logged_warnings.add(warning)
                 ctx.logger.log_message(progress, warning)
+        if ctx.anomalies:
+            local = ctx.control_plane.local_step_sums
+            ctx.anomalies.record_loss(
+                progress.step, local.loss / (local.samples or 1), local.samples
+            )
+            ctx.anomalies.end_step(*ctx.timer.last_own_work)
         ctx.totals.measure_s = ctx.measurement.elapsed_s
         ctx.totals.unreadable = len(ctx.data.unreadable)
         ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes[0]

@@ -44,6 +44,8 @@ class StepTimer:
         """The last mark of the most recent step."""
         self._uncounted: deque[_StepTimestamps] = deque()
         self._started_s = self._fetched_s = 0.0
+        self.last_own_work: tuple[float | None, int] = None, 0
+        """Seconds of input, forward and backward in the last counted step, and its samples."""
 
     def begin_step(self, started_s: float) -> None:
         """Start timing a training step, once its batch has been fetched.
@@ -82,6 +84,8 @@ class StepTimer:
             setattr(totals, part, getattr(totals, part) + self._seconds_between(before, after))
         if self._on_gpu and step.previous_end is not None:
             input_s = min(input_s, self._seconds_between(step.previous_end, step.marks[0][1]))
+        (_, started), (_, has_gradients), *_ = step.marks
+        self.last_own_work = input_s + self._seconds_between(started, has_gradients), step.samples
         totals.step_s += step.step_s
         totals.input_s += input_s
         totals.steps_timed += 1

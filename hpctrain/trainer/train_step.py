@@ -106,6 +106,8 @@ class StepRunner(ABC):
         ctx.regularizers.restore_parameters()
         ctx.exchange.look_back()
         ctx.timer.end_phase("compute")
+        if ctx.anomalies:
+            ctx.anomalies.end_own_work()
         ctx.send_watchdog_heartbeat("exchange")
 
     def _optimizer_step(

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from hpctrain.batch.policy import Decision
 from hpctrain.data.loader import RankBatch
+from hpctrain.errors import NonFinite
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
+from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
 from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner
@@ -39,6 +43,11 @@ class Trainer:
             WriteError: The last checkpoint could not be written, or an earlier one could not
                 and `checkpoint.on_error = "stop"`.
         """
+        with self._monitor_anomalies():
+            return self._run_steps()
+
+    def _run_steps(self) -> str | None:
+        """Run the training loop; see `train`. Collective."""
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         while not ctx.clock.done:
@@ -53,6 +62,8 @@ class Trainer:
                     self._save_final_checkpoint(stopped=False)
                     return None
 
+            if ctx.anomalies:
+                ctx.anomalies.begin_own_work()
             started_s = time.perf_counter()
             decision = self.choose_next_batch_size()
             batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
@@ -134,6 +145,21 @@ class Trainer:
         ctx.unused_params.load_never_used_state(counters)
         if ctx.budget:
             ctx.budget.load_lr_schedule_state(counters, ctx.clock)
+
+    @contextmanager
+    def _monitor_anomalies(self) -> Iterator[None]:
+        """Warn of slow nodes and loss spikes in the steps of the block. Collective."""
+        ctx = self.ctx
+        if ctx.comm.is_simulated:
+            yield
+            return
+        ctx.anomalies = AnomalyMonitor(ctx.comm, lambda text: ctx.logger.warn(ctx.clock, text))
+        try:
+            yield
+        except NonFinite:  # a spike often comes shortly before
+            ctx.anomalies.flush(collective=False)
+            raise
+        ctx.anomalies.flush(collective=True)
 
     def _start_checkpoint(self) -> None:
         """Finish all pending communication and start a checkpoint in the background. Collective."""

@@ -39,6 +39,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
+from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
 from hpctrain.trainer.build_exchange_and_sync import (
     build_exchange_and_optimizer,
     build_sync_rules,
@@ -152,6 +153,8 @@ class TrainingContext:
         """The seconds that this rank has spent in its steps, and the bytes that it has sent."""
         self.unused_params = UnusedParameterTracker(flat, inside)
         self.timer = StepTimer(self.device, self.totals)
+        self.anomalies: AnomalyMonitor | None = None
+        """Warns of slow nodes and loss spikes while `Trainer.train` runs."""
         self.metric_names = MetricNameFilter()
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.compiles_loss = config.train.compile and self.device.type == "cuda"

@@ -126,6 +126,8 @@ class Communicator(Protocol):
     ledger: TrafficCounter
     any_thread: bool
     """True if any thread may use this communicator while other threads use other ones."""
+    is_simulated: bool
+    """True if the ranks take turns in one process, so that their times cannot be compared."""
     algorithm: str
     """Human-readable name of the all-reduce algorithm, as far as the library reveals it."""
 

@@ -59,6 +59,7 @@ class FakeCommunicator(base.CommunicatorBase):
     """
 
     any_thread = True
+    is_simulated = True
     algorithm = "planned: nothing is sent"
 
     def __init__(

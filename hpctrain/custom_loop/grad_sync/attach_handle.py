@@ -77,6 +77,7 @@ class GradSyncHandle(LoopHandle):
         """
         if self._coordinator.loss_weight == 0.0:
             samples = 0  # this rank's batch from hpctrain.share is only padding
+        self._record_batch_size(samples)
         reductions, weight = self._coordinator.num_reductions, samples
         if (shard_comm := self._reducer.shard_comm) is not None:
             if loss is None:

@@ -39,6 +39,7 @@ class PositionTrackingLoader(ABC):
         """Number of the wrapped loader's batches that were consumed in the current pass."""
         self.batches = self.samples = 0
         """Batches consumed in all passes, and their samples summed over all ranks."""
+        self.last_batch_samples = 0
         self.on_batch_boundary: Callable[[], None] | None = None
         """Called before each batch, when all work on the previous one is done."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
@@ -230,6 +231,7 @@ class PositionTrackingLoader(ABC):
             self._consumed += self._batches_per_step
             self.batches += 1
             self.samples += samples
+            self.last_batch_samples = samples
             yield batch
         self._advance_epoch_counter()
 

@@ -36,6 +36,7 @@ from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.resume.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint import restore
@@ -134,6 +135,8 @@ class ResumeManager:
         self._updated = False
         """True if an optimizer has stepped since the last checkpoint."""
         self._ended = False
+        self.observer: StepObserver | None = None
+        """Times the steps, which must not include the waiting at a batch boundary."""
         self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
         lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out)
         self._exit_stack = lock.exit_stack
@@ -242,6 +245,14 @@ class ResumeManager:
             self.metrics.flush(self, self._last_lr)  # a resumed run does not record it again
             self._start_checkpoint(self)
         self._run_manager.logger.update_status(self)
+        if self.observer:
+            self.observer.restart_timer()
+
+    def log_warning(self, text: str) -> bool:
+        """Print a warning and write it to metrics.jsonl; False if the run has ended. Local."""
+        if not self._ended:
+            self._run_manager.logger.warn(self, text)
+        return not self._ended
 
     @property
     def _last_lr(self) -> float | None:
@@ -388,6 +399,16 @@ class ResumeManager:
         return sum(loader.batches for loader in self.loaders.values()) + self._loops.n_idle_epochs
 
     @property
+    def running_step(self) -> int:
+        """The number that the step in progress will have in the metrics file."""
+        return self.step if self.loaders else self.step + 1
+
+    @property
+    def last_batch_samples(self) -> int:
+        """The size of the tracked loaders' last batches; 0 if there are none."""
+        return sum(loader.last_batch_samples for loader in self.loaders.values())
+
+    @property
     def _training_position(self) -> object:
         """The epoch, step and data loader counters at which training would resume from here."""
         loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
@@ -510,6 +531,8 @@ class ResumeManager:
         if reduced := self._control_message.wait_max_allreduce():
             self._stop_reason = max(self._stop_reason, int(reduced.stop_code))  # for the next loop
         self.metrics.flush(self, self._last_lr)
+        if self.observer:
+            self.observer.flush(collective=True)
         # Updates outside the tracked loops count too, but a complete run that is started again
         # would apply them a second time.
         repeats = self._was_complete and self.step > 0

@@ -115,6 +115,7 @@ class MpiCommunicator(CommunicatorBase):
         self.ledger = ledger
         self.algorithm = algorithm
         self.any_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE
+        self.is_simulated = False
         self._comm = comm
         self._untimed = TrafficCounter()
         self._resource = register_for_cleanup(comm, [self], comm.Free)

@@ -106,6 +106,7 @@ class ThreadCommunicator(CommunicatorBase):
     """Communicator among ranks that are simulated as threads of this process."""
 
     any_thread = False
+    is_simulated = True
     algorithm = "sum in rank order"
 
     def __init__(self, group: SharedThreadCommState, rank: int, ledger: TrafficCounter) -> None:

@@ -1,0 +1,153 @@
+"""Measures the steps of a script's own loop for the warnings of slow nodes and loss spikes.
+
+Under DDP and `attach`, `backward()` returns only when all ranks have their gradients. So a rank is
+timed until autograd has produced its last gradient, from the previous update or batch boundary. The
+ranks start together, and a collective in between only makes their times more equal: it can hide a
+slow rank, but does not make the waiting ones look slow.
+
+The hooks are on two parameters and on the optimizer, and not on the module, which may be compiled,
+copied or pickled. Nothing waits for a GPU.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.errors import warn_user
+from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.pinned_memory import AsyncHostCopy
+
+
+class TrackedRun(Protocol):
+    """What `StepObserver` needs of a run that has a folder, which is a `ResumeManager`."""
+
+    @property
+    def running_step(self) -> int:
+        """The number that the step in progress will have in the metrics file."""
+
+    @property
+    def last_batch_samples(self) -> int:
+        """The size of the tracked loaders' last batches; 0 if there are none."""
+
+    def log_warning(self, text: str) -> bool:
+        """Print a warning and write it to metrics.jsonl; False if the run has ended."""
+
+
+class StepObserver:
+    """Passes the step times and losses of a script's first model to an `AnomalyMonitor`.
+
+    The constructor is collective; the methods are local unless they say otherwise.
+
+    Attributes:
+        manager: Knows the step number and the batch size, and writes to metrics.jsonl; None until
+            the script calls `track`.
+        share: This rank's relative share of the batch from `hpctrain.share`.
+        samples: The size of this rank's batch, if the script states it.
+    """
+
+    def __init__(
+        self, comm: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
+    ) -> None:
+        self.manager: TrackedRun | None = None
+        self.share = 1.0
+        self.samples: int | None = None
+        self._monitor, self._model = AnomalyMonitor(comm, self._warn), model
+        self._start: Any = None
+        self._end: Any = None
+        """The time or CUDA event of the latest gradient; `_start` is that of the step's start."""
+        self._timed_steps: deque[tuple[Any, Any, float]] = deque()
+        self._losses: deque[tuple[int, AsyncHostCopy, float]] = deque()
+        """Losses, like `_timed_steps`, wait here until the GPU has computed them."""
+        self._has_trained = False
+        """True if a gradient or an update was made since the last loss."""
+        params = [p for p in optimizer_params(optimizer) if p.requires_grad and p.is_leaf]
+        self._gpu = params[0].device if params and params[0].device.type == "cuda" else None
+        last_optimizer = unwrap_optimizers(optimizer)[-1]
+        # The first parameter's gradient comes last, unless it is unused or gets frozen.
+        self._hooks = [
+            last_optimizer.register_step_post_hook(torch.compiler.disable(self._end_step)),
+            *(
+                p.register_post_accumulate_grad_hook(torch.compiler.disable(self._mark_gradient))
+                for p in params[:1] + params[1:][-1:]
+            ),
+        ]
+
+    def restart_timer(self) -> None:
+        """Start timing anew, after this rank may have waited for others."""
+        self._monitor.begin_own_work()
+        self._start, self._end = self._record_time_or_event(), None
+
+    def record_loss(self, loss: Any) -> None:
+        """Check a loss that the script has logged, unless it is that of a validation."""
+        if self.manager is None or not (self._has_trained and self._model.training):
+            return
+        self._has_trained = False
+        step, samples = self.manager.running_step, self._batch_size
+        if isinstance(loss, Tensor) and loss.is_cuda:
+            self._losses.append((step, AsyncHostCopy(loss.detach()), samples))
+        else:
+            value = loss.item() if isinstance(loss, Tensor) else float(loss)
+            self._monitor.record_loss(step, value, samples)
+
+    def flush(self, *, collective: bool) -> None:
+        """Give the remaining warnings; with `collective`, all ranks make the call."""
+        if collective:  # after an error the GPU may be unusable
+            self._read_gpu_losses(wait=True)
+        self._monitor.flush(collective=collective)
+
+    def close(self, *, collective: bool) -> None:
+        """Remove the hooks and give the remaining warnings, as `flush` does."""
+        for hook in self._hooks:
+            hook.remove()
+        self.flush(collective=collective)
+
+    @property
+    def _batch_size(self) -> float:
+        """The size of this rank's batch, in a unit that is the same on all ranks."""
+        if self.samples is not None:
+            return self.samples if self.share else 0.0
+        return self.share * max(self.manager.last_batch_samples if self.manager else 0, 1)
+
+    def _mark_gradient(self, _: Tensor) -> None:
+        self._end, self._has_trained = self._record_time_or_event(), True
+        self._monitor.end_own_work()
+
+    def _end_step(self, *_: Any) -> None:
+        """After an update, pass on the latest step whose time is known."""
+        if self._gpu and torch.cuda.is_current_stream_capturing():
+            return
+        self._has_trained |= self._end is None  # the hooks have seen no gradient
+        if self._start is not None and self._end is not None:
+            self._timed_steps.append((self._start, self._end, self._batch_size))
+        own_s, samples = None, 0.0
+        while self._timed_steps and (not self._gpu or self._timed_steps[0][1].query()):
+            start, end, samples = self._timed_steps.popleft()
+            own_s = start.elapsed_time(end) / 1e3 if self._gpu else end - start
+        self._read_gpu_losses(wait=False)
+        self._monitor.end_step(own_s, samples)
+        self.restart_timer()
+
+    def _read_gpu_losses(self, *, wait: bool) -> None:
+        while self._losses and (wait or self._losses[0][1].test()):
+            step, copy, samples = self._losses.popleft()
+            self._monitor.record_loss(step, copy.wait_and_get_tensor().item(), samples)
+
+    def _record_time_or_event(self) -> Any:
+        if not self._gpu:
+            return time.perf_counter()
+        if torch.cuda.is_current_stream_capturing():  # events of a CUDA graph cannot be timed
+            return None
+        event = torch.cuda.Event(enable_timing=True)
+        event.record(torch.cuda.current_stream(self._gpu))
+        return event
+
+    def _warn(self, text: str) -> None:
+        if not (self.manager and self.manager.log_warning(text)):
+            warn_user(f"warning: {text}")

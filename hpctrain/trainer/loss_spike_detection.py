@@ -1,0 +1,165 @@
+"""Finds steps whose loss is far above that of the steps before, and says which ranks had them.
+
+The rule is OLMo-core's, 6 deviations above the mean of the last 128 steps, with three changes for
+small batches, whose losses have a long tail:
+
+- The deviations are those of the logarithm, if no loss is negative. They are taken from the
+  differences between successive steps, so that a falling loss does not count as noise.
+- The loss must rise three times as far above the mean as at any ordinary step so far.
+- It must rise by a quarter of the mean, which matters where there is next to no noise.
+
+Every rank judges its own losses, and rank 0 combines the findings. Nothing here communicates.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+import numpy as np
+
+from hpctrain.transport.topology import Topology, format_ranks
+
+HISTORY_STEPS, MIN_HISTORY_STEPS = 128, 32
+SPIKE_DEVIATIONS, HIGH_DEVIATIONS = 6.0, 3.0
+RISE_FACTOR, MIN_RELATIVE_RISE = 3.0, 0.25
+SETTLE_STEPS = 32
+"""Steps for which rank 0 waits for other ranks' findings; replicas may be this far apart."""
+_REFRESH_STEPS = 8
+"""The mean and the deviation are computed anew after this many steps."""
+_TINY_LOSS = 1e-12
+_MAX_NAMED_RANKS = 16
+
+
+class HighLoss(NamedTuple):
+    """A rank's loss that is at least `HIGH_DEVIATIONS` above its mean."""
+
+    step: float
+    loss: float
+    mean: float
+    is_spike: float
+    """1 for a spike; 0 if the loss only shows that the rank shares a spike of other ranks."""
+
+
+class LossSpikeDetector:
+    """Compares each loss of one rank with its earlier ones. Local.
+
+    Attributes:
+        largest_rise: The most by which a loss that was no spike has exceeded the mean.
+    """
+
+    def __init__(self) -> None:
+        self.largest_rise = 0.0
+        self._history: deque[tuple[float, float]] = deque(maxlen=HISTORY_STEPS)
+        self._n_losses = 0
+        self._uses_logarithm = True
+        self._mean = self._center = self._deviation = self._usual_samples = 0.0
+
+    def check_loss(self, step: int, loss: float, samples: float) -> HighLoss | None:
+        """Add a step's mean loss over `samples` samples, and return it if it is unusually high.
+
+        Inf and NaN are ignored, since other guards report them.
+        """
+        if samples <= 0 or not math.isfinite(loss):
+            return None
+        high = self._judge(step, loss, samples) if self._n_losses >= MIN_HISTORY_STEPS else None
+        self._history.append((loss, samples))
+        self._n_losses += 1
+        if self._n_losses % _REFRESH_STEPS == 0:
+            self._refresh_statistics()
+        return high
+
+    def _judge(self, step: int, loss: float, samples: float) -> HighLoss | None:
+        # A smaller batch than usual, such as an epoch's last one, may deviate further.
+        weight = min(samples / self._usual_samples, 1.0)
+        value = math.log(max(loss, _TINY_LOSS)) if self._uses_logarithm else loss
+        excess, rise = (value - self._center) * math.sqrt(weight), (loss - self._mean) * weight
+        is_high = excess > HIGH_DEVIATIONS * self._deviation
+        is_high &= rise > MIN_RELATIVE_RISE / 2 * abs(self._mean)
+        is_spike = excess > SPIKE_DEVIATIONS * self._deviation and rise > max(
+            RISE_FACTOR * self.largest_rise, MIN_RELATIVE_RISE * abs(self._mean)
+        )
+        if not is_spike:
+            self.largest_rise = max(self.largest_rise, rise)
+        return HighLoss(step, loss, self._mean, is_spike) if is_high else None
+
+    def _refresh_statistics(self) -> None:
+        losses, samples = np.array(self._history).T
+        self._uses_logarithm = bool(losses.min() >= 0)
+        values = np.log(np.maximum(losses, _TINY_LOSS)) if self._uses_logarithm else losses
+        self._mean, self._center = float(losses.mean()), float(values.mean())
+        self._usual_samples = float(samples.mean())
+        # Two independent normal values differ by 2 / sqrt(pi) deviations on average.
+        self._deviation = float(np.abs(np.diff(values)).mean()) * math.sqrt(math.pi) / 2
+        if self._n_losses == MIN_HISTORY_STEPS:
+            self.largest_rise = float(np.diff(losses).max(initial=0.0)) / 2
+
+
+class LossSpikeReporter:
+    """Combines the ranks' high losses of a step into one warning, and limits their rate. Local.
+
+    After a warning the spikes of `HISTORY_STEPS` steps are only counted, and this pause doubles
+    with every further warning.
+
+    Attributes:
+        largest_rise: The maximum of all ranks' `LossSpikeDetector.largest_rise`, set by the caller.
+            A spike of a minority must exceed it too, or more ranks would give more false alarms.
+    """
+
+    def __init__(self, topology: Topology) -> None:
+        self.largest_rise = 0.0
+        self._topology = topology
+        self._pending: dict[int, tuple[int, dict[int, HighLoss]]] = {}
+        """For each step, when its first finding arrived, and the findings by rank."""
+        self._n_steps = self._n_unreported = 0
+        self._quiet_until_step, self._pause_steps = 0, HISTORY_STEPS
+
+    def record_high_loss(self, rank: int, high: HighLoss) -> None:
+        """Store a rank's finding until the other ranks' findings have had time to arrive."""
+        self._pending.setdefault(int(high.step), (self._n_steps, {}))[1][rank] = high
+
+    def collect_warnings(self, *, final: bool = False) -> list[str]:
+        """Return the warnings that are due; call it once per step. With `final`, return all."""
+        self._n_steps += 1
+        warnings = []
+        for step, (arrived, by_rank) in sorted(self._pending.items()):
+            if not final and self._n_steps < arrived + SETTLE_STEPS:
+                break
+            del self._pending[step]
+            if not (ranks := self._affected_ranks(by_rank)):
+                continue
+            if step < self._quiet_until_step:
+                self._n_unreported += 1
+                continue
+            warnings.append(self._describe(step, ranks, by_rank))
+            self._quiet_until_step, self._n_unreported = step + self._pause_steps, 0
+            self._pause_steps *= 2
+        return warnings
+
+    def _affected_ranks(self, by_rank: dict[int, HighLoss]) -> list[int]:
+        """Return the ranks that had a spike at one step; none if their losses were only noise."""
+        spikes = {rank: high for rank, high in by_rank.items() if high.is_spike}
+        if spikes and 2 * len(by_rank) > self._topology.size:
+            return sorted(by_rank)
+        least_rise = RISE_FACTOR * self.largest_rise
+        return sorted(rank for rank, high in spikes.items() if high.loss - high.mean > least_rise)
+
+    def _describe(self, step: int, ranks: list[int], by_rank: dict[int, HighLoss]) -> str:
+        size, worst = self._topology.size, max((by_rank[r] for r in ranks), key=lambda h: h.loss)
+        advice = (
+            "Check this step's samples; if it recurs, lower the learning rate or clip gradients"
+        )
+        if len(ranks) == size:
+            where = "all ranks" if size > 1 else "rank 0"
+        elif len(ranks) > _MAX_NAMED_RANKS:
+            where = f"{len(ranks)} of {size} ranks"
+        else:
+            hosts = dict.fromkeys(self._topology.hosts[rank] for rank in ranks)
+            where = f"{format_ranks(ranks)} ({', '.join(hosts)})"
+            advice = "Check this step's samples there; if it recurs only there, check the hardware"
+        earlier = f" ({self._n_unreported} more since the last warning)" * (self._n_unreported > 0)
+        return (
+            f"loss spike at step {step} on {where}: {worst.loss:.4g}, after a mean of "
+            f"{worst.mean:.4g}{earlier}. {advice}"
+        )
