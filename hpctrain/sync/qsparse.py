@@ -40,9 +40,6 @@ from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, chec
 if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
 
-GAIN_PER_SQRT_AMPLIFICATION = 0.65
-"""The constant of `auto_outer_lr`, fitted with 4 replicas (docs/benchmarks.md)."""
-
 
 def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     """Return the outer learning rate that gives a lasting parameter change the right total gain.
@@ -55,8 +52,8 @@ def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     An element of the residual is a random walk that is reset when it is sent, on average every
     1 / density rounds, and holds a sixth of that many rounds' change. Adam divides each replica's
     update by that replica's own noise, so the mean of A independent updates is sqrt(A) times
-    shorter than the update of dense training. The total gain is therefore set in proportion to
-    sqrt(A), and to at least 1, which is plain averaging.
+    shorter than the update of dense training. The total gain is therefore set to sqrt(A), and the
+    outer learning rate to 1 / (g sqrt(A)). docs/benchmarks.md tests this rule, which is ours.
 
     Args:
         amplification: The number of replicas divided by the mean number of senders of a sent
@@ -65,8 +62,7 @@ def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
         decay: Factor on the residual in every round.
     """
     delivered = 1.0 / (1.0 + (1.0 - decay) * (1.0 / density - 1.0) / 6.0)
-    gain = max(1.0, GAIN_PER_SQRT_AMPLIFICATION * math.sqrt(amplification))
-    return gain / (amplification * delivered)
+    return 1.0 / (math.sqrt(amplification) * delivered)
 
 
 class QsparseLocalSgdRule(PeriodicRule):

@@ -245,7 +245,7 @@ def sparse_round(x_MN: np.ndarray, memory: dict[str, np.ndarray], rule: Qsparse)
         senders_N = (sent_MN != 0).sum(0)
         amplification = len(x_MN) / senders_N[senders_N > 0].mean()
     delivered = 6 / (6 + (1 - rule.residual_decay) * (1 / rule.density - 1))
-    lr = rule.outer_lr or max(1, 0.65 * amplification**0.5) / amplification / delivered
+    lr = rule.outer_lr or amplification**-0.5 / delivered
     centre -= lr * sent_MN.sum(0) / np.maximum(senders_N, 1)
     x_MN[:] = centre
 
