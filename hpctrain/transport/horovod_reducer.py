@@ -35,6 +35,10 @@ _Ranks = tuple[int, ...]
 
 _FUSION_ENV = "HOROVOD_FUSION_THRESHOLD"
 _CYCLE_ENV = "HOROVOD_CYCLE_TIME"
+_DYNAMIC_SETS_ENV = "HOROVOD_DYNAMIC_PROCESS_SETS"
+"""Lets a running Horovod accept further process sets. hpctrain never sets it: if a rank then
+freezes, starting an all-reduce blocks while holding the GIL, and the watchdog cannot run.
+"""
 _CYCLE_MS = "0.1"
 """Horovod's polling interval on a single node; its default of 1 ms exceeds a small step."""
 _POLL_S = 5e-5
@@ -52,7 +56,9 @@ class _HorovodState:
     sets: ClassVar[dict[_Ranks, Any]] = {}
     """The registered process sets, keyed by their ranks."""
     dynamic_sets = False
-    """True if process sets can be added at run time; such a Horovod cannot be restarted."""
+    """True if process sets can be added at run time."""
+    can_restart = True
+    """False if a cycle time was given; see `_shutdown_horovod_if_unused`."""
     open_reducers = 0
     next_id = 0
     """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
@@ -210,8 +216,8 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
     missing = [ranks for ranks in sets if ranks not in _HorovodState.sets]
     if missing and not (_HorovodState.ranks == all_ranks and _HorovodState.dynamic_sets):
         raise BackendError(
-            "Horovod was started earlier in this process and takes no further process sets; close "
-            'what uses it first, or set exchange.dense_backend = "mpi"'
+            "Horovod was started earlier in this process and takes no further process sets; set "
+            f'exchange.dense_backend = "mpi", or start the program with {_DYNAMIC_SETS_ENV}=1'
         )
     for ranks in missing:
         _HorovodState.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
@@ -230,11 +236,8 @@ def _init_horovod(
     os.environ["HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"] = "0"  # the watchdog ends a run that hangs
     if is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
         os.environ.setdefault(_CYCLE_ENV, _CYCLE_MS)
-    # Polling for new sets adds a collective to every cycle, so only a Horovod that cannot be
-    # restarted with other sets does it.
-    _HorovodState.dynamic_sets = _CYCLE_ENV in os.environ
-    if _HorovodState.dynamic_sets:
-        os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
+    _HorovodState.can_restart = _CYCLE_ENV not in os.environ
+    _HorovodState.dynamic_sets = os.environ.get(_DYNAMIC_SETS_ENV) == "1"
     created = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
     # Without `comm`, a restart keeps the ranks of the last start.
     with exclude_threads_from_monitor():
@@ -252,7 +255,7 @@ def _shutdown_horovod_if_unused(hvd: ModuleType) -> None:
     With a cycle time and a fusion threshold given, Horovod crashes when it is started again, so it
     then runs until the process ends.
     """
-    if _HorovodState.ranks and not _HorovodState.open_reducers and not _HorovodState.dynamic_sets:
+    if _HorovodState.ranks and not _HorovodState.open_reducers and _HorovodState.can_restart:
         hvd.shutdown()
         _HorovodState.ranks = ()
         _HorovodState.sets.clear()

@@ -45,6 +45,8 @@ def inject(model):
         raise OSError(5, "Input/output error")
     elif RANK == 1 and FAULT in ("kill", "stop"):
         os.kill(os.getpid(), signal.SIGKILL if FAULT == "kill" else signal.SIGSTOP)
+    elif FAULT == "stop":
+        time.sleep(0.5)  # the all-reduce must start after the other rank has stopped
     elif RANK == 1 and FAULT == "worker":
         for worker in multiprocessing.active_children():
             worker.kill()

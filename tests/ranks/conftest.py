@@ -55,6 +55,7 @@ class Runner:
     def __init__(self, stderr: int) -> None:
         from hpctrain.transport import mpi
 
+        os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"  # all tests share one process
         # Both hooks are pytest's while it runs: an exception in a thread is a failed test.
         hooks = sys.excepthook, threading.excepthook
         self.world: Communicator = mpi.start()
