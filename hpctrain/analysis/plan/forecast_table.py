@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 
@@ -11,7 +12,7 @@ from hpctrain.analysis.plan.scaling_planner import ScalingForecast
 from hpctrain.units import format_bytes, format_duration
 
 TABLE_HEADER = (
-    f"{'nodes':>6} {'method':>9} {'batch':>7} {'step':>9} {'sent/node':>12} {'memory/rank':>12} "
+    f"{'nodes':>6} {'method':>10} {'batch':>7} {'step':>9} {'sent/node':>12} {'memory/rank':>12} "
     f"{'run time':>9} {'node-hours':>11}  certainty"
 )
 
@@ -23,7 +24,7 @@ def format_forecast_row(fc: ScalingForecast) -> str:
     """
     sent = format_bytes(fc.node_bytes) if fc.node_bytes else "-"
     return (
-        f"{fc.nodes:>6} {fc.method:>9} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
+        f"{fc.nodes:>6} {fc.method:>10} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
         f"{format_bytes(fc.held_bytes):>12} {format_duration(fc.run_s):>9} {fc.node_hours:>11.3g}  "
         f"{fc.certainty}"
     )
@@ -39,7 +40,7 @@ def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
     fastest = scaling_planner.fastest_per_node_count(results)
     for fc in fastest:
         waits = 1 - min(fc.own_s / fc.step_s, 1.0)
-        nodes = f"{fc.nodes} node" + ("s" if fc.nodes > 1 else "")
+        nodes = _format_nodes(fc.nodes)
         yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
     limit = scaling_planner.max_efficient_nodes(results)
     if limit < fastest[-1].nodes:
@@ -47,6 +48,19 @@ def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
         yield f"more than {limit} nodes waste the allocation: {reason}"
     if len({fc.method for fc in results}) > 1:
         yield "all methods are given the same number of steps; some need more for the same loss"
+    recommended = scaling_planner.recommended_per_node_count(results)
+    for fc in recommended:
+        yield (
+            f"recommended for AdamW on {_format_nodes(fc.nodes)}: {fc.method}, batch {fc.batch}; "
+            f"about {format_duration(fc.run_s)} to the loss of dense training"
+        )
+    for name, overrides in scaling_planner.ADAMW_METHODS.items():
+        if any(fc.method == name for fc in recommended):
+            yield f"{name} is " + " ".join(f"--set {shlex.quote(text)}" for text in overrides)
+
+
+def _format_nodes(count: int) -> str:
+    return f"{count} node" + ("s" if count > 1 else "")
 
 
 def forecasts_to_json(results: Sequence[ScalingForecast]) -> str:

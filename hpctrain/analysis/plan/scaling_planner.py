@@ -35,6 +35,19 @@ METHODS = {
     "qsparse": ('exchange.kind="none"', 'sync=[{kind="qsparse"}]'),
 }
 """The methods to compare, each with the overrides that select it; other settings are kept."""
+ADAMW_METHODS = {
+    "int4": ('exchange={kind="dense", wire_dtype="int4"}', "sync=[]"),
+    "sparseloco": (
+        'exchange={kind="dense", scope="node"}',
+        'sync=[{kind="qsparse", every=4, density=0.015625, chunk=4096, mean_over="senders", '
+        "residual_decay=0.95, clip_to_median=true}]",
+    ),
+}
+"""The methods that are also compared if the optimizer is AdamW."""
+_ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.1}
+"""Steps of a GPT to the same loss, relative to dense training (docs/benchmarks.md)."""
+_MAX_SPARSELOCO_NODES = 8
+"""With more replicas, SparseLoCo has not reached the loss of dense training in the benchmark."""
 WARMUP_STEPS = 4
 _MIN_STEPS = 8
 _NEAR_FACTOR = 4
@@ -76,6 +89,8 @@ class ScalingForecast:
     run_s: float
     """Duration of the whole run; for another batch size, the steps follow from the noise scale."""
     certainty: Certainty
+    relative_steps: float | None = None
+    """Steps to the loss of dense training, divided by that training's; None if it is unknown."""
 
     @property
     def node_hours(self) -> float:
@@ -118,7 +133,8 @@ def iter_scaling_forecasts(
         raise ConfigError(f"train.budget does not fix the amount of training; {advice}")
     configured = _communication_method_name(base.run)
     methods = {configured: base}
-    for name, changes in METHODS.items():
+    uses_adamw = base.run.optimiser.kind == "adamw"
+    for name, changes in (METHODS | (ADAMW_METHODS if uses_adamw else {})).items():
         if name != configured:
             try:
                 methods[name] = load_config(config, [*settings, *changes])
@@ -132,7 +148,9 @@ def iter_scaling_forecasts(
                 continue
             for name, loaded in methods.items():
                 barrier()
-                yield _predict_training_time(name, loaded, nodes, batch, base.run, request, network)
+                fc = _predict_training_time(name, loaded, nodes, batch, base.run, request, network)
+                is_known = uses_adamw and (name != "sparseloco" or nodes <= _MAX_SPARSELOCO_NODES)
+                yield replace(fc, relative_steps=_ADAMW_STEPS.get(name)) if is_known else fc
 
 
 def fastest_per_node_count(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
@@ -142,6 +160,15 @@ def fastest_per_node_count(results: Sequence[ScalingForecast]) -> list[ScalingFo
         if fc.nodes not in by_nodes or fc.run_s < by_nodes[fc.nodes].run_s:
             by_nodes[fc.nodes] = fc
     return [by_nodes[nodes] for nodes in sorted(by_nodes)]
+
+
+def recommended_per_node_count(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
+    """Return, for each node count, the forecast that is first at the loss of dense training.
+
+    Only methods with known `relative_steps` count, and `run_s` includes those steps. Local, pure.
+    """
+    known = [replace(fc, run_s=fc.run_s * fc.relative_steps) for fc in results if fc.relative_steps]
+    return fastest_per_node_count(known)
 
 
 def max_efficient_nodes(results: Sequence[ScalingForecast]) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import numpy as np
 import pytest
@@ -30,6 +31,7 @@ from hpctrain.analysis.plan.scaling_planner import (
 )
 from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_training_steps
 from hpctrain.cli.main import app
+from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
 from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
@@ -53,7 +55,7 @@ OTHERS = {
 NETWORK = NetworkCostModel(NetworkLink(1e-6, 5e9), NetworkLink(5e-5, 1.25e8), 2)
 
 
-@pytest.mark.parametrize("name", [*METHODS, *OTHERS])
+@pytest.mark.parametrize("name", [*METHODS, *OTHERS, "sparseloco"])
 def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
     """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
     counted: dict[int, list[int]] = {}
@@ -66,7 +68,8 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
 
     run_step = BlockingStepRunner.run_step
     monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
-    loaded = scaling_planner.make_profiling_config(load_config(None, (METHODS | OTHERS)[name]), 64)
+    overrides = (METHODS | OTHERS | scaling_planner.ADAMW_METHODS)[name]
+    loaded = scaling_planner.make_profiling_config(load_config(None, overrides), 64)
     run_threads(
         4, lambda comm: scaling_planner.profile_training_steps(loaded, comm, CommunicationTrace()),
         node_of=[0, 0, 1, 1], only_waits=True,
@@ -223,6 +226,30 @@ def test_where_more_nodes_waste_the_allocation():
         "dense",
     ]
     assert max_efficient_nodes(result) == 4
+
+
+def test_the_recommendation_counts_the_steps_to_the_same_loss():
+    def on(nodes, method, run_s, steps):
+        return ScalingForecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured", steps)
+
+    results = [on(2, "dense", 105, 1.0), on(2, "sparseloco", 100, 1.1), on(2, "leader", 90, None)]
+    results += [on(4, "dense", 80, 1.0), on(4, "sparseloco", 50, 1.1)]
+    recommended = scaling_planner.recommended_per_node_count(results)
+    assert [(fc.method, round(fc.run_s)) for fc in recommended] == [
+        ("dense", 105),
+        ("sparseloco", 55),
+    ]
+
+
+def test_with_adamw_the_command_recommends_the_settings_of_gpt_sparse():
+    argv = ["plan", "--nodes", "4,16", "--link", "1mbit", "--set", 'optimiser={kind="adamw"}']
+    done = CliRunner().invoke(app, argv)
+    assert "recommended for AdamW on 4 nodes: sparseloco" in done.output
+    assert "recommended for AdamW on 16 nodes: int4" in done.output
+    printed = shlex.split(done.output.partition("sparseloco is ")[2])
+    planned = load_config(None, printed[1::2]).run
+    example = load_config(list_example_configs()["gpt-sparse"]).run
+    assert (planned.exchange, planned.sync) == (example.exchange, example.sync)
 
 
 def test_the_command():
