@@ -227,6 +227,10 @@ def with_muon(system: System) -> System:
 DILOCO = local_sgd_system(
     {"kind": "average", "every": 32, "outer": {"kind": "nesterov", "lr": 0.7, "momentum": 0.9}}
 )
+TUNED_DILOCO = local_sgd_system(
+    {"kind": "average", "every": 4, "outer": {"kind": "nesterov", "lr": 0.6, "momentum": 0.4}}
+)
+"""The best of the search in results/gpt_variants.jsonl."""
 SLOWMO_INT4 = local_sgd_system(
     {
         "kind": "average",
@@ -376,6 +380,14 @@ SYSTEMS = {
     "hpctrain dense int4, Muon": with_muon(dense_system("int4", 4)),
     "hpctrain DiLoCo, every 32, Muon": with_muon(DILOCO),
     "hpctrain SparseLoCo, every 4": with_fewer_evaluations(local_sgd_system(SPARSELOCO)),
+    "hpctrain DiLoCo, every 4": with_fewer_evaluations(TUNED_DILOCO),
+    "torchft DiLoCo, every 4": System(
+        "torchft",
+        ("--every", "4", "--outer-lr", "0.6", "--outer-momentum", "0.4"),
+        steps_of="hpctrain DiLoCo, every 4",
+        every=4,
+        wire_bits=8,
+    ),
     "hpctrain SlowMo in int4, every 32": SLOWMO_INT4,
     "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_INT4),
 }

@@ -4,7 +4,7 @@ Needs `pip install torchft "opentelemetry-sdk==1.39.*"`: torchft 0.2.0 cannot be
 Rank 0 runs its lighthouse, and each rank a manager and a store.
 
 Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models",
-2023, arXiv 2311.08105, with the outer optimizer of that paper.
+2023, arXiv 2311.08105, whose outer optimizer is the default.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ def main() -> None:
 
     args = parse_arguments(
         every={"type": int, "default": 32, "help": "steps between two synchronization rounds"},
+        outer_lr={"type": float, "default": 0.7},
+        outer_momentum={"type": float, "default": 0.9},
         address={"default": "127.0.0.1", "help": "address of rank 0's node"},
         port={"type": int, "default": 29513},
     )
@@ -42,7 +44,9 @@ def main() -> None:
     store = dist.TCPStore("0.0.0.0", 0, is_master=True, wait_for_workers=False)
     work = Workload(args, rank, size)
     inner = work.build_optimizer()
-    outer = torch.optim.SGD(work.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
+    outer = torch.optim.SGD(
+        work.model.parameters(), lr=args.outer_lr, momentum=args.outer_momentum, nesterov=True
+    )
     manager = Manager(
         pg=ProcessGroupGloo(timeout=LIMIT),
         load_state_dict=None,
