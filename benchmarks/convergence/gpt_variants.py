@@ -2,7 +2,7 @@
 
     BENCH="python -m benchmarks.convergence.gpt_variants"
     $BENCH train --study search --ranks 4 exchange.kind=none 'sync=[{kind="average", every=8}]'
-    $BENCH train --study flagship --config gpt-flagship --rate 270mbit --uplink 27mbit
+    $BENCH train --study flagship --config gpt-flagship --rate 270mbit/27mbit
     $BENCH table [--study search] [--loss 1.69]
 
 A variant is a configuration with overrides, as for `hpctrain train --set`. Each rank is on a node
@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.convergence.peers.common_loss import reached_at
+from benchmarks.convergence.peers.run_and_log import cluster_options
 from benchmarks.convergence.threaded_run import train_on_threads
-from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import load_config
@@ -48,7 +48,7 @@ STUDIES = {
     "flagship": BY_SAMPLES,
 }
 """The overrides that all runs of a study share."""
-OPTIONS = ("config", "step_time", "rate", "uplink")
+OPTIONS = ("config", "step_time", "rate")
 """The options that belong to a variant if they are given."""
 
 
@@ -75,9 +75,9 @@ def read_run(folder: Path) -> Line:
 
 
 def train_on_cluster(variant: Line, config: Path, overrides: list[str]) -> Line:
-    """Train with mpirun on virtual nodes; an uplink joins two switches with half of them each."""
-    switches = {"switches": 2, "uplink": variant["uplink"]} if "uplink" in variant else {}
-    with start_cluster(variant["ranks"], rate=variant["rate"], **switches) as (cluster, folder):
+    """Train with mpirun on virtual nodes, and return the results with the bytes of one link."""
+    with cluster_options(variant["ranks"], variant["rate"]) as where:
+        cluster, folder = where["cluster"], where["folder"]
         argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", f"{folder}/run"]
         argv += [word for override in overrides for word in ("--set", override)]
         process = cluster.start(
@@ -151,13 +151,10 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=4)
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--step-time", nargs=2, type=float, metavar=("FIXED_S", "PER_SAMPLE_S"))
-    where.add_argument("--rate", help='of the links of virtual nodes, such as "270mbit"')
-    parser.add_argument("--uplink", help="with --rate: the rate between two switches")
+    where.add_argument("--rate", help='"270mbit", or "270mbit/27mbit" with two switches')
     parser.add_argument("--loss", type=float, default=1.69, help="the target of the table")
     parser.add_argument("--log", type=Path, default=LOG)
     args = parser.parse_intermixed_args()
-    if args.uplink and not args.rate:
-        parser.error("--uplink needs --rate")
     if args.command == "table":
         lines = [line for line in read_log(args.log) if args.study in (None, line["study"])]
     elif args.study:

@@ -98,6 +98,7 @@ PLANS = {
         ),
         dense=DDP_DENSE,
         parameters=810_000,
+        rates=("27mbit", "270mbit", "670mbit", "270mbit/27mbit"),
         core_s=0.13,
         steps=2000,
     ),
@@ -238,8 +239,8 @@ def busy_cores(run: Run) -> int:
 
 
 def bits_per_second(rate: str) -> float:
-    """Convert a rate such as "27mbit" to bits per second."""
-    return 1e6 * float(rate.removesuffix("mbit"))
+    """Convert a rate such as "27mbit" to bits per second; of "270mbit/27mbit", the last one."""
+    return 1e6 * float(rate.rpartition("/")[2].removesuffix("mbit"))
 
 
 def unsupported_reason(task: str, name: str) -> str:

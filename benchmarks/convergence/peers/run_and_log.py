@@ -20,8 +20,13 @@ from benchmarks.machine import describe_machine
 
 @contextmanager
 def cluster_options(nodes: int, rate: str) -> Iterator[dict[str, Any]]:
-    """Start a virtual cluster, and yield the keyword arguments that run a job on it."""
-    with start_cluster(nodes, rate=rate) as (cluster, folder):
+    """Start a virtual cluster, and yield the keyword arguments that run a job on it.
+
+    A rate such as "270mbit/27mbit" means two switches, with the second rate between them.
+    """
+    link, _, uplink = rate.partition("/")
+    switches = {"switches": 2, "uplink": uplink} if uplink else {}
+    with start_cluster(nodes, rate=link, **switches) as (cluster, folder):
         yield {"cluster": cluster, "folder": folder, "rate": rate}
 
 

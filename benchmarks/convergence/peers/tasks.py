@@ -350,7 +350,6 @@ SYSTEMS = {
     "DDP local SGD, every 32, dense for 100 steps": System(
         "ddp", ("--local-sgd", "32"), dense_steps=100, every=32
     ),
-    "torchft DiLoCo, every 32": System("torchft", steps_of="hpctrain DiLoCo, every 32", every=32),
     "hpctrain dense float32": dense_system("float32", 32, DDP_DENSE),
     "hpctrain dense bfloat16": dense_system("bfloat16", 16, DDP_DENSE),
     "hpctrain dense bfloat16, buckets of 1 MiB": dense_system("bfloat16", 16, DDP_DENSE, 1.0),
