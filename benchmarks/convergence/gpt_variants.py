@@ -58,7 +58,10 @@ def read_log(path: Path) -> list[Line]:
 
 
 def read_run(folder: Path) -> Line:
-    """Return a run's evaluations as [step, samples, loss], their times, and its batch sizes."""
+    """Return a run's evaluations as [step, samples, loss], their times, and its batch sizes.
+
+    With the policy `goodput` it also returns the last step time that the policy fitted.
+    """
     lines = read_log(folder / "metrics.jsonl")
     start_s = next(line["time_s"] for line in lines if line["kind"] == "step")
     curve, seconds = [], []
@@ -67,11 +70,14 @@ def read_run(folder: Path) -> Line:
             start_s += line["eval_s"]
             curve.append([line["step"], line["samples"], round(line["loss"], 4)])
             seconds.append(round(line["time_s"] - start_s, 1))
+    result: Line = {"curve": curve, "curve_s": seconds}
     batches: list[list[int]] = []
     for line in read_log(folder / "batch_plan.jsonl"):
+        if "fixed_s" in line:
+            result["fitted_step_time"] = [line["fixed_s"], line["per_sample_s"]]
         if not batches or batches[-1][1] != line["batch_global"]:
             batches.append([line["samples"], line["batch_global"]])
-    return {"curve": curve, "curve_s": seconds, "batches": batches}
+    return result | {"batches": batches}
 
 
 def train_on_cluster(variant: Line, config: Path, overrides: list[str]) -> Line:
