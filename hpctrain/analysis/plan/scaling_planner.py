@@ -44,10 +44,10 @@ ADAMW_METHODS = {
     ),
 }
 """The methods that are also compared if the optimizer is AdamW."""
-_ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.1}
+_ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.13}
 """Steps of a GPT to the same loss, relative to dense training (docs/benchmarks.md)."""
 _MAX_SPARSELOCO_NODES = 8
-"""With more replicas, SparseLoCo has not reached the loss of dense training in the benchmark."""
+"""With more replicas, SparseLoCo ended too far above dense training in the benchmark."""
 WARMUP_STEPS = 4
 _MIN_STEPS = 8
 _NEAR_FACTOR = 4
