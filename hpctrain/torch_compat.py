@@ -217,6 +217,21 @@ def ddp_comm_hooks(module: nn.Module) -> list[tuple[Any, Any]]:
     return list(getattr(module, "_comm_hooks", ()))
 
 
+def set_ddp_process_group(ddp: Any, group: Any) -> None:
+    """Make DDP broadcast buffers and agree on unused parameters within another group. Local."""
+    ddp._update_process_group(group)
+
+
+def ddp_option_that_bypasses_hooks(ddp: Any) -> str:
+    """Return the DDP option with which a communication hook misses gradients, or "" if none."""
+    options = {
+        'torch._dynamo.config.optimize_ddp = "python_reducer"': "_use_python_reducer",
+        "delay_all_reduce_named_params": "_delay_all_reduce_params",
+        "skip_all_reduce_unused_params": "skip_all_reduce_unused_params",
+    }
+    return next((option for option, name in options.items() if getattr(ddp, name, False)), "")
+
+
 def is_ignored_by_ddp(parameter: Tensor) -> bool:
     """Return True if the parameter was excluded from the all-reduce of DDP."""
     return hasattr(parameter, "_ddp_ignored")

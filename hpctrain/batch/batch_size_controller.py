@@ -25,16 +25,11 @@ from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.clock import TrainingClock
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.epoch_diversity import EpochDiversity
-from hpctrain.noise.noise_monitor import GradientNoiseMonitor
+from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.state import Placed, State
 from hpctrain.transport.control_allreduce import SummedStepStats
-
-_BATCH_TOLERANCE = 0.1
-"""Relative difference up to which the mean batch size of the timed steps counts as the decided one.
-When several steps are reduced at once, an epoch's short last batch lowers their mean.
-"""
 
 
 @dataclass(frozen=True)
@@ -59,10 +54,12 @@ class BatchController:
         lr: The [lr] section.
         ranks: Number of ranks.
         replicas: Number of model replicas.
-        flat: The model.
         measurement: The source of gradient noise estimates.
+        flat: The model; only needed by a policy that uses the gradient diversity of an epoch.
         exact_diversity: Returns B_S over the full training set at the current parameters, for a
             policy that needs it at the end of an epoch. Collective.
+        lr_decay: Returns the schedule's factor on the learning rate, if `lr` has no schedule
+            because a script has its own.
 
     Raises:
         ConfigError: the batch size bounds are too small for this many ranks, or the policy needs
@@ -76,14 +73,16 @@ class BatchController:
         *,
         ranks: int,
         replicas: int,
-        flat: FlatModel,
-        measurement: GradientNoiseMonitor,
-        exact_diversity: Callable[[], float],
+        measurement: NoiseHistory,
+        flat: FlatModel | None = None,
+        exact_diversity: Callable[[], float] | None = None,
+        lr_decay: Callable[[], float] | None = None,
     ) -> None:
         config.require_ranks(ranks)
         if "oracle" in config.needs:
+            assert flat is not None
             check_no_batch_norm(flat.module)
-        self._config, self._lr = config, lr
+        self._config, self._lr, self._lr_decay = config, lr, lr_decay
         self._ranks, self._replicas = ranks, replicas
         self._flat, self._measurement, self._exact_diversity = flat, measurement, exact_diversity
         self._policy = config.build()
@@ -98,6 +97,7 @@ class BatchController:
         self._fixed_times: StepTimes | None = None
         self._diversity = None
         if "epoch" in config.needs:
+            assert flat is not None
             self._diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
         self._epochs = 0
         """Number of completed epochs."""
@@ -130,11 +130,12 @@ class BatchController:
             decision, should_log=bool(decision.reason), batch_size_changed=resized
         )
 
-    def accumulate_epoch_diversity(self, sums: GroupSums | None) -> None:
+    def accumulate_epoch_diversity(self, sums: GroupSums | None, samples: int) -> None:
         """Add this step's gradient statistics to the epoch's diversity estimate. Local.
 
-        The flat gradient must hold the step's mean gradient. A step without per-group sums is
-        assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
+        The flat gradient must hold the mean gradient of the step's `samples` samples. A step
+        without per-group sums is assumed to be as noisy as the last one that had them; a single
+        rank has them every 8th step.
         """
         latest = self._measurement.latest
         if (
@@ -143,7 +144,8 @@ class BatchController:
             or not self._needs_epoch_diversity(self._epochs)
         ):
             return
-        samples, mean_grad_P = self._measurement.samples, self._flat.grads_P
+        assert self._flat is not None
+        mean_grad_P = self._flat.grads_P
         mean_sq = sums.mean_sq if sums else float(mean_grad_P.double().square().sum())
         s2, _ = latest.moments()
         self._diversity.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
@@ -151,21 +153,17 @@ class BatchController:
     def record_loss_and_step_times(self, step: int, sums: SummedStepStats) -> None:
         """Record the loss and step times that were all-reduced after `step` steps. Local."""
         previous, self._previous_sums = self._previous_sums, sums
-        timed = sums.steps_timed - previous.steps_timed
         if "times" not in self._config.needs:
             return
         if sums.samples:
             self._losses.append((step, sums.loss / sums.samples))
-        if timed <= 0:
-            return
-        samples = (sums.samples_timed - previous.samples_timed) * self._ranks / timed
-        if self._decision and abs(samples / self._decision.batch_global - 1.0) < _BATCH_TOLERANCE:
-            samples = self._decision.batch_global
-        step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
-        # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
-        step_s += sums.sync_s / sums.steps_timed
-        compute_s = (sums.compute_s - previous.compute_s) / timed
-        self._time_model.record_step_time(round(samples), step_s, compute_s)
+        planned = self._decision.batch_global if self._decision else None
+        self._time_model.record_reduced_totals(previous, sums, self._ranks, planned)
+
+    @property
+    def decision(self) -> Decision | None:
+        """The decision in force; None before the first one."""
+        return self._decision
 
     def override_step_times(self, times: StepTimes) -> None:
         """Make batch size decisions use these fixed step times, not the measured ones. Local.
@@ -178,7 +176,7 @@ class BatchController:
         """Return the state of the batch size adaptation to save in a checkpoint.
 
         It holds the current batch size, the policy that chose it, and the measurements that the
-        policy uses. Call it after `GradientNoiseMonitor.finish_pending`. Local.
+        policy uses. Call it after `NoiseHistory.finish_pending`. Local.
         """
         parts = {"policy": self._policy.state(), "times": self._time_model.state()}
         if self._diversity is not None:
@@ -225,7 +223,9 @@ class BatchController:
     def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
         """Collect the training progress and measurements from which the batch size is chosen."""
         lr_decay = 1.0
-        if self._config.follows_schedule:
+        if self._config.follows_schedule and self._lr_decay:
+            lr_decay = self._lr_decay()
+        elif self._config.follows_schedule:
             lr_decay = self._lr.decay_at(
                 clock.samples, clock.total_samples, clock.samples_per_epoch
             )
@@ -296,6 +296,7 @@ class BatchController:
                 (self._epoch_b_s,) = self._broadcast_scalars(self._diversity.b_s())
             self._diversity.reset()
         else:
+            assert self._exact_diversity is not None
             (self._epoch_b_s,) = self._broadcast_scalars(self._exact_diversity())
 
 

@@ -55,6 +55,9 @@ _MAX_TRIAL_REPORTS = MIN_TIMED_STEPS + 2
 """Number of all-reduced step reports after which a trial's step times are known. With [[sync]]
 rules a report covers 16 steps, so one may predate the trial and one may straddle its start.
 """
+_MAX_TRIAL_STEPS = 128
+"""Number of steps after which a trial ends without those reports, as in a loop that logs no loss.
+"""
 
 
 class GoodputBatchSizePolicy(PeriodicBatchPolicy):
@@ -124,7 +127,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         if self.last_change_step is not None and since < self._config.cool_down_steps:
             return self.keep_batch_size("the last change is too recent", facts)
         reports = sum(step > (self.last_change_step or 0) for step, _ in seen.losses)
-        if self.pre_trial_batch and times.from_one_size and reports < _MAX_TRIAL_REPORTS:
+        awaits_times = reports < _MAX_TRIAL_REPORTS and since < _MAX_TRIAL_STEPS
+        if self.pre_trial_batch and times.from_one_size and awaits_times:
             return self.keep_batch_size("the trial is still running", facts)
         base, self.pre_trial_batch = self.pre_trial_batch or self.batch_size, None
         sizes = [b for b in self._sizes if guard.rollback.is_batch_size_allowed(b, seen.samples)]

@@ -25,6 +25,7 @@ import torch
 
 from hpctrain.batch.policy import StepTimes
 from hpctrain.state import Placed, State
+from hpctrain.transport.control_allreduce import SummedStepStats
 
 WINDOW = 16
 """Number of recent step times that are kept per batch size."""
@@ -40,6 +41,10 @@ HALF_LIFE_STEPS = 200
 """Number of steps after which an unused batch size has lost half of its weight in the fit."""
 MIN_WEIGHT_FACTOR = 1e-6
 """Lower limit of the factor by which an unused batch size's weight decays."""
+_BATCH_TOLERANCE = 0.1
+"""Relative difference up to which the mean batch size of the timed steps counts as the planned one.
+When several steps are reduced at once, an epoch's short last batch lowers their mean.
+"""
 
 
 @dataclass
@@ -69,6 +74,25 @@ class StepTimeEstimator:
     def __init__(self) -> None:
         self._sizes: dict[int, _StepTimesAtBatchSize] = {}
         self._n_steps = 0
+
+    def record_reduced_totals(
+        self, previous: SummedStepStats, sums: SummedStepStats, ranks: int, planned: int | None
+    ) -> None:
+        """Record the mean step between two all-reduces of the ranks' running totals. Local.
+
+        `planned` is the intended batch size, which stands for a mean batch size close to it.
+        """
+        timed = sums.steps_timed - previous.steps_timed
+        if timed <= 0:
+            return
+        samples = (sums.samples_timed - previous.samples_timed) * ranks / timed
+        if planned and abs(samples / planned - 1.0) < _BATCH_TOLERANCE:
+            samples = planned
+        step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
+        # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
+        step_s += sums.sync_s / sums.steps_timed
+        compute_s = (sums.compute_s - previous.compute_s) / timed
+        self.record_step_time(round(samples), step_s, compute_s)
 
     def record_step_time(
         self, batch_global: int, step_s: float, compute_s: float

@@ -12,9 +12,14 @@ import torch
 from torch import nn
 
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world, get_training_services
-from hpctrain.custom_loop.model_registration import CheckpointedModel, find_ddp_wrapper
+from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.model_registration import (
+    CheckpointedModel,
+    find_ddp_wrapper,
+    find_grad_scaler,
+)
 from hpctrain.custom_loop.track import get_or_create_loop_handle
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, UsageError
 from hpctrain.models.state_serialization import deserialize
 from hpctrain.state import CONTENT, State
 from hpctrain.transport.communicator import Communicator
@@ -46,12 +51,35 @@ def deserialize_state_dict(part: State) -> dict[str, Any]:
     return state
 
 
+def check_method_arguments(
+    library: str, *, exchange: Any, sync: Any, groups: Any, batch: Any
+) -> DdpMethods | None:
+    """Check the methods that a script asks of a library's loop, as `hpctrain.track` does. Local.
+
+    Raises:
+        UsageError: An argument is wrong, or `batch` is given.
+    """
+    if batch is not None:
+        raise UsageError(
+            f"{library} fixes its number of steps at the start, so batch= cannot change the batch "
+            "size. Give diversity=True instead: `hpctrain status` then shows the batch size that "
+            "would train fastest, which you can set for the next run"
+        )
+    return DdpMethods.from_arguments(exchange, () if sync is None else sync, groups)
+
+
 class FrameworkCheckpointer:
     """Adds hpctrain's checkpointing to the loop of Lightning or the Hugging Face Trainer.
 
     The framework itself skips to the epoch and step at which training resumes. Takes the arguments
-    of `hpctrain.track`, and `is_accumulating`, which returns True during a gradient accumulation.
-    Collective to create.
+    of `hpctrain.track`. Collective to create.
+
+    Args:
+        model: The model, without the framework's wrapper.
+        wrapper: The model as the framework calls it, usually in DDP.
+        is_accumulating: Returns True during a gradient accumulation.
+        methods: The result of `check_method_arguments`.
+        scaler: The framework's `GradScaler`, if it has one.
 
     Raises:
         UsageError: See `hpctrain.track`.
@@ -60,13 +88,25 @@ class FrameworkCheckpointer:
     def __init__(
         self,
         model: nn.Module,
+        wrapper: nn.Module,
         optimizer: torch.optim.Optimizer,
         comm: Communicator | None,
         is_accumulating: Callable[[], bool],
+        methods: DdpMethods | None,
+        scaler: Any,
         **objects: Any,
     ) -> None:
-        self._handle = get_or_create_loop_handle(model, optimizer, comm, is_accumulating)
+        self._handle = get_or_create_loop_handle(
+            wrapper if methods else model,
+            optimizer,
+            comm,
+            is_accumulating,
+            methods,
+            find_grad_scaler([scaler]),
+        )
         self._handle.track(**objects)
+        if isinstance(self._handle.model, CheckpointedModel):
+            self._handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
         manager = get_training_services(communicator_or_world(comm)).resume_manager
         assert manager is not None
         self._manager = manager
@@ -82,15 +122,13 @@ class FrameworkCheckpointer:
         """Add metric values to the next row of the metrics file. Local."""
         self._manager.metrics.add_values(values, samples=1.0)
 
-    def check_loss(self, loss: Any) -> None:
-        """Check this rank's loss of a training batch for a spike. Local."""
-        if self._manager.observer:
-            self._manager.observer.record_loss(loss)
+    def record_training_loss(self, loss: Any) -> None:
+        """Check this rank's loss of a batch for a spike, and keep it for leaders. Local."""
+        self._handle.record_training_loss(loss)
 
-    def register_ddp_wrapper(self, wrapper: nn.Module) -> None:
-        """Register the framework's DDP wrapper, so checkpoints detect diverged ranks. Local."""
-        if isinstance(self._handle.model, CheckpointedModel):
-            self._handle.model.ddp = find_ddp_wrapper(wrapper)
+    def equalize_replicas(self) -> None:
+        """Give all replicas their average, after the last update of the training. Collective."""
+        self._handle.equalize_replicas()
 
     def allow_pruned_parameters(self) -> None:
         """Do not warn about parameters that pruning renames to `NAME_orig` during training. Local.

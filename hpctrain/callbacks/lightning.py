@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from torch import Tensor
 
-from hpctrain.callbacks.framework_base import FrameworkCheckpointer
+from hpctrain.callbacks.framework_base import FrameworkCheckpointer, check_method_arguments
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import COMPONENT_NAME, LightningTrainerState
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world
+from hpctrain.custom_loop.method_arguments import RankGroups
 from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, ConfigError, UsageError
+from hpctrain.exchange import ExchangeConfig
 from hpctrain.runs.checkpoint import restore
+from hpctrain.sync import SyncConfig
 from hpctrain.transport.communicator import Communicator
 
 Callback: Any = lightning.Callback
@@ -31,12 +34,18 @@ Callback: Any = lightning.Callback
 class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
     """Lightning callback that checkpoints, stops before the time limit, resumes and logs metrics.
 
-    See help(hpctrain.track) for the arguments.
+    See help(hpctrain.track) for the arguments. `batch` is refused, because Lightning fixes its
+    number of steps at the start.
     """
 
     def __init__(
         self,
         *,
+        exchange: ExchangeConfig | None = None,
+        sync: SyncConfig | Sequence[SyncConfig] | None = None,
+        groups: RankGroups | None = None,
+        diversity: bool | Literal["euclidean", "optimizer"] = False,
+        batch: None = None,
         out: str | os.PathLike[str] | None = None,
         every: str | float = "10m",
         keep: int = 2,
@@ -47,6 +56,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
     ) -> None:
         self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
+        self._options["diversity"] = diversity
+        self._methods = check_method_arguments(
+            "Lightning", exchange=exchange, sync=sync, groups=groups, batch=batch
+        )
         self._out, self._comm = out, comm
         self._lock: RunDirectoryLock | None = None
         """The lock on the run directory, held here until training starts."""
@@ -111,10 +124,18 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         objects |= {f"another.{n}": other for n, other in enumerate(others)}
         is_accumulating = partial(_is_accumulating_gradients, trainer)
         self._tracker = tracker = FrameworkCheckpointer(
-            pl_module, optimizer, self._comm, is_accumulating, out=lock, **objects, **self._options
+            pl_module,
+            trainer.strategy.model,
+            optimizer,
+            self._comm,
+            is_accumulating,
+            self._methods,
+            getattr(trainer.precision_plugin, "scaler", None),
+            out=lock,
+            **objects,
+            **self._options,
         )
         tracker.allow_pruned_parameters()
-        tracker.register_ddp_wrapper(trainer.strategy.model)
         for hook_state in ddp_state.comm_hook_states(trainer.strategy.model):
             tracker.warn(
                 "hook",
@@ -144,13 +165,24 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             trainer.fit_loop.on_iteration_done()
         self._warn_of_replaced_optimizers(trainer)
 
+    def on_before_backward(self, trainer: Any, pl_module: Any, loss: Tensor) -> None:
+        """With manual optimization, give leaders the loss, which a step need not return. Local."""
+        if self._tracker and self._methods and not pl_module.automatic_optimization:
+            self._tracker.record_training_loss(loss)
+
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
-        """Log the batch's loss and the metrics from `self.log`. Local."""
+        """Log the batch's loss and the metrics from `self.log`.
+
+        After the last batch it averages the replicas, before Lightning validates and saves them.
+        Collective.
+        """
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self._tracker and loss is not None:
             loss = loss * trainer.accumulate_grad_batches
             self._tracker.log_metrics({"loss": loss})
-            self._tracker.check_loss(loss)
+            self._tracker.record_training_loss(loss)
+        if self._tracker and _is_last_batch_of_training(trainer):
+            self._tracker.equalize_replicas()
         if self._tracker and self._state and not self._state_checked:
             self._state_checked = True
             self._state.state_dict()  # refuses now what would fail at the first save
@@ -283,6 +315,16 @@ def _check_trainer_supported(trainer: Any) -> None:
             "Trainer(reload_dataloaders_every_n_epochs=...) makes loaders that hpctrain's Track "
             "does not know: leave it out"
         )
+
+
+def _is_last_batch_of_training(trainer: Any) -> bool:
+    """Return True if the batch that has just ended reaches `max_steps` or `max_epochs`."""
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    ends_epoch = trainer.fit_loop.epoch_loop.batch_progress.current.ready == (
+        trainer.num_training_batches
+    )
+    reaches_steps = 0 <= trainer.max_steps <= trainer.global_step
+    return bool(reaches_steps or (is_last_epoch and (ends_epoch or trainer.is_last_batch)))
 
 
 def _is_accumulating_gradients(trainer: Any) -> bool:

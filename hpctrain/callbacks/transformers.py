@@ -8,23 +8,30 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict
 from functools import partial, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
-from hpctrain.callbacks.framework_base import FrameworkCheckpointer, import_framework
+from hpctrain.callbacks.framework_base import (
+    FrameworkCheckpointer,
+    check_method_arguments,
+    import_framework,
+)
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.state_serialization import deserialize
 from hpctrain.runs.checkpoint import restore
+from hpctrain.sync import SyncConfig
 from hpctrain.transport.communicator import Communicator
 
 _transformers: Any = import_framework("transformers", "transformers")
@@ -38,6 +45,11 @@ _RESERVED_LOG_KEYS = ("epoch", "learning_rate")
 def track(
     trainer: Any,
     *,
+    exchange: ExchangeConfig | None = None,
+    sync: SyncConfig | Sequence[SyncConfig] | None = None,
+    groups: RankGroups | None = None,
+    diversity: bool | Literal["euclidean", "optimizer"] = False,
+    batch: None = None,
     out: str | os.PathLike[str] | None = None,
     every: str | float = "10m",
     keep: int = 2,
@@ -48,7 +60,8 @@ def track(
 ) -> str | None:
     """Add checkpointing, graceful stop, resume and metrics to a Hugging Face Trainer. Collective.
 
-    Call it before `trainer.train`; see help(hpctrain.track) for the other arguments.
+    Call it before `trainer.train`; see help(hpctrain.track) for the other arguments. `batch` is
+    refused, because the Trainer fixes its number of steps at the start.
 
     Returns:
         The value to pass as `trainer.train(resume_from_checkpoint=...)`.
@@ -57,10 +70,14 @@ def track(
         UsageError: Another job uses the run directory, or a Trainer option is not supported.
         BackendError: transformers is too old.
     """
+    methods = check_method_arguments(
+        "the Trainer", exchange=exchange, sync=sync, groups=groups, batch=batch
+    )
     _check_trainer_supported(trainer)
     lock = RunDirectoryLock(communicator_or_world(comm), out)
     options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
-    callback = _ResumeCallback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
+    options |= {"ignore_warnings": ignore_warnings, "diversity": diversity}
+    callback = _ResumeCallback(trainer, comm, methods, options)
     trainer.add_callback(callback)
     trainer.training_step = callback.watch_losses(trainer.training_step)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
@@ -106,8 +123,14 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
     It also saves the Trainer's own state.
     """
 
-    def __init__(self, trainer: Any, comm: Communicator | None, options: dict[str, Any]) -> None:
-        self._trainer, self._comm, self._options = trainer, comm, options
+    def __init__(
+        self,
+        trainer: Any,
+        comm: Communicator | None,
+        methods: DdpMethods | None,
+        options: dict[str, Any],
+    ) -> None:
+        self._trainer, self._comm, self._methods, self._options = trainer, comm, methods, options
         self._tracker: FrameworkCheckpointer | None = None
         self.resume_dir = TemporaryDirectory()
         """Temporary directory with the `trainer_state.json` from which the Trainer resumes."""
@@ -130,15 +153,17 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
         self._tracker = FrameworkCheckpointer(
             kwargs["model"],
+            self._trainer.model_wrapped,
             kwargs["optimizer"],
             self._comm,
             lambda: loader.batch % n_accumulated != 0,  # it fetches an update's batches at once
+            self._methods,
+            self._trainer.accelerator.scaler,
             loader=loader,
             schedule=kwargs["lr_scheduler"],
             trainer=self,
             **self._options,
         )
-        self._tracker.register_ddp_wrapper(self._trainer.model_wrapped)
         self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
@@ -163,7 +188,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         return attributes
 
     def watch_losses(self, training_step: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap the Trainer's `training_step`, so that its losses are checked for spikes. Local.
+        """Wrap the Trainer's `training_step`, so that hpctrain sees each rank's loss. Local.
 
         Callbacks get only a mean over all ranks and many steps.
         """
@@ -174,10 +199,18 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             if self._tracker and loss.numel() == 1:
                 # The Trainer has divided it by the number of batches in this update.
                 n_batches = getattr(self._trainer, "current_gradient_accumulation_steps", 1)
-                self._tracker.check_loss(loss * n_batches)
+                self._tracker.record_training_loss(loss * n_batches)
             return loss
 
         return watched_step
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """After the last update, average the replicas, before they are evaluated and saved.
+
+        Collective.
+        """
+        if self._tracker and (state.global_step >= state.max_steps or control.should_training_stop):
+            self._tracker.equalize_replicas()
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Write the numbers that the Trainer logs to the run's metrics file. Local."""

@@ -11,7 +11,7 @@ from functools import partial
 
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.exchange import Topk
+from hpctrain.exchange import ExchangeConfig, Topk
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
@@ -79,15 +79,15 @@ def ineffective_comm_warnings(
     if topology.size == 1:
         remedy = "start several ranks, as with mpirun -n 4"
         return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
-    warnings = _useless_grad_sync_warnings(run, topology, replica_of, on_cpu=on_cpu)
+    warnings = ineffective_exchange_warnings(run.exchange, topology, replica_of, on_cpu=on_cpu)
     return [*warnings, *_useless_param_sync_warnings(run, topology, replica_of, by_rule)]
 
 
-def _useless_grad_sync_warnings(
-    run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
+def ineffective_exchange_warnings(
+    exchange: ExchangeConfig, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
 ) -> Iterator[str]:
     """Yield a warning if gradient averaging or compression is set up where ranks have no peers."""
-    exchange, ranks = run.exchange, range(topology.size)
+    ranks = range(topology.size)
     if exchange.scope == "rank":
         return
     one_per_node = topology.n_nodes == topology.size

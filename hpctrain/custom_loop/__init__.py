@@ -8,12 +8,15 @@ returns a `LoopHandle` (`base_loop_handle.py`) for collectives, metrics and the 
   splits every batch of a `DataLoader` across the ranks.
 - `reconcile(model, optimizer, rule)` is local SGD and its relatives: every replica trains
   independently, and `optimizer.step()` synchronizes the parameters periodically.
-- `track(model, optimizer, loader=loader)` leaves the gradients to the script (DDP, FSDP or a single
-  process) and adds checkpoints, a clean stop before the time limit, and exact resume. The handles
-  of `attach` and `reconcile` offer the same as `sync.track(...)`.
+- `track(model, optimizer, loader=loader)` is for a script with DDP, FSDP or a single process. It
+  adds checkpoints, a clean stop before the time limit, and exact resume, and on request an
+  exchange, rules and an adaptive batch size. The handles of `attach` and `reconcile` have a `track`
+  too.
 
-Three subpackages implement them:
+Five subpackages implement them:
 
+- `batch_size`: the measurement of gradient diversity, and the adaptive batch size.
+- `ddp`: the communication hook and the replicas behind `track(..., exchange=, sync=)`.
 - `grad_sync`: the autograd hooks and the gradient reducer behind `attach`.
 - `loader`: `DataLoader` wrappers that split batches across ranks and resume inside an epoch.
 - `resume`: checkpointing, stopping, restoring and metrics logging behind `track`.

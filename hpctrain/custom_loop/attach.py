@@ -24,11 +24,12 @@ from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.loop_exchange import choose_exchange_config
 from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
 from hpctrain.custom_loop.rng import SameRngInOptimizerStep
 from hpctrain.errors import UsageError
-from hpctrain.exchange import Auto, Dense, ExchangeConfig
+from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
@@ -101,7 +102,12 @@ def attach(
     check_model_and_optimizer(model, optimizer)
     coordinator = BackwardCoordinator.for_communicator(comm)
     _check_model_can_be_attached(model, coordinator, comm, loss)
-    config = _choose_grad_exchange_config(model, optimizer, exchange)
+    config = choose_exchange_config(model, optimizer, exchange)
+    if config.scope != "world":
+        raise UsageError(
+            f'attach reduces over all ranks, but this exchange has scope "{config.scope}"; give '
+            "attach the communicator of those ranks, or use hpctrain.track(..., sync=[...])"
+        )
     layout = None
     if any(map(is_dtensor, model.parameters())):
         from hpctrain.custom_loop.grad_sync import fsdp
@@ -181,44 +187,6 @@ def share(
             coordinator.is_padding_batch = False
 
     return DistributedLoader(loader, comm, set_loss_weight, on_epoch_start, per_rank=per_rank)
-
-
-def _choose_grad_exchange_config(
-    model: nn.Module, optimizer: torch.optim.Optimizer, requested: ExchangeConfig | None
-) -> ExchangeConfig:
-    """Return the configuration of the algorithm that averages gradients over the ranks. Local.
-
-    It is the one that the user requested, or by default a dense all-reduce.
-
-    Raises:
-        UsageError: The exchange cannot give this optimizer the gradients that it needs.
-    """
-    on_host = all(parameter.device.type == "cpu" for parameter in model.parameters())
-    config = requested or Dense(dense_backend="mpi" if on_host else "auto")
-    if isinstance(config, Auto):
-        names = {type(member).__name__ for member in unwrap_optimizers(optimizer)}
-        try:
-            config = config.for_loop(max(names - {"SGD"}, default="SGD"))
-        except ValueError as error:
-            raise UsageError(str(error)) from None
-    if config.scope != "world":
-        raise UsageError(
-            f'attach reduces over all ranks, but this exchange has scope "{config.scope}"; give '
-            "attach the communicator of those ranks, or use [[sync]] in hpctrain train"
-        )
-    uses_lbfgs = any(isinstance(o, torch.optim.LBFGS) for o in unwrap_optimizers(optimizer))
-    if uses_lbfgs and not config.exact:
-        raise UsageError(
-            "LBFGS compares the gradients of several points with each other, and the exchange "
-            f'"{config.kind}" compresses or delays them: take Dense(), or an '
-            "optimizer that uses each gradient once, such as AdamW"
-        )
-    if config.gives == "update":
-        raise UsageError(
-            'the script\'s optimizer applies the update, but this exchange gives "update"; give it '
-            'gives = "gradient"'
-        )
-    return config
 
 
 def _check_model_can_be_attached(

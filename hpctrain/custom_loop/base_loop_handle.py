@@ -8,19 +8,22 @@ import os
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, WeakMethod
 
+import torch
 from torch import nn
 
 from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
 from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.model_registration import CheckpointedModel, find_grad_scaler
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
-from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, warn_user
+from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
 from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
@@ -28,7 +31,10 @@ from hpctrain.units import parse_duration_arg
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+    from hpctrain.batch import BatchConfig
+    from hpctrain.custom_loop.batch_size.arguments import LrScaling
     from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+    from hpctrain.state import Stateful
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +68,10 @@ class LoopHandle:
         self._comm, self._is_closed = comm, False
         self._is_joined = False
         self.model = model
+        self.called_model = model.user_model
+        """The model as the script calls it, with its wrappers."""
+        self.scaler: Any = None
+        """The enabled `GradScaler` of a library that runs the loop."""
         self._context = get_training_services(comm)
         self._context.handles.append(self)
         self.watchdog = self._context.get_or_start_watchdog(comm)
@@ -94,6 +104,42 @@ class LoopHandle:
         With `collective`, all ranks make the call and end with the same model.
         """
         self.model.close(collective=collective)
+
+    def _checkpointed_components(self) -> dict[str, Stateful]:
+        """Return the state of the handle itself that checkpoints must hold, by name."""
+        return {}
+
+    def _no_sync(self) -> AbstractContextManager[Any]:
+        """Return a context in which backward passes accumulate without communication."""
+        ddp = getattr(self.model, "ddp", None)
+        return nullcontext() if ddp is None else ddp.no_sync()
+
+    def _call_after_updates(self, listener: Callable[[], None]) -> Callable[[], None]:
+        """Call `listener` after each update, and return a function that stops that."""
+        hook = torch.compiler.disable(lambda *_: listener())
+        return unwrap_optimizers(self.model.optimizer)[-1].register_step_post_hook(hook).remove
+
+    @property
+    def _seconds_in_rounds(self) -> float:
+        """The seconds that this rank has spent synchronizing replicas."""
+        return 0.0
+
+    def _plan_measurement(self, arguments: dict[str, Any], objects: dict[str, Any]) -> Any:
+        """Check `batch=` and `diversity=`; return a builder for `ResumeManager`, or None. Local."""
+        from hpctrain.custom_loop.batch_size.setup import ScriptLoop, plan_measurement
+
+        loop = ScriptLoop(
+            self._comm,
+            self.model,
+            self.called_model,
+            list(objects.values()),
+            self.scaler or find_grad_scaler(objects.values()),
+            self._context.observer,
+            self._no_sync,
+            self._call_after_updates,
+            lambda: self._seconds_in_rounds,
+        )
+        return plan_measurement(loop, arguments, n_models=len(self._context.handles))
 
     def mean(self, value: Any, samples: float = 1.0) -> Any:
         """Return the mean of a value over all ranks, weighted by `samples`. Collective.
@@ -160,6 +206,9 @@ class LoopHandle:
         walltime: str | float | None = None,
         abort_s: str | float | None = None,
         ignore_warnings: Collection[str] | bool = False,
+        batch: BatchConfig | None = None,
+        lr_scaling: LrScaling | None = None,
+        diversity: bool | Literal["euclidean", "optimizer"] | None = None,
         **objects: Any,
     ) -> None:
         """Enable periodic checkpoints, a clean stop before the time limit, and resume. Collective.
@@ -176,13 +225,17 @@ class LoopHandle:
             walltime: Checkpoint and stop before this much time has passed, such as "4h".
             abort_s: Abort all ranks with exit code 71 after this long without a step.
             ignore_warnings: Categories of resume warnings to suppress, or True for all.
+            batch: A batch size policy; the loop then needs `update_due`.
+            lr_scaling: How the learning rate follows that batch size.
+            diversity: Measure and log the gradient diversity, in this metric.
             **objects: Further state to checkpoint, under any names: the loader, schedulers, ...
 
         Raises:
-            UsageError: An object cannot be saved, another job holds the run folder, or `track` was
-                called before.
+            UsageError: An object cannot be saved, another job holds the run folder, `track` was
+                called before, or `batch` or `diversity` does not fit the script.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
+        from hpctrain.custom_loop import method_arguments
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
         random.setstate(rng_state)
@@ -191,11 +244,16 @@ class LoopHandle:
                 "sync.track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
+        method_arguments.check_no_ddp_methods(objects)
+        arguments = method_arguments.separate_saved_objects(
+            objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
+        )
+        handles = list(self._context.handles)
         abort_s = parse_duration_arg("sync.track(abort_s=...)", abort_s)
         self.watchdog.update_timeouts(abort_s=abort_s)
         manager = ResumeManager(
             self._comm,
-            [handle.model for handle in self._context.handles],
+            [handle.model for handle in handles],
             objects,
             lambda: self._sync_ranks_at(SyncPoint.NEXT_BATCH),
             self.watchdog,
@@ -204,6 +262,9 @@ class LoopHandle:
             keep=keep,
             walltime=walltime,
             ignore_warnings=ignore_warnings,
+            components={n: c for h in handles for n, c in h._checkpointed_components().items()},
+            before_end=self._context.equalize_replicas,
+            build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
         )
         self._context.resume_manager = manager
         if observer := self._context.observer:
@@ -237,8 +298,43 @@ class LoopHandle:
                 "before the loop, or hpctrain.track(model, optimizer)"
             )
         self._context.resume_manager.metrics.add_values(values, samples)
-        if self._context.observer and "loss" in values:
-            self._context.observer.record_loss(values["loss"])
+        if "loss" in values:
+            self.record_training_loss(values["loss"])
+
+    def record_training_loss(self, loss: Any) -> None:
+        """Pass a loss to the methods that use it, without logging it as `record` does. Local."""
+        if self._context.observer:
+            self._context.observer.record_loss(loss)
+        manager = self._context.resume_manager
+        if manager and manager.measurement and self.model.user_model.training:
+            manager.measurement.record_loss(loss)
+
+    def update_due(self) -> bool:
+        """Return True if the optimizer must step now. Call it once after each `backward()`.
+
+        With `batch=`, an update accumulates as many batches as the policy has chosen, and only the
+        last of them communicates. Without it the result is always True. Collective.
+
+        Raises:
+            UsageError: The last backward pass ran inside the script's own `no_sync`.
+        """
+        manager = self._context.resume_manager
+        return manager.measurement.update_due() if manager and manager.measurement else True
+
+    @contextmanager
+    def average(self) -> Iterator[None]:
+        """Replace the model by the average of all replicas inside a `with` block. Collective.
+
+        Use it around a validation or an export. Without rules all ranks have the same model, and
+        the block changes nothing.
+        """
+        yield
+
+    def equalize_replicas(self) -> None:
+        """Give all replicas of `track(..., sync=...)` their average, and keep it. Collective.
+
+        It is called when `epochs` or `steps` runs out, and by `join`.
+        """
 
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epoch numbers below `count` that are not finished yet. Collective.
@@ -291,6 +387,10 @@ class LoopHandle:
             self._is_joined = True
         else:
             self._finish_training()
+
+    def abandon(self) -> None:
+        """Remove the hooks of a handle whose training could not start. Local."""
+        self._close(EXIT_USAGE, collective=False)
 
     def __enter__(self) -> Self:
         return self
@@ -399,6 +499,11 @@ class SharedTrainingServices:
         if self._watchdog:
             self._watchdog.mark_progress(step, phase)
 
+    def equalize_replicas(self) -> None:
+        """End the training of all models that `track` synchronizes by rules. Collective."""
+        for handle in self.handles:
+            handle.equalize_replicas()
+
     def shutdown(self, code: int) -> None:
         """Stop checkpointing, if it was enabled, and the watchdog that detects hung ranks.
 
@@ -408,6 +513,8 @@ class SharedTrainingServices:
             self.observer.close(collective=not code)
             self.observer = None
         if self.resume_manager:
+            if self.resume_manager.measurement:
+                self.resume_manager.measurement.close(collective=not code)
             self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None
         if self._watchdog:

@@ -6,7 +6,7 @@ Also detects gradients that no optimizer step has applied yet, which a checkpoin
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.models.dtensor import local_shard
+from hpctrain.models.dtensor import is_dtensor, local_shard
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -115,6 +115,25 @@ def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
         return [module]
     children = module.children() if fsdp else ()
     return [root for child in children for root in _fsdp2_root_modules(child)]
+
+
+def fsdp2_modules(module: nn.Module) -> list[nn.Module]:
+    """Return all parts of a model to which `fully_shard` was applied. Local."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [part for part in module.modules() if isinstance(part, kind)]
+
+
+def is_sharded(module: nn.Module) -> bool:
+    """Return True if FSDP or tensor parallelism shards any part of a model. Local."""
+    fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    has_fsdp1 = any(isinstance(part, fsdp1) for part in module.modules())
+    return has_fsdp1 or any(map(is_dtensor, module.parameters()))
+
+
+def find_grad_scaler(objects: Iterable[Any]) -> Any:
+    """Return the first enabled `GradScaler` among some objects, or None. Local."""
+    scalers = (value for value in objects if isinstance(value, torch.amp.GradScaler))
+    return next((scaler for scaler in scalers if scaler.is_enabled()), None)
 
 
 class CheckpointedModel:

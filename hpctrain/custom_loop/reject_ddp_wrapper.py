@@ -22,9 +22,9 @@ from hpctrain.errors import UsageError
 _DDP_ERROR_MESSAGE = (
     "the model is in DistributedDataParallel, which all-reduces the gradients of all ranks itself, "
     "so hpctrain.attach and hpctrain.reconcile would save no communication. Leave that wrapper "
-    "out: hpctrain takes its place. To keep it, use hpctrain.track(model, optimizer). Lightning, "
-    "Accelerate and the Hugging Face Trainer add the wrapper themselves: use hpctrain.track or "
-    "hpctrain's callbacks there (docs/callbacks.md)"
+    "out: hpctrain takes its place. To keep it, use hpctrain.track(model, optimizer), which also "
+    "takes exchange=... and sync=[...]. Lightning, Accelerate and the Hugging Face Trainer add the "
+    "wrapper themselves: use hpctrain.track or hpctrain's callbacks there (docs/callbacks.md)"
 )
 
 

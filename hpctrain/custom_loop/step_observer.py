@@ -65,6 +65,9 @@ class StepObserver:
         self._timed_steps: deque[tuple[Any, Any, float]] = deque()
         self._losses: deque[tuple[int, AsyncHostCopy, float]] = deque()
         """Losses, like `_timed_steps`, wait here until the GPU has computed them."""
+        self.sums_compute_time = False
+        """True if somebody calls `pop_compute_seconds`."""
+        self._timed_passes: deque[tuple[Any, Any]] = deque()
         self._has_trained = False
         """True if a gradient or an update was made since the last loss."""
         params = [p for p in optimizer_params(optimizer) if p.requires_grad and p.is_leaf]
@@ -82,7 +85,17 @@ class StepObserver:
     def restart_timer(self) -> None:
         """Start timing anew, after this rank may have waited for others."""
         self._monitor.begin_own_work()
+        if self.sums_compute_time and self._start is not None and self._end is not None:
+            self._timed_passes.append((self._start, self._end))
         self._start, self._end = self._record_time_or_event(), None
+
+    def pop_compute_seconds(self) -> float:
+        """Return the seconds of the forward and backward passes timed since the last call."""
+        seconds = 0.0
+        while self._timed_passes and (not self._gpu or self._timed_passes[0][1].query()):
+            start, end = self._timed_passes.popleft()
+            seconds += start.elapsed_time(end) / 1e3 if self._gpu else end - start
+        return seconds
 
     def record_loss(self, loss: Any) -> None:
         """Check a loss that the script has logged, unless it is that of a validation."""

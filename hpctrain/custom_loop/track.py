@@ -1,8 +1,8 @@
-"""`hpctrain.track`: checkpointing and resume for a script that keeps its DDP or FSDP setup.
+"""`hpctrain.track`: hpctrain in a script that keeps its DDP or FSDP setup.
 
-The script synchronizes its gradients itself. hpctrain locks a run folder, writes checkpoints in the
-background, stops all ranks at the same step before the time limit, and resumes with the next
-sample.
+hpctrain locks a run folder, writes checkpoints in the background, stops all ranks at the same step
+before the time limit, and resumes with the next sample. Further arguments compress DDP's gradients,
+synchronize nodes only periodically, and measure the gradient diversity or adapt the batch size.
 """
 
 from __future__ import annotations
@@ -10,30 +10,47 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
 from hpctrain import torch_compat
+from hpctrain.config_base import Table
 from hpctrain.custom_loop import model_registration, multi_optimizer
 from hpctrain.custom_loop.base_loop_handle import (
     LoopHandle,
+    communicator_or_world,
     finish_previous_training,
     get_training_services,
 )
 from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_idle_cores
 from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.errors import UsageError
+from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups, separate_saved_objects
+from hpctrain.custom_loop.model_registration import find_grad_scaler
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.models.dtensor import reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
+
+if TYPE_CHECKING:
+    from hpctrain.batch import BatchConfig
+    from hpctrain.custom_loop.batch_size.arguments import LrScaling
+    from hpctrain.exchange import ExchangeConfig
+    from hpctrain.sync import SyncConfig
 
 
 def track(
     model: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
     *,
+    exchange: ExchangeConfig | None = None,
+    sync: SyncConfig | Sequence[SyncConfig] | None = None,
+    groups: RankGroups | None = None,
+    batch: BatchConfig | None = None,
+    lr_scaling: LrScaling | None = None,
+    diversity: bool | Literal["euclidean", "optimizer"] | None = None,
     out: str | os.PathLike[str] | None = None,
     every: str | float = "10m",
     keep: int = 2,
@@ -43,9 +60,7 @@ def track(
     comm: Communicator | None = None,
     **objects: Any,
 ) -> LoopHandle:
-    """Add periodic checkpoints, a clean stop before the time limit, and resume to a loop.
-
-    Collective.
+    """Add checkpoints, resume and hpctrain's methods to a script's training loop. Collective.
 
     If the run folder has a checkpoint, the call restores it. The loop iterates over its `loader` as
     before, and a resumed run continues with the next sample. Worker processes are seeded for each
@@ -55,6 +70,20 @@ def track(
         model: The model as the script trains it: plain, in DistributedDataParallel, or sharded by
             `fully_shard`. A model that was passed to `attach` or `reconcile` keeps its handle.
         optimizer: The optimizer of its parameters, or a list of optimizers.
+        exchange: Replaces DDP's all-reduce by an exchange from `hpctrain.exchange`, such as
+            `Dense(wire_dtype="int4")`.
+        sync: Rules from `hpctrain.sync`, innermost scope first, such as `[Average(every=8)]`.
+            Gradients are then summed only inside each node, unless `exchange` has another scope,
+            and the nodes synchronize their parameters in the rules' rounds.
+        groups: The groups that scope "group" refers to, as in `topology.groups`: "nodes:2",
+            "switch", "size:4" or lists of ranks. By default each node is a group.
+        batch: A policy from `hpctrain.batch`, such as `Goodput(batch_max=2048)`. It chooses how
+            many of the loader's batches an update accumulates; the loop asks `update_due()`.
+        lr_scaling: How the learning rate follows that batch size: "none", "linear", "sqrt" or
+            "adascale". The default is "sqrt". For SGD it is "adascale" if the policy measures the
+            gradient noise, and otherwise "linear".
+        diversity: True measures and logs the gradient diversity, and the batch size that would
+            train fastest. "optimizer" measures in the metric of Adam or Muon.
         out: The run folder, unless `hpctrain run` or `hpctrain submit` names one. Default: the
             newest unfinished runs/SCRIPT-NNN, or a new one. A run in that folder is resumed. A
             relative path starts at the directory in which the script was started.
@@ -76,9 +105,11 @@ def track(
         The handle for resumable loops (`epochs`, `steps`), metrics (`record`) and collectives.
 
     Raises:
-        UsageError: An object cannot be saved, another job holds the run folder, or several ranks
-            were started without a process group.
+        UsageError: An object cannot be saved, another job holds the run folder, several ranks were
+            started without a process group, or a method does not fit the script.
     """
+    arguments = separate_saved_objects(objects, exchange=exchange, sync=sync, groups=groups)
+    methods = DdpMethods.from_arguments(**arguments)
     combined = multi_optimizer.as_single_optimizer(optimizer)
     # Accelerate's optimizer wrapper holds the gradient accumulation state and the loss scaler.
     optimizers = multi_optimizer.unwrap_optimizers(combined)
@@ -93,18 +124,37 @@ def track(
             from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapperState
 
             objects[f"optimizer.wrapper.{index}"] = OptimizerWrapperState(wrappers[0], inner)
+    if isinstance(batch, Table) and getattr(gradient_state, "num_steps", 1) > 1:
+        raise UsageError(
+            "batch= chooses how many batches an update accumulates, so leave Accelerate's "
+            "gradient_accumulation_steps at 1, and give the policy the initial size: batch_global=N"
+        )
+    n_handles = len(get_training_services(finish_previous_training(comm)).handles)
     handle = get_or_create_loop_handle(
-        model, combined, comm, lambda: not getattr(gradient_state, "sync_gradients", True)
+        model,
+        combined,
+        comm,
+        lambda: not getattr(gradient_state, "sync_gradients", True),
+        methods,
+        find_grad_scaler(objects.values()),
     )
-    handle.track(
-        out=out,
-        every=every,
-        keep=keep,
-        walltime=walltime,
-        abort_s=abort_s,
-        ignore_warnings=ignore_warnings,
-        **objects,
-    )
+    is_new = get_training_services(communicator_or_world(comm)).handles[n_handles:] == [handle]
+    with ExitStack() as on_error:
+        if is_new:  # a refused call must leave no hooks on the model
+            on_error.callback(handle.abandon)
+        handle.track(
+            batch=batch,
+            lr_scaling=lr_scaling,
+            diversity=diversity,
+            out=out,
+            every=every,
+            keep=keep,
+            walltime=walltime,
+            abort_s=abort_s,
+            ignore_warnings=ignore_warnings,
+            **objects,
+        )
+        on_error.pop_all()
     return handle
 
 
@@ -113,25 +163,35 @@ def get_or_create_loop_handle(
     optimizer: Optimizer,
     comm: Communicator | None,
     is_accumulating: Callable[[], bool],
+    methods: DdpMethods | None = None,
+    scaler: Any = None,
 ) -> LoopHandle:
     """Return the `LoopHandle` through which a model is checkpointed, creating it if needed.
 
-    A new handle does not synchronize gradients: the script does, as with DDP. Collective.
+    Without `methods`, a new handle leaves the gradients to the script, as with DDP. Collective.
 
     Args:
         model: The model, possibly wrapped by DDP or `torch.compile`.
         optimizer: Its optimizer, possibly wrapped.
         comm: The communicator, or None for all launched ranks.
         is_accumulating: Returns True while a step is in progress, which delays checkpoints.
+        methods: The exchange and the rules that take over DDP's all-reduce.
+        scaler: The script's enabled `GradScaler`, if it has one.
 
     Raises:
-        UsageError: The ranks have no process group, or the optimizer belongs to another model.
+        UsageError: The ranks have no process group, the optimizer belongs to another model, or the
+            model cannot take the methods.
     """
     ranks = finish_previous_training(comm)
     inner = model_registration.unwrap_model(model)
     reshard_fsdp2_parameters(inner)
     for handle in get_training_services(ranks).handles:
         if model_registration.unwrap_model(handle.model.user_model) is inner:
+            if methods:
+                raise UsageError(
+                    "hpctrain has this model already, so exchange= and sync= come too late. Give "
+                    "them to the first call: hpctrain.attach, reconcile or track"
+                )
             return handle
     if comm is None:
         _check_process_group(ranks)
@@ -140,12 +200,50 @@ def get_or_create_loop_handle(
     plain = multi_optimizer.as_single_optimizer(members)
     _check_optimizer_updates_model(inner, plain)
     ddp = model_registration.find_ddp_wrapper(model)
-    checkpointed = model_registration.CheckpointedModel(inner, plain, is_accumulating, ddp)
-    handle = LoopHandle(ranks, checkpointed)
+    if methods and _can_use_methods(inner, ddp, ranks):
+        from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
+        from hpctrain.custom_loop.ddp.model import DdpModel
+
+        hooked = DdpModel(ddp, plain, methods, ranks, is_accumulating, scaler)
+        handle = (
+            DdpReplicaHandle(ranks, hooked, scaler) if methods.rules else LoopHandle(ranks, hooked)
+        )
+    else:
+        checkpointed = model_registration.CheckpointedModel(inner, plain, is_accumulating, ddp)
+        handle = LoopHandle(ranks, checkpointed)
+    handle.called_model, handle.scaler = model, scaler
     warn_about_idle_cores(ranks)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         handle.watchdog.adopt_process_group_timeout()
     return handle
+
+
+def _can_use_methods(model: nn.Module, ddp: nn.Module | None, comm: Communicator) -> bool:
+    """Return True if the model has the DDP wrapper that `exchange=` and `sync=` need. Local.
+
+    A single rank needs none, and gets a warning.
+
+    Raises:
+        UsageError: The model is sharded, or has no wrapper on several ranks.
+    """
+    if model_registration.is_sharded(model):
+        raise UsageError(
+            "exchange= and sync= need DDP, and this model is sharded. Shard it within each node, "
+            "and let hpctrain connect the nodes:\n"
+            "    fully_shard(model, mesh=hpctrain.node_mesh())\n"
+            "    sync = hpctrain.attach(model, optimizer, exchange=...)  # or, for rules:\n"
+            "    sync = hpctrain.reconcile(model, optimizer, [...])\n"
+            "    sync.track(loader=loader)"
+        )
+    if comm.size == 1:
+        warn_user("warning: exchange= and sync= do nothing on one rank")
+    elif ddp is None:
+        raise UsageError(
+            "exchange= and sync= take over the all-reduce of DistributedDataParallel, and this "
+            "model has no such wrapper. Give track the wrapper, not its `module`. Without DDP, use "
+            "hpctrain.attach(model, optimizer, exchange=...) or hpctrain.reconcile"
+        )
+    return ddp is not None
 
 
 def _is_accelerate_wrapper(optimizer: Any) -> bool:

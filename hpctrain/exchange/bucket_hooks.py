@@ -41,9 +41,7 @@ class ReadyBuckets:
         pairs = [(bucket.index, position) for bucket in buckets for position in bucket.parameters]
         self._has_gradient = bytearray(len(pairs))
         self._hooks = [
-            flat.parameters[position].register_post_accumulate_grad_hook(
-                self._make_gradient_hook(number, index)
-            )
+            flat.register_gradient_hook(position, self._make_gradient_hook(number, index))
             for number, (index, position) in enumerate(pairs)
         ]
 

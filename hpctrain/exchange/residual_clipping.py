@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 
 from hpctrain.exchange.base import Exchange
-from hpctrain.models.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
@@ -115,23 +114,21 @@ class CustomLoopResidualClipping(ResidualClipping):
     _unclipped_norm: Tensor | None = None
     """The sampled norm of the gradient after the last backward pass, without the loss scale."""
 
-    def record_unclipped_norm(self, flat: FlatModel, loss_scale: float) -> None:
-        """Record the averaged gradient's norm before the training loop can clip it."""
+    def record_unclipped_norm(self, gradient_N: Tensor, loss_scale: float) -> None:
+        """Record the norm of the averaged gradient, or of a part of it, before it is clipped."""
         if self.enabled:
-            self._unclipped_norm = _sampled_gradient_norm(flat.grads_P) / loss_scale
+            self._unclipped_norm = _sampled_gradient_norm(gradient_N) / loss_scale
 
     @torch.no_grad()
-    def infer_clipping_factor(self, flat: FlatModel, optimizer: Any) -> None:
+    def infer_clipping_factor(self, gradient_N: Tensor, optimizer: Any) -> None:
         """Work out by how much the user's loop has clipped the gradient, just before the update.
 
-        The norm of the gradient that `optimizer` will use is compared with that after backward.
+        `gradient_N` has the elements that were given to `record_unclipped_norm`, with the values
+        that `optimizer` will use.
         """
         if self._unclipped_norm is None:
             return
-        for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
-            if parameter.grad is not None and not flat.owns_gradient(parameter):
-                flat.adopt_gradient(parameter)
-        norm = _sampled_gradient_norm(flat.grads_P)
+        norm = _sampled_gradient_norm(gradient_N)
         # A GradScaler leaves it to a fused optimizer to divide by the loss scale.
         if (loss_scale := getattr(optimizer, "grad_scale", None)) is not None:
             norm = norm / loss_scale

@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils import dlpack
+from torch.utils.hooks import RemovableHandle
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
@@ -112,13 +113,16 @@ class FlatModel:
         The values must not alias the vector.
         """
         self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
-        parts = [self._params_P[where] for where in self.slices]
-        if self._separate_storages:
-            parts = [_view_with_separate_storage(part) for part in parts]
+        parts = [self._parameter_memory(where) for where in self.slices]
         self._param_views = [self.view(position, part) for position, part in enumerate(parts)]
         for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
             p.data = view.copy_(value)
         self._addresses = [p.data_ptr() for p in self.parameters]
+
+    def _parameter_memory(self, where: slice) -> Tensor:
+        """Return the (N,) part of the flat vector that one parameter becomes a view of."""
+        part_N = self._params_P[where]
+        return _view_with_separate_storage(part_N) if self._separate_storages else part_N
 
     @property
     def params_P(self) -> Tensor:
@@ -254,6 +258,13 @@ class FlatModel:
     def grad_norm(self) -> float:
         """Return the Euclidean norm of the flat gradient vector. Local."""
         return float(vector_ops.norm(self.grads_P))
+
+    def register_gradient_hook(
+        self, position: int, hook: Callable[[Tensor], None]
+    ) -> RemovableHandle:
+        """Call `hook(parameter)` when a backward pass has completed that parameter's gradient."""
+        handle: RemovableHandle = self.parameters[position].register_post_accumulate_grad_hook(hook)
+        return handle
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
         """Return True if `parameter.grad` is still a view into the flat gradient vector. Local.

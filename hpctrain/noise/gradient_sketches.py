@@ -32,6 +32,7 @@ _CHUNK = 64 * SKETCH_SIZE
 """Number of consecutive gradient elements that share one offset into the pool of signs."""
 _CHUNKS_PER_KERNEL = 64
 """Number of chunks that are processed together on a GPU: 16 MiB."""
+_PARAMETER_STRIDE = _CHUNK << 32
 
 
 class GradientRandomProjection:
@@ -45,15 +46,35 @@ class GradientRandomProjection:
     """
 
     def __init__(self, seed: int) -> None:
-        self._seed = seed
+        self._seed = self._pool_seed = seed
         self._signs = self._negated_signs = torch.empty(0)
         self.sums_M: Tensor | None = None
+
+    def restart(self, seed: int) -> None:
+        """Begin an empty sketch with other signs, which it reads from the same pool."""
+        self._seed, self.sums_M = seed, None
+
+    def add_parameter_gradient(self, position: int, grad_N: Tensor) -> None:
+        """Add the gradient of the parameter with index `position`, in place of a flat gradient.
+
+        Each parameter has chunks of its own, so that a small one costs little.
+        """
+        start, full = position * _PARAMETER_STRIDE, len(grad_N) // _CHUNK * _CHUNK
+        self.add_gradient_slice(start, grad_N[:full])
+        assert self.sums_M is not None
+        if rest := len(grad_N) - full:
+            sign, shift = self._random_sign_and_offset((start + full) // _CHUNK)
+            signed = grad_N[full:] * self._signs[shift : shift + rest]
+            if rest > SKETCH_SIZE:
+                signed = F.pad(signed, (0, -rest % SKETCH_SIZE)).view(-1, SKETCH_SIZE).sum(0)
+            self.sums_M[: len(signed)].add_(signed, alpha=sign)
 
     def add_gradient_slice(self, start: int, part_N: Tensor) -> None:
         """Add the gradient's elements [start, start + N) to its random projection."""
         if self.sums_M is None:
             self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
-            self._signs = self._seeded_randint(self._seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
+        if not len(self._signs):
+            self._signs = self._seeded_randint(self._pool_seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
             self._negated_signs = -self._signs
         stop = start + len(part_N)
         first, last = -(-start // _CHUNK), stop // _CHUNK
@@ -133,7 +154,7 @@ class GradientProjectionAllreduce:
         self._handle: AsyncOpHandle | None = None
 
     def start_allreduce(
-        self, sketch: GradientRandomProjection, batch_replica: int, batch_local: int
+        self, sketch: GradientRandomProjection, batch_replica: float, batch_local: float
     ) -> None:
         """Start the non-blocking all-reduce of this rank's projected gradient. Collective.
 

@@ -21,12 +21,13 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel
 
 FLOOR = 0.01
@@ -46,6 +47,42 @@ class SecondMoment(NamedTuple):
     """The divisor that removes the bias of `values`."""
     eps: float = 0.0
     """Added to the square root of the corrected values."""
+
+    def compute_floor(self) -> Tensor:
+        """Return the smallest second moment that is used, as a scalar; inf if all are zero."""
+        floor = FLOOR * self.values.mean()
+        return floor.masked_fill_(floor == 0.0, math.inf)
+
+    def compute_denominator(self, floor: Tensor) -> Tensor:
+        """Return the values by which the gradient is divided, in the shape of `values`."""
+        return torch.maximum(self.values, floor).div_(self.correction).sqrt_().add_(self.eps)
+
+
+def read_torch_second_moment(
+    state: Mapping[str, Any], group: Mapping[str, Any]
+) -> SecondMoment | None:
+    """Return the second moment in a torch optimizer's state, if it is kept as by Adam. Local.
+
+    Args:
+        state: The optimizer's state of one parameter; the values have that parameter's shape.
+        group: The parameter group that holds it.
+    """
+    if "exp_avg_sq" not in state:
+        return None
+    values = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # the former with amsgrad
+    step = state["step"] if "step" in state else group["step"]
+    return SecondMoment(values, 1.0 - group["betas"][1] ** step, group["eps"])
+
+
+def second_moment_from_momentum(momentum_N: Tensor, beta: float) -> SecondMoment:
+    """Estimate the mean squared gradient element of a matrix from Muon's momentum. Local.
+
+    Muon keeps no second moment. The momentum of independent gradients with mean zero has
+    (1 - beta) / (1 + beta) times their mean square, so that factor is taken out. An element then
+    counts about as much in the gradient noise as one that AdamW updates.
+    """
+    mean_square = vector_ops.dot(momentum_N, momentum_N) / len(momentum_N)
+    return SecondMoment(mean_square.to(momentum_N.dtype), (1.0 - beta) / (1.0 + beta))
 
 
 class OptimizerMetric:
@@ -96,8 +133,7 @@ class OptimizerMetric:
         """Return the denominators of a parameter's elements [start, stop): (N,), or a scalar."""
         if position not in self._moments:
             moment = self._second_moment(position) or SecondMoment(self._flat.grads_P.new_zeros(()))
-            floor = FLOOR * moment.values.mean()
-            self._moments[position] = moment, floor.masked_fill_(floor == 0.0, math.inf)
-        (values, correction, eps), floor = self._moments[position]
-        floored = torch.maximum(values[start:stop] if values.ndim else values, floor)
-        return floored.div_(correction).sqrt_().add_(eps)
+            self._moments[position] = moment, moment.compute_floor()
+        moment, floor = self._moments[position]
+        values = moment.values[start:stop] if moment.values.ndim else moment.values
+        return moment._replace(values=values).compute_denominator(floor)

@@ -27,9 +27,8 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.optimizer_metric import SecondMoment
+from hpctrain.noise.optimizer_metric import SecondMoment, second_moment_from_momentum
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.transport.communicator import Communicator
@@ -102,10 +101,6 @@ class MuonOptimiser(Optimiser):
     def second_moment(self, position: int) -> SecondMoment | None:
         """Estimate the mean squared gradient element of a matrix from its momentum. Local.
 
-        Muon keeps no second moment. The momentum of independent gradients with mean zero has
-        (1 - momentum) / (1 + momentum) times their mean square, so that factor is taken out. An
-        element then counts about as much in the gradient noise as one that AdamW updates.
-
         Returns:
             One value for the whole matrix; None for a parameter of another optimizer.
         """
@@ -114,10 +109,7 @@ class MuonOptimiser(Optimiser):
             return None
         ((_, in_state),) = owned
         momentum_N = self.vectors["momentum_buffer"][in_state]
-        mean_square = (vector_ops.dot(momentum_N, momentum_N) / len(momentum_N)).to(
-            momentum_N.dtype
-        )
-        return SecondMoment(mean_square, (1.0 - self._momentum) / (1.0 + self._momentum))
+        return second_moment_from_momentum(momentum_N, self._momentum)
 
     def _apply_update(self, lr: float, batch: int | None) -> None:
         lr *= self._lr_scale

@@ -14,7 +14,7 @@ from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.memory_format import match_optimizer_state_strides
-from hpctrain.noise.optimizer_metric import SecondMoment
+from hpctrain.noise.optimizer_metric import SecondMoment, read_torch_second_moment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.muon import check_params_suit_muon
 from hpctrain.state import Counter, Placed, State
@@ -117,10 +117,10 @@ class TorchOptimiserWrapper(Optimiser):
             return None
         groups = self._optimizer.param_groups
         group = next(g for g in groups if any(p is parameter for p in g["params"]))
-        values = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # the former with amsgrad
+        moment = read_torch_second_moment(state, group)
+        assert moment is not None
         # torch gives the state the strides of its parameter, so this is the flat vector's order.
-        values_N = values.as_strided((values.numel(),), (1,))
-        return SecondMoment(values_N, 1.0 - group["betas"][1] ** state["step"], group["eps"])
+        return moment._replace(values=moment.values.as_strided((moment.values.numel(),), (1,)))
 
     def reset(self) -> None:
         """Restore the wrapped optimizer's initial state. Local."""

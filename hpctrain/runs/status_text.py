@@ -263,6 +263,8 @@ def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[st
     for line, name in ((step, "training"), (evaluation, "evaluation")):
         if line:
             rows.append((name, f"{', '.join(_format_metrics(line))} (step {line['step']:,})"))
+    if step and step.get("bs_low") is not None:
+        rows.append(("diversity", _format_gradient_diversity(step)))
     if step and step.get("bytes_sent_intra") is not None:
         inside, between = step["bytes_sent_intra"], step.get("bytes_sent_inter") or 0
         source = f" ({step['bytes_source']})" if step.get("bytes_source") else ""
@@ -271,6 +273,17 @@ def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[st
     if line := read_last_metrics_record(metrics_path, "note", word='"settings": ['):
         rows.append(("changed", str(line.get("text"))))
     return rows
+
+
+def _format_gradient_diversity(line: Line) -> str:
+    """Format the gradient diversity of a step line that has one, and the batch size it suggests."""
+    text = f"at least {line['bs_low']:,.0f} samples"
+    if is_resolved := line.get("bs_bound") is not None and line.get("bs_high") is not None:
+        text = f"{line['bs_bound']:,.0f} samples ({line['bs_low']:,.0f} to {line['bs_high']:,.0f})"
+    if suggested := line.get("batch_suggested"):
+        bound = "about" if is_resolved else "at least"
+        text += f"; a global batch of {bound} {suggested:,.0f} would train fastest"
+    return text
 
 
 def _format_metrics(line: Line) -> list[str]:

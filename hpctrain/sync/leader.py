@@ -165,6 +165,7 @@ class LeaderSgdRule(PeriodicRule):
                 {n.removeprefix("score."): c for n, c in state.counters.items() if "." in n},
             )
         )
+        self._leaders.clear()
         if "recent" in state.tensors:
             recent = state.tensors["recent"].tensor.tolist()
             self._leaders.extend(leader for leader in recent if leader >= 0)

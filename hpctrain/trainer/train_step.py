@@ -244,7 +244,8 @@ class BlockingStepRunner(StepRunner):
             for name, buffer in ctx.flat.buffers.items():  # running statistics have overflowed
                 buffer.copy_(saved_buffers[name])
         ctx.batch_controller.accumulate_epoch_diversity(
-            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica)
+            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica),
+            batch.batch_replica,
         )
         ctx.timer.end_phase("exchange")
 
@@ -337,7 +338,8 @@ class NonBlockingGpuStepRunner(StepRunner):
         if replica.non_finite or not step.finite:
             self._raise_non_finite_error(step.clock.step - 1, batch, local.loss)
         ctx.batch_controller.accumulate_epoch_diversity(
-            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica)
+            ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica),
+            batch.batch_replica,
         )
         control = self._collect_reduced_stats()
         self._step_logger.log_step(control.sums, step.clock, batch, step.lr)

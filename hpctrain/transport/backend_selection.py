@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import torch
@@ -20,6 +21,7 @@ def choose_allreduce_backend(
     comm: Communicator,
     device: torch.device,
     wire_dtype: WireDtype,
+    torch_ranks: Sequence[int] | None = None,
 ) -> tuple[Backend, str]:
     """Select the library that all-reduces uncompressed gradients, identically on all ranks.
 
@@ -32,6 +34,7 @@ def choose_allreduce_backend(
         comm: The participating ranks.
         device: The device of this rank's gradients.
         wire_dtype: The dtype in which gradients are sent.
+        torch_ranks: The ranks of `comm` in the script's torch.distributed, if NCCL may use that.
 
     Returns:
         The backend, and the reason why an available NCCL or Horovod is not used, or "".
@@ -58,7 +61,8 @@ def choose_allreduce_backend(
             f'which use {len(used)} GPU(s) or parts of one; set dense_backend = "auto"'
         )
     free = len(set(groups)) == 1 and groups[0] != nccl_reducer.FOREIGN_GROUP
-    if choice == "nccl" or (exclusive and all(has_nccl) and free):
+    beside_script = torch_ranks is not None and list(torch_ranks) == sorted(torch_ranks)
+    if choice == "nccl" or (exclusive and all(has_nccl) and (free or beside_script)):
         return "nccl", ""
     note = "not by NCCL: torch.distributed runs already" if exclusive and all(has_nccl) else ""
     # On GPUs Horovod uses NCCL too, which supports neither MIG instances nor shared GPUs.

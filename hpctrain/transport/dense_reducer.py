@@ -24,6 +24,7 @@ def make_gradient_reducer(
     abort_s: float | None = None,
     *,
     scatter: bool = False,
+    torch_ranks: Sequence[int] | None = None,
 ) -> DenseReducer | None:
     """Create the object that all-reduces gradient buckets with MPI, NCCL or Horovod.
 
@@ -39,6 +40,8 @@ def make_gradient_reducer(
         abort_s: Timeout of an NCCL collective; None means no timeout.
         scatter: Reduce-scatter instead of all-reduce; `all_gather` later distributes the updated
             shards. Horovod does not support this, so MPI takes its place.
+        torch_ranks: The ranks of `comm` in the script's torch.distributed, if NCCL is to run in a
+            new process group beside the script's own.
 
     Raises:
         BackendError: The backend is not available here.
@@ -52,12 +55,18 @@ def make_gradient_reducer(
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
     from hpctrain.transport.backend_selection import choose_allreduce_backend
 
-    chosen, note = choose_allreduce_backend(backend, comm, device, wire)
+    chosen, note = choose_allreduce_backend(backend, comm, device, wire, torch_ranks)
     if chosen == "nccl":
         from hpctrain.transport.nccl_reducer import NcclReducer
 
-        limit_s = abort_s or _NO_TIMEOUT_S
-        return NcclReducer(comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=limit_s)
+        return NcclReducer(
+            comm,
+            names=names,
+            wire_dtype=wire,
+            scatter=scatter,
+            timeout_s=abort_s or _NO_TIMEOUT_S,
+            torch_ranks=torch_ranks,
+        )
     if chosen == "horovod" and not scatter:
         from hpctrain.transport.horovod_reducer import HorovodReducer
 

@@ -52,10 +52,12 @@ class NcclReducer:
         backend: "nccl" for CUDA buckets (one GPU per rank, selected beforehand with
             torch.cuda.set_device), or "gloo" for CPU buckets.
         timeout_s: Timeout of NCCL collectives, and of the rendezvous (at most half an hour).
+        torch_ranks: The ranks of `comm` in a torch.distributed that the script has initialized,
+            ascending. The reducer then adds a process group, and leaves the script's untouched.
 
     Raises:
         BackendError: torch lacks the backend, the store cannot be reached, or torch.distributed
-            was initialized by the script or for other ranks.
+            was initialized by the script or for other ranks, and `torch_ranks` is not given.
     """
 
     name = "nccl"
@@ -69,13 +71,14 @@ class NcclReducer:
         scatter: bool = False,
         backend: str = "nccl",
         timeout_s: float = 1800.0,
+        torch_ranks: Sequence[int] | None = None,
     ) -> None:
         if not dist.is_available() or not dist.is_backend_available(backend):
             raise BackendError(
                 f'this torch has no "{backend}" backend; install a build for your GPUs, or set '
                 'exchange.dense_backend = "mpi"'
             )
-        if default_group_creator(comm) == FOREIGN_GROUP:
+        if torch_ranks is None and default_group_creator(comm) == FOREIGN_GROUP:
             raise BackendError(
                 "torch.distributed runs already, begun by the script or among other ranks, and "
                 "hpctrain makes a process group of its own: leave init_process_group out, or set "
@@ -91,8 +94,11 @@ class NcclReducer:
         self._works: list[dist.Work] = []
         """Work handles of the last step, which may still be queued on the GPU after the wait."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
-        self._timeout_s = timeout_s
-        self._group = _acquire_process_group(backend, comm, timeout_s)
+        self._timeout_s, self._backend, self._torch_ranks = timeout_s, backend, torch_ranks
+        if torch_ranks is None:
+            self._group = _acquire_process_group(backend, comm, timeout_s)
+        else:
+            self._group = self._create_subgroup([range(comm.size)])
         network = nccl_network.describe_internode_network(comm.topology.n_nodes)
         self.algorithm = f"chosen by {backend} (torch.distributed){network}"
 
@@ -155,7 +161,26 @@ class NcclReducer:
         There is one within each of the equally large `groups`, and one across them for each local
         rank. Collective.
         """
-        return NcclTwoLevelCollectives(self._comm.rank, groups, self._timeout_s)
+        intra = self._create_subgroup(groups)
+        inter = self._create_subgroup(list(zip(*groups, strict=True)))
+        return NcclTwoLevelCollectives(intra, inter, groups)
+
+    def _create_subgroup(self, groups: _RankGroups) -> dist.ProcessGroup:
+        """Create a process group for each list of ranks, and return this rank's. Collective."""
+        timeout = timedelta(seconds=self._timeout_s)
+        own = next(index for index, ranks in enumerate(groups) if self._comm.rank in ranks)
+        if self._torch_ranks is None:  # every rank takes part in creating every group
+            subgroup = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups][own]
+        else:  # the script has further ranks if there are several replicas
+            subgroup = dist.new_group(
+                [self._torch_ranks[rank] for rank in groups[own]],
+                timeout=timeout,
+                backend=self._backend,
+                use_local_synchronization=True,
+            )
+        assert isinstance(subgroup, dist.ProcessGroup)
+        _warm_up_process_group(subgroup)
+        return subgroup
 
     def close(self) -> None:
         # While an exception unwinds, buckets may be in flight that will never complete.
@@ -163,7 +188,10 @@ class NcclReducer:
             if self._device is not None:
                 torch.cuda.synchronize()  # before 2.6 torch aborts unfinished collectives
             self._comm.barrier()
-            _release_process_group(self._group)
+            if self._torch_ranks is None:
+                _release_process_group(self._group)
+            else:
+                dist.destroy_process_group(self._group)
 
     def _uses_reduce_scatter(self, wire: torch.Tensor) -> bool:
         """Return whether this tensor is reduce-scattered instead of all-reduced. Local."""
@@ -207,21 +235,21 @@ class NcclReducer:
 class NcclTwoLevelCollectives:
     """NCCL collectives for a hierarchical reduction: within groups of ranks, and across them.
 
-    Implements `TwoLevelGpuCollectives`. torch.distributed must be initialized. Creating one is
-    collective over all ranks.
+    Implements `TwoLevelGpuCollectives`.
 
     Args:
-        rank: This rank.
+        intra: The process group of this rank's group.
+        inter: The process group of the ranks that have this rank's position in their groups.
         groups: Equally large groups of ranks that contain every rank once.
-        timeout_s: Timeout of the collectives; new groups do not inherit the default group's.
     """
 
-    def __init__(self, rank: int, groups: _RankGroups, timeout_s: float) -> None:
-        self._intra_group = _create_subgroups(rank, groups, timeout_s)
-        self._inter_group = _create_subgroups(rank, list(zip(*groups, strict=True)), timeout_s)
+    def __init__(
+        self, intra: dist.ProcessGroup, inter: dist.ProcessGroup, groups: _RankGroups
+    ) -> None:
+        self._intra_group, self._inter_group = intra, inter
         self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
         self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
-        self._stream = torch.cuda.Stream() if dist.get_backend() == "nccl" else None
+        self._stream = torch.cuda.Stream() if dist.get_backend(intra) == "nccl" else None
 
     def use_comm_stream(self) -> AbstractContextManager[object]:
         if self._stream is None:
@@ -253,19 +281,6 @@ class NcclTwoLevelCollectives:
         gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
         _all_gather(gathered, rows_PN, group=group)
         return gathered
-
-
-def _create_subgroups(rank: int, groups: _RankGroups, timeout_s: float) -> dist.ProcessGroup:
-    """Create a process group for each list of ranks, and return this rank's. Collective.
-
-    torch requires every rank to take part in creating every group.
-    """
-    timeout = timedelta(seconds=timeout_s)
-    created = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups]
-    subgroup = next(group for group, ranks in zip(created, groups, strict=True) if rank in ranks)
-    assert isinstance(subgroup, dist.ProcessGroup)
-    _warm_up_process_group(subgroup)
-    return subgroup
 
 
 def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:

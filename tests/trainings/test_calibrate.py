@@ -24,7 +24,7 @@ from hpctrain.analysis.critical_batch_search import find_critical_batch, lr_scal
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.noise import noise_monitor
+from hpctrain.noise import noise_history
 from hpctrain.noise.grad_norms import GradNormMeter
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.manifest import hash_file, step_folder_name
@@ -140,7 +140,7 @@ def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch
 
 def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
-    monkeypatch.setattr(noise_monitor, "COST_LIMIT", 0.0)  # whatever it costs is too much
+    monkeypatch.setattr(noise_history, "COST_LIMIT", 0.0)  # whatever it costs is too much
     measured: list[int] = []
     begin = GradNormMeter.install_backward_hooks
 

@@ -333,6 +333,9 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
             changes = noise = True
     if changes:
         title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
+        suggested = runs[0].steps["batch_suggested"]
+        if len(runs) == 1 and len(suggested := suggested[np.isfinite(suggested)]):
+            title += f". At the end, a batch of about {suggested[-1]:,.0f} would train fastest"
         solid = [curve for curve in curves if not curve.dashed]
         numbers = _chart_data_table(runs, solid, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])

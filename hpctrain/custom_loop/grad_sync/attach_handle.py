@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -78,6 +78,8 @@ class GradSyncHandle(LoopHandle):
         if self._coordinator.loss_weight == 0.0:
             samples = 0  # this rank's batch from hpctrain.share is only padding
         self._record_batch_size(samples)
+        if (manager := self._context.resume_manager) and manager.measurement:
+            manager.measurement.note_weighted_loss()
         reductions, weight = self._coordinator.num_reductions, samples
         if (shard_comm := self._reducer.shard_comm) is not None:
             if loss is None:
@@ -166,6 +168,9 @@ class GradSyncHandle(LoopHandle):
         from hpctrain.custom_loop.all_gather import all_gather_rows
 
         return all_gather_rows(self._comm, rows, self._coordinator)
+
+    def _no_sync(self) -> AbstractContextManager[Any]:
+        return self.accumulate()
 
     def _sync_ranks_at(self, point: SyncPoint) -> None:
         self._coordinator.sync_ranks_at(point)

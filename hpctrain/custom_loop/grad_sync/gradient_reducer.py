@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable
-from contextlib import ExitStack
-from functools import partial
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
+from hpctrain.custom_loop.grad_sync.loop_exchange import LoopExchange
 from hpctrain.custom_loop.grad_sync.residual_transfer import (
     error_feedback_by_parameter,
     load_error_feedback,
@@ -23,19 +21,11 @@ from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad,
 from hpctrain.custom_loop.multi_optimizer import match_optim_state_strides
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.torch_compat import tensor_version
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
-from hpctrain.transport.dense_reducer import make_gradient_reducer
-
-if TYPE_CHECKING:
-    from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
-
 
 Counts = tuple[int, int]
 """The numbers of ranks and of samples over which a mean gradient is taken."""
@@ -57,7 +47,7 @@ class GradientHookListener(Protocol):
         """Return what this rank adds to the rank and sample counts of the gradient average."""
 
 
-class GradientReducer:
+class GradientReducer(LoopExchange):
     """Averages one module's gradients over the ranks at the end of every backward pass.
 
     Only the gradients of the current pass are communicated. Existing gradients are stashed when the
@@ -66,9 +56,6 @@ class GradientReducer:
     Parameters that are complex, have sparse gradients, or were frozen when the exchange was built
     are not in its buckets. They are all-reduced one by one, and an unfrozen one moves into the
     exchange after its first gradient.
-
-    The exchange's error-feedback residual is in units of mean gradients times the GradScaler's loss
-    scale. If the loop discards the gradients of a pass, the residual is rolled back.
 
     Args:
         module: The model.
@@ -105,8 +92,9 @@ class GradientReducer:
                 "have had another scale, and at first none: a GradScaler cannot take them. Use "
                 "torch.autocast with bfloat16, which needs no scaler, or another exchange"
             )
+        super().__init__(config, comm, scale)
         self.module = self.user_model = module
-        self.optimizer, self.comm = optimizer, comm
+        self.optimizer = optimizer
         self.is_accumulating = False
         """True while there are local gradients that have not been reduced yet."""
         self.manual_updates = False
@@ -115,9 +103,6 @@ class GradientReducer:
         """True if gradients were averaged since the last optimizer step."""
         self._param_checksum = b""
         """Checksum of the parameters at the last reduction, to detect a manual update."""
-        self.has_scaler = scale is not None
-        self._config, self._get_loss_scale = config, scale
-        self._aux_comm = comm.duplicate()
         self._coordinator = coordinator
         self._count_comm = comm.duplicate()
         # A separate counter, because a thread of the exchange polls this communicator.
@@ -127,8 +112,6 @@ class GradientReducer:
         """The in-flight all-reduce of the current pass's rank and sample counts."""
         self._no_sync = False
         """True if the next backward passes accumulate without communication."""
-        self._residual_scale = scale() if scale else 1.0
-        """The loss scale in which the error-feedback residual is expressed."""
         self._samples = 0
         """Samples of all ranks since the last update, if losses are weighted by samples."""
         self._divisor = comm.size
@@ -143,12 +126,6 @@ class GradientReducer:
         self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
         self.register_grad_hooks(module.parameters())
         self._build_grad_exchange([p for p in self.parameters if p.requires_grad])
-        self.clipping: CustomLoopResidualClipping | None = None
-        """Scales the exchange's residual after a clipped outlier; None without a residual."""
-        if self.has_residual:
-            from hpctrain.exchange import residual_clipping
-
-            self.clipping = residual_clipping.CustomLoopResidualClipping(self.exchange)
         self._hooks += match_optim_state_strides(optimizer)
 
     @torch.enable_grad()
@@ -177,15 +154,6 @@ class GradientReducer:
             if checksum != self._param_checksum:
                 self.mark_grads_applied()
         return self.grads_averaged
-
-    @property
-    def algorithm(self) -> str:
-        """A readable name of the collective and the backend that average the gradients."""
-        return self.exchange.algorithm
-
-    def step_metrics(self) -> dict[str, Any]:
-        """Return statistics of the gradient communication, for the metrics file. Local."""
-        return dict(self.exchange.tally())
 
     def trainable_tensors(self) -> list[Tensor]:
         """Return tensors that hold all trainable parameters, to compare them across ranks. Local.
@@ -259,7 +227,7 @@ class GradientReducer:
         if unfrozen:
             self._rebuild_grad_exchange(unfrozen)
         if self.clipping:
-            self.clipping.record_unclipped_norm(self.flat, self._residual_scale)
+            self.clipping.record_unclipped_norm(self.flat.grads_P, self._residual_scale)
         self._unbucketed_grads = {p: p.grad for p in self._unbucketed if p.grad is not None}
         self._grad_version = self._grad_version_counter()
         self.enable_grad_sync()
@@ -270,8 +238,12 @@ class GradientReducer:
         With gradient compression, the error-feedback residual of their backward passes can then no
         longer be rolled back. `optimizer` is None if the loop updates the parameters itself.
         """
-        if self.clipping and optimizer is not None:
-            self.clipping.infer_clipping_factor(self.flat, optimizer)
+        if self.clipping and self.clipping.enabled and optimizer is not None:
+            with torch.no_grad():
+                for parameter in self.flat.parameters:  # the loop may have assigned clipped ones
+                    if parameter.grad is not None and not self.flat.owns_gradient(parameter):
+                        self.flat.adopt_gradient(parameter)
+            self.clipping.infer_clipping_factor(self.flat.grads_P, optimizer)
         self.exchange.forget()
         self.grads_averaged, self._samples = False, 0
 
@@ -349,7 +321,7 @@ class GradientReducer:
 
         model = get_module_state(self.user_model)
         model.counters |= self.flat.layout
-        return {f"model.{name}": model, f"exchange.{name}": self._error_feedback_state()}
+        return {f"model.{name}": model, f"exchange.{name}": self.error_feedback_state()}
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
         """Restore the model and the gradient compression's error feedback from a checkpoint.
@@ -363,7 +335,7 @@ class GradientReducer:
 
         self.flat.take_layout(parts[f"model.{name}"].counters)
         load_module_state(self.user_model, parts[f"model.{name}"])
-        self._load_error_feedback_state(parts[f"exchange.{name}"])
+        self.load_error_feedback_state(parts[f"exchange.{name}"])
         self.enable_grad_sync()
 
     def close(self, *, collective: bool) -> None:
@@ -377,51 +349,23 @@ class GradientReducer:
         if collective:
             self.exchange.close()
 
-    def _error_feedback_state(self) -> State:
-        """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
-
-        This error-feedback residual excludes backward passes that no optimizer step has applied.
-        """
-        state = self.clipping.state() if self.clipping else self.exchange.owed()
-        return State(state.tensors, state.counters | {"scaled": self._residual_scale})
-
-    def _load_error_feedback_state(self, state: State) -> None:
-        """Restore the gradient compression's error-feedback residual from a checkpoint. Local.
-
-        The GradScaler loss scale in which it is expressed is restored with it.
-        """
-        self.exchange.forget()
-        (self.clipping or self.exchange).load_state(state)
-        self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)
-
     def _build_grad_exchange(self, params: list[nn.Parameter]) -> None:
         """Flatten parameters into one vector, and build the object that averages its gradient.
 
         Complex parameters and those with sparse gradients are left out of the vector. Collective.
         """
-        config, comm = self._config, self.comm
         kinds = (nn.Embedding, nn.EmbeddingBag)
         embeddings = [layer for layer in self.module.modules() if isinstance(layer, kinds)]
         self._sparse_params = {layer.weight for layer in embeddings if layer.sparse}
         real = [p for p in params if not p.is_complex() and p not in self._sparse_params]
-        self.flat = FlatModel(self.module, config.comes_last, real)
+        self.flat = FlatModel(self.module, self._config.comes_last, real)
         self.flat.agree_on_layout(self._aux_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
-        device, warn_s = self.flat.params_P.device, WatchdogConfig().warn_s
-        reducers = partial(make_gradient_reducer, comm=comm, device=device, stall_check_s=warn_s)
-        with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
-            if not config.exact:  # only compression has kernels
-                from hpctrain.compress.numba_fallback import warn_on_numba_fallback
-
-                prints = self.shard_comm is None or self.shard_comm.rank == 0
-                stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
-            context = ExchangeContext(self.flat, comm, reducers, divisor=self._await_divisor)
-            self.exchange: Exchange = config.build(context)
+        prints = self.shard_comm is None or self.shard_comm.rank == 0
+        self._build_exchange(self.flat, divisor=self._await_divisor, prints=prints)
         self._bucketed = set(self.flat.parameters)
         self._unbucketed = [p for p in self.parameters if p not in self._bucketed]
-        self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
-        """True if the exchange carries a residual from one pass to the next."""
         self._needs_early_divisor = self.has_residual and self.exchange.starts_early
         """True if the exchange needs the mean's divisor during the pass, for its residual."""
         self._grad_version = self._grad_version_counter()
@@ -440,8 +384,6 @@ class GradientReducer:
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
         self.exchange.close()
         self._build_grad_exchange([*self.flat.parameters, *new])
-        if self.clipping:
-            self.clipping.replace_exchange(self.exchange)
         if self.has_residual:
             load_error_feedback(self.exchange, self.flat, residuals)
         for parameter in self._bucketed & grads.keys():
@@ -483,14 +425,7 @@ class GradientReducer:
             self._samples = 0
             if self.has_pending_grads:  # the loop discarded them: roll their residual back
                 self.exchange.undo()
-        if self.clipping:
-            self.clipping.scale_residual_if_outlier()
-        if self.has_residual:
-            scale = self._get_loss_scale() if self._get_loss_scale else 1.0
-            if scale != self._residual_scale:
-                self.exchange.load_state(self.exchange.state().times(scale / self._residual_scale))
-                self._residual_scale = scale
-            self.exchange.remember()
+        self._prepare_residual()
 
     def _start_divisor_allreduce(self, local_counts: Counts) -> None:
         """Start a non-blocking all-reduce of the numbers of ranks and samples with gradients.

@@ -82,6 +82,12 @@ class PositionTrackingLoader(ABC):
         self._fingerprint = LoaderChangeDetector(loader, length, ranks, self._warn)
         self._epochs = SamplerEpochTracker(loader, self._warn)
 
+    @property
+    def global_batch_size(self) -> int | None:
+        """The samples of a full batch on all ranks together; None if that is not fixed. Local."""
+        size = self._fingerprint.batch_size
+        return size and size * self._batches_per_step
+
     def _wrapped_loader_length(self) -> int | None:
         """Return the length of the wrapped `DataLoader`, or None if it has none."""
         return self.length

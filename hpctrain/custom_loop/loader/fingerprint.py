@@ -39,6 +39,7 @@ class LoaderChangeDetector:
             with suppress(TypeError, NotImplementedError):
                 samples = len(loader.dataset)
         size = size if isinstance(size, int) else None
+        self.batch_size = size
         self._sizes = {"batch size": size, "samples": samples, "batches": batches}
         self._ranks, self._warn = ranks, warn
         self.last_batch: tuple[int, Sequence[Any]] | None = None

@@ -7,6 +7,7 @@ is a dynamic subclass that counts the batches and can start a pass at a saved po
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial, partialmethod
 from typing import Any
 
@@ -79,6 +80,15 @@ class ResumableLoader(PositionTrackingLoader):
         if self._is_stream:
             raise TypeError("a stream's length is a guess")
         return len(self._loader)
+
+    @property
+    def global_batch_size(self) -> int | None:
+        """The samples of a full batch on all ranks together; None if that is not fixed. Local."""
+        if hasattr(self._loader, "total_batch_size"):  # Accelerate may split the batches
+            with suppress(AttributeError, TypeError):
+                return int(self._loader.total_batch_size)
+        size = self._fingerprint.batch_size
+        return size and size * self._size
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Patch the script's `DataLoader` to count its batches and call `callback` before each.

@@ -38,6 +38,8 @@ class ResumableLoopCounters:
         """The number of epochs that read none of the tracked loaders."""
         self.last_epoch_was_idle = False
         """True if the last epoch read none of the tracked loaders."""
+        self.is_last_iteration = False
+        """True during the last iteration of an outermost loop."""
         self.has_yielded = False
         """True if any loop has yielded an iteration since this launch of the script."""
 
@@ -50,11 +52,14 @@ class ResumableLoopCounters:
         """Like `range(end)`, but skip the iterations that were completed before a resume."""
         loop = self._next_loop
         start = self._indices[loop] if loop < len(self._indices) else 0
+        is_outermost = not self.depth
         self.depth += 1
         try:
             for index in range(start, end):
                 self._set_loop_index(loop, index)
                 self.has_yielded = True
+                if is_outermost:
+                    self.is_last_iteration = index == end - 1
                 try:
                     yield index
                 finally:
@@ -62,6 +67,7 @@ class ResumableLoopCounters:
         finally:
             self._set_loop_index(loop, max(start, end))
             self.depth -= 1
+            self.is_last_iteration &= not is_outermost
 
     def state(self) -> State:
         """Return the current index of each epoch or step loop, for a checkpoint."""

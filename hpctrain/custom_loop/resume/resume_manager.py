@@ -11,9 +11,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
 import torch
@@ -44,7 +44,7 @@ from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.status import read_status
-from hpctrain.state import State
+from hpctrain.state import State, Stateful
 from hpctrain.trainer import stop_request
 from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StopRequestAllreducer
 from hpctrain.trainer.run_manager import RunManager
@@ -52,6 +52,10 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import MaxReducedFlags, StepStatsAllreduce
 from hpctrain.transport.watchdog import Watchdog
 from hpctrain.units import parse_duration_arg
+
+if TYPE_CHECKING:
+    from hpctrain.batch import Decision
+    from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +65,8 @@ _MAX_LEAD_LOADER_IDLE_BATCHES = 100
 _LOOP_ENDED_CODE = 100
 """Stop code sent by a rank whose loop has ended; it exceeds all others, so a max-reduce keeps it.
 """
+_MEASUREMENT = "measurement.0"
+"""The checkpoint component of `diversity=` and `batch=`, which a resumed script may add or drop."""
 
 
 class ResumeManager:
@@ -78,6 +84,9 @@ class ResumeManager:
         watchdog: The script's hang detector.
         out: The run directory as `track` takes it, or its lock if already acquired.
         every, keep, walltime, ignore_warnings: See `track`.
+        components: Further state of hpctrain's own to checkpoint, by name.
+        before_end: Called before the final checkpoint, and after the last batch of `epochs`.
+        build_measurement: Given the loaders, builds what `diversity=` or `batch=` asks for.
     """
 
     progress, done = 0.0, False
@@ -96,6 +105,9 @@ class ResumeManager:
         keep: int,
         walltime: str | float | None,
         ignore_warnings: Collection[str] | bool,
+        components: Mapping[str, Stateful],
+        before_end: Callable[[], None],
+        build_measurement: Callable[[list[PositionTrackingLoader]], DiversityMeasurement] | None,
     ) -> None:
         self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
         if keep < 1:
@@ -138,6 +150,11 @@ class ResumeManager:
         self.observer: StepObserver | None = None
         """Times the steps, which must not include the waiting at a batch boundary."""
         self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
+        self._components, self._before_end = dict(components), before_end
+        self.measurement = build_measurement and build_measurement([*self.loaders.values()])
+        """Measures the gradient diversity, and may choose the batch size; None if not asked for."""
+        if self.measurement:
+            self._components[_MEASUREMENT] = self.measurement
         lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out)
         self._exit_stack = lock.exit_stack
         try:
@@ -145,6 +162,8 @@ class ResumeManager:
         except BaseException:
             self._exit_stack.close()
             raise
+        if self.measurement:
+            self.measurement.start(self._log_batch_size)
         others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
         self._tracked_optimizers = WeakSet([*self._optimizers, *others])
         self.untracked_check = UnsavedStateChecker(state, self.warnings)
@@ -215,6 +234,10 @@ class ResumeManager:
             self._restore_from_checkpoint(self._restored, at_batch=True)
             self._restored = None
             self.metrics.discard_current_step_values()  # the earlier attempt has recorded it
+            if self.measurement:
+                self.measurement.restart_update()
+        if loader is not None and self._has_read_last_batch(loader):
+            self._before_end()  # so that what the last epoch evaluates and saves is the result
         if self._updated and not self._has_warmed_up:
             self._after_first_optimizer_step()
         begins_step = loader is None or self._next_batch_begins_step(loader)
@@ -248,6 +271,18 @@ class ResumeManager:
         if self.observer:
             self.observer.restart_timer()
 
+    def _has_read_last_batch(self, loader: PositionTrackingLoader) -> bool:
+        """Return True if this is the first loader, and it has ended the last epoch. Local."""
+        is_last_epoch = self._counts_epochs and self._loops.is_last_iteration
+        return is_last_epoch and loader is next(iter(self.loaders.values())) and loader.is_exhausted
+
+    def _log_batch_size(self, samples: int, decision: Decision, announce: bool) -> None:
+        """Write a decision of the batch size policy to batch_plan.jsonl. Local."""
+        progress = ProgressSnapshot(self.step, samples, self.epoch)
+        self._run_manager.logger.log_batch_size_choice(progress, decision, announce=announce)
+        if announce and self._comm.rank == 0:
+            warn_user(f"batch: {decision.reason}")
+
     def log_warning(self, text: str) -> bool:
         """Print a warning and write it to metrics.jsonl; False if the run has ended. Local."""
         if not self._ended:
@@ -258,11 +293,13 @@ class ResumeManager:
     def _last_lr(self) -> float | None:
         """The learning rate of the last update; None if reading it would wait for a GPU. Local."""
         on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda
-        return None if on_gpu or self._lr is None else float(self._lr)
+        factor = self.measurement.lr_factor if self.measurement else 1.0
+        return None if on_gpu or self._lr is None else float(self._lr) * factor
 
-    def _communication_metrics(self) -> dict[str, Any]:
-        """Return the models' communication statistics for a row of the metrics file. Local."""
-        return {k: v for model in reversed(self._models) for k, v in model.step_metrics().items()}
+    def _method_metrics(self) -> dict[str, Any]:
+        """Return the statistics of hpctrain's methods for a row of the metrics file. Local."""
+        fields = {k: v for model in reversed(self._models) for k, v in model.step_metrics().items()}
+        return fields | (self.measurement.collect_metrics() if self.measurement else {})
 
     def is_harmless_rerun_error(self, error: BaseException) -> bool:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
@@ -448,6 +485,9 @@ class ResumeManager:
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if checkpoint := manager.resume_checkpoint:
             stored = restore.load_checkpoint_scalars(checkpoint.path)
+            if (_MEASUREMENT in stored) != (_MEASUREMENT in current):
+                stored.pop(_MEASUREMENT, None)
+                current.pop(_MEASUREMENT, None)
             template = self._state.checkpoint_parts_to_load(checkpoint.path, stored, current)
             large = {*self._state.modules, *self._state.adapters} - self.loaders.keys()
             self._restored = manager.load_checkpoint(template, lazy=large)
@@ -460,7 +500,8 @@ class ResumeManager:
                 torch_compat.mark_optimizer_stepped(optimizer)
         if comm.rank == 0:
             display = ProgressDisplay(None, "none")
-            manager.start_metrics_logger(RecordConfig(), display, self.step, plans=False)
+            plans = bool(self.measurement and self.measurement.logs_decisions)
+            manager.start_metrics_logger(RecordConfig(), display, self.step, plans=plans)
             facts = {"script": lock.script_name, "exchange": [m.algorithm for m in self._models]}
             environment = environment_info.collect_environment_info(comm.topology, facts)
             run.folder.write_startup_files(None, environment)
@@ -469,7 +510,7 @@ class ResumeManager:
         synchronous, logger = self._replicas is None, manager.logger
         every = RecordConfig().every_steps if synchronous else REDUCE_EVERY_STEPS
         on_gpu = any(comm.allgather_json(self._state.gpu is not None))
-        extra_fields = self._communication_metrics
+        extra_fields = self._method_metrics
         self.metrics = MetricLogger(
             comm, logger, every, extra_fields, self, synchronous=synchronous, on_gpu=on_gpu
         )
@@ -487,7 +528,7 @@ class ResumeManager:
         loop = self._loops.state()
         parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
         loop.counters |= self._setup.checkpoint_entries()
-        return parts
+        return parts | {name: part.state() for name, part in self._components.items()}
 
     def _restore_from_checkpoint(self, parts: dict[str, State], *, at_batch: bool) -> None:
         """Restore the models, other registered objects and RNG state from a checkpoint.
@@ -499,6 +540,8 @@ class ResumeManager:
         if at_batch and not counters.get("after_loop"):  # else the script has moved on since
             self._setup.restore_requires_grad(counters)
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
+        for name in self._components.keys() & parts.keys():
+            self._components[name].load_state(parts[name])
         self._rng.restore(parts["random"], self.samples)
 
     def _start_checkpoint(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
@@ -520,6 +563,7 @@ class ResumeManager:
         """
         if self._ended:
             return
+        self._before_end()
         self._watchdog.mark_step_phase("the end of the loop")
         if self._replicas is None:  # a rank that asks for another batch would wait forever
             self._poller.allreduce_if_due(self._n_boundaries, MaxReducedFlags(_LOOP_ENDED_CODE))

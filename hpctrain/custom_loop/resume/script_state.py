@@ -70,6 +70,7 @@ class ScriptCheckpointState:
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
         wrappers = (model.ddp for model in models if isinstance(model, CheckpointedModel))
         self.ddp_wrappers = [ddp for ddp in wrappers if ddp is not None]
+        self._has_ddp_replicas = self.replicas is not None and bool(self.ddp_wrappers)
         self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
         known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
         self.objects = {n: obj for n, obj in objects.items() if id(unwrap_model(obj)) not in known}
@@ -203,8 +204,8 @@ class ScriptCheckpointState:
         if surplus or not missing <= self.objects.keys() - self.loaders.keys():
             raise ConfigError(
                 f"{checkpoint}: lacks {sorted(missing) or 'nothing'}, and has besides "
-                f"{sorted(surplus) or 'nothing'}. Give sync.track the objects that the run was "
-                "started with, or another folder"
+                f"{sorted(surplus) or 'nothing'}. Give track the objects, the exchange and the "
+                "rules that the run was started with, or another folder"
             )
         for name in sorted(missing):
             self._warnings.warn(
@@ -282,8 +283,17 @@ class ScriptCheckpointState:
                         pieces = replace(placed.pieces, party=index, parties=count)
                         part.tensors[name] = replace(placed, pieces=pieces)
         if self.replicas is not None:
-            parts = {n: self.replicas.mark_state_per_replica(part) for n, part in parts.items()}
+            mark = self.replicas.mark_state_per_replica
+            parts = {
+                name: part if self._differs_by_rank(name) else mark(part)
+                for name, part in parts.items()
+            }
         return parts
+
+    def _differs_by_rank(self, name: str) -> bool:
+        """Return True if a component may differ between the ranks of one DDP replica."""
+        is_trained = name in self.modules or name in self._optimizer_adapters
+        return bool(self._has_ddp_replicas and name in self.adapters and not is_trained)
 
 
 def _check_ranks_save_same_objects(comm: Communicator, names: list[str]) -> None:

@@ -59,6 +59,7 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "bs_bound": ("samples", "gradient diversity B_S, 1 + s2 / mu2; null: not resolved"),
         "bs_low": ("samples", "lower end of its 90 % interval, or the 95 % bound alone"),
         "bs_high": ("samples", "upper end of its 90 % interval"),
+        "batch_suggested": ("samples", "in a script: the global batch size that trains fastest"),
         "noise_s2": ("", "trace of the covariance of one sample's gradient"),
         "noise_mu2": ("", "squared norm of the noise-free gradient"),
         "data_skew": ("", "gradient noise between ranks relative to that within ranks"),

@@ -55,7 +55,7 @@ def loop(exchange, clip, sizes, limit=200.0, *, scale=None):
                 clip(model.weight, limit)
                 scaler.step(optimizer)
                 scaler.update()
-            residual = sync._reducer._error_feedback_state().tensors["residual"].tensor / (
+            residual = sync._reducer.error_feedback_state().tensors["residual"].tensor / (
                 scale or 1.0
             )
         return norms, residual

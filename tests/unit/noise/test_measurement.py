@@ -15,11 +15,11 @@ from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
+from hpctrain.noise.noise_history import NoiseMeasurementThrottle
 from hpctrain.noise.noise_monitor import (
     SKEW_INTERVAL,
     SPLIT_INTERVAL,
     GradientNoiseMonitor,
-    NoiseMeasurementThrottle,
 )
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.transport.communicator import Communicator

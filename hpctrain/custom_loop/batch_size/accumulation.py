@@ -1,0 +1,130 @@
+"""Reaches a global batch size in a script by accumulating the gradients of several batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hpctrain import torch_compat
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.errors import UsageError
+
+LOOP_FORM = "if track.update_due(): optimizer.step(); optimizer.zero_grad()"
+"""The lines that a loop with `batch=` needs after `backward()`, for messages."""
+
+
+class GradientAccumulator:
+    """Accumulates a number of backward passes for each update, and scales loss and learning rate.
+
+    Gradients are divided by the number of passes as autograd produces them, which equals dividing
+    the loss. Only the last pass communicates. The learning rate is changed only during
+    `optimizer.step()`, so schedulers and checkpoints see the script's own value. Local.
+
+    Args:
+        optimizer: The script's optimizer.
+        no_sync: Returns a context in which backward passes do not communicate.
+        ddp: The DDP wrapper, if there is one.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, no_sync: Callable[[], AbstractContextManager[Any]], ddp: Any
+    ) -> None:
+        self._optimizer, self._no_sync, self._ddp = optimizer, no_sync, ddp
+        self.passes = 1
+        """The number of backward passes of the running update."""
+        self._lr_factor = 1.0
+        self.passes_done = 0
+        self.last_lr_factor = 1.0
+        """The factor on the learning rate of the update that was last due."""
+        self.divides_gradients = True
+        """False if the loop weights its losses by samples, which yields the mean already."""
+        self._is_due = False
+        self._marked: tuple[nn.Parameter, int] | None = None
+        """A parameter with an accumulated gradient, and that tensor's version after its pass."""
+        self._script_lrs: list[tuple[dict[str, Any], Any]] = []
+        self._without_sync, self._gradient_hooks = ExitStack(), ExitStack()
+        self._step_hooks = []
+        for member in unwrap_optimizers(optimizer):
+            before, after = map(torch.compiler.disable, (self._scale_lr, self._restore_lr))
+            self._step_hooks += [
+                member.register_step_pre_hook(before),
+                member.register_step_post_hook(after),
+            ]
+            torch_compat.mark_optimizer_stepped(member)  # a scheduler may now step before it
+
+    def begin_update(self, passes: int, lr_factor: float) -> None:
+        """Start an update of `passes` backward passes, with this factor on the learning rate."""
+        self.passes, self._lr_factor, self.passes_done, self._marked = passes, lr_factor, 0, None
+        self._gradient_hooks.close()
+        self._without_sync.close()
+        if passes == 1:
+            return
+        self._without_sync.enter_context(self._no_sync())
+        for parameter in optimizer_params(self._optimizer):
+            if parameter.requires_grad:
+                self._gradient_hooks.callback(parameter.register_hook(self._divide).remove)
+
+    def count_pass(self) -> bool:
+        """Count the backward pass that has just ended; return True if it completes the update.
+
+        Raises:
+            UsageError: That pass is the last, and ran inside the script's own `no_sync`.
+        """
+        self.passes_done += 1
+        self._is_due = self.passes_done == self.passes
+        if self._is_due:
+            self.last_lr_factor = self._lr_factor
+            if self._ddp is not None and not self._ddp.require_forward_param_sync:
+                raise UsageError(
+                    "an update is due, but DDP has not averaged the last backward pass. With "
+                    "batch=, hpctrain decides which passes communicate: remove no_sync and the "
+                    "loop's own accumulation, and call track.update_due() right after backward()"
+                )
+            return True
+        if self.passes_done == self.passes - 1:
+            self._without_sync.close()
+        for parameter in optimizer_params(self._optimizer):
+            if parameter.grad is not None:
+                self._marked = parameter, torch_compat.tensor_version(parameter.grad)
+                break
+        return False
+
+    def close(self) -> None:
+        """Remove all hooks, and let every backward pass communicate again."""
+        self._gradient_hooks.close()
+        self._without_sync.close()
+        for hook in self._step_hooks:
+            hook.remove()
+
+    @torch.compiler.disable
+    def _divide(self, gradient: Tensor) -> Tensor | None:
+        """Divide a new gradient by the number of passes, if the earlier ones are still there."""
+        if self._marked is not None:
+            (parameter, version), self._marked = self._marked, None
+            if parameter.grad is None or torch_compat.tensor_version(parameter.grad) != version:
+                raise UsageError(
+                    "the loop has cleared or changed gradients that batch= is still accumulating. "
+                    f"Clip and clear them only when an update is due: {LOOP_FORM}"
+                )
+        return gradient / self.passes if self.divides_gradients else None
+
+    def _scale_lr(self, optimizer: Optimizer, *_: Any) -> None:
+        if not self._is_due:
+            raise UsageError(
+                "with batch=, the optimizer may step only when an update is due. After "
+                f"backward(), write: {LOOP_FORM}"
+            )
+        if self.last_lr_factor != 1.0:
+            self._script_lrs = [(group, group["lr"]) for group in optimizer.param_groups]
+            for group, lr in self._script_lrs:
+                group["lr"] = lr * self.last_lr_factor
+
+    def _restore_lr(self, *_: Any) -> None:
+        while self._script_lrs:
+            group, lr = self._script_lrs.pop()
+            group["lr"] = lr

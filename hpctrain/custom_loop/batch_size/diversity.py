@@ -1,0 +1,226 @@
+"""Measures the gradient diversity of a script, whoever averages its gradients.
+
+On a measured update, a hook on each parameter adds the gradient of every backward pass to a sketch,
+before it is accumulated, averaged, compressed or clipped. So the measurement needs no copy of the
+gradient, and leaves DDP's communication hook free. Each rank is one group of samples.
+
+On a single rank the groups are the backward passes of an update. Without accumulation they are two
+consecutive updates, and the change of the parameters between them counts as noise.
+
+Source: the tensor hooks and the consecutive updates follow AdaptDL (Qiao et al. 2021, "Pollux").
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hpctrain.custom_loop.model_registration import fsdp2_modules
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
+from hpctrain.models.dtensor import is_dtensor
+from hpctrain.noise import optimizer_metric
+from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
+from hpctrain.noise.noise_history import NoiseHistory
+from hpctrain.noise.noise_scale_estimate import GroupSums
+from hpctrain.state import Placed, State
+from hpctrain.transport.communicator import Communicator
+
+_INTERVAL_WITH_REPLICAS = 8
+"""Fewest updates between two sketches if there are replicas, which must not wait for each other."""
+
+
+class LoopDiversityMonitor(NoiseHistory):
+    """Estimates the gradient diversity from a script's backward passes. Collective to create.
+
+    Args:
+        comm: All ranks.
+        model: The model.
+        optimizer: The gradients of its parameters are measured.
+        scaled: Measure in the optimizer's metric instead of the Euclidean one.
+        throttled: Measure less often if that takes over 1 % of the time.
+        has_replicas: True if ranks do not wait for each other at every update.
+        on_discard: Called when the loop turns out to have dropped the gradients measured so far.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        scaled: bool,
+        throttled: bool,
+        has_replicas: bool,
+        on_discard: Callable[[], None],
+    ) -> None:
+        super().__init__("sketch", comm, throttled=throttled, scaled=scaled)
+        self._optimizers, self._on_discard = unwrap_optimizers(optimizer), on_discard
+        self._min_interval = _INTERVAL_WITH_REPLICAS if has_replicas else 1
+        self._sketch = GradientRandomProjection(0)
+        self._seed: int | None = None
+        """The seed of the running update's sketch; None if that update is not measured."""
+        self._hooks: list[torch.utils.hooks.RemovableHandle] = []
+        self._seen: set[int] = set()
+        """The parameters that the running backward pass has reached."""
+        self._passes: list[np.ndarray] = []
+        """On a single rank, the sketches of the running update's earlier backward passes."""
+        self._first_of_pair: tuple[int, np.ndarray] | None = None
+        """On a single rank, the seed and the sketch of an update that awaits the next one."""
+        self._measuring_s = 0.0
+        self._unsharded: dict[str, nn.Parameter] = {}
+        """FSDP2's full parameters, which get the local gradients, by name."""
+        find = torch.compiler.disable(partial(self._find_unsharded_parameters, model))
+        self._fsdp_hooks = [unit.register_forward_pre_hook(find) for unit in fsdp2_modules(model)]
+        self._is_sharded = bool(self._fsdp_hooks)
+
+    @property
+    def elapsed_s(self) -> float:
+        """Total seconds that this rank has spent measuring."""
+        return self._measuring_s + self._estimating_s
+
+    def collect_metrics(self) -> dict[str, float | None]:
+        """Return the gradient noise metrics for metrics.jsonl. Local."""
+        metrics = super().collect_metrics()
+        return metrics and metrics | {"measure_every": self._interval}
+
+    def begin_update(self, update: int) -> None:
+        """Start measuring the update with this number, from 0, if it is due. Local."""
+        began = time.perf_counter()
+        self._remove_gradient_hooks()
+        self._seen, self._passes = set(), []
+        number = update if self.comm.size > 1 else update // 2
+        too_early = self._scaled and update < optimizer_metric.WARMUP_STEPS
+        self._seed = None if number % self._interval or too_early else number
+        if self._seed is not None:
+            self._sketch.restart(self._seed)
+            self._hooks = [
+                parameter.register_hook(partial(self._add_gradient, position, parameter, *owner))
+                for position, (parameter, *owner) in enumerate(self._measured_parameters())
+                if parameter.requires_grad
+            ]
+        self._measuring_s += time.perf_counter() - began
+
+    def end_update(self, samples: float, loss_scale: Callable[[], float]) -> None:
+        """Add the update's gradients to the estimate, if they were measured. Collective.
+
+        Args:
+            samples: The number of this rank's samples in the update.
+            loss_scale: Returns the factor by which a GradScaler has multiplied the gradients.
+        """
+        while self._fsdp_hooks and self._unsharded:
+            self._fsdp_hooks.pop().remove()
+        if self._seed is None:
+            return
+        assert self._reducer is not None
+        self._add_last_sketch()  # not timed: it may wait for a slower rank
+        began = time.perf_counter()
+        samples = samples if self._sketch.sums_M is not None else 0.0
+        if self.comm.size > 1:
+            self._reducer.start_allreduce(self._sketch, samples / loss_scale(), samples)
+        elif samples:
+            self._compare_on_one_rank(samples, loss_scale())
+        self._measuring_s += time.perf_counter() - began
+
+    def state(self) -> State:
+        """Return the measurements so far, for a checkpoint. Collective."""
+        self.finish_pending()
+        state = super().state()
+        seed, sketch_M = self._first_of_pair or (None, np.zeros(SKETCH_SIZE))
+        state.tensors["first_of_pair"] = Placed(torch.from_numpy(sketch_M))
+        state.counters["first_of_pair"] = seed
+        return state
+
+    def load_state(self, state: State) -> None:
+        """Restore the measurements from a checkpoint. Local."""
+        super().load_state(state)
+        seed, sketch_M = state.counters["first_of_pair"], state.tensors["first_of_pair"].tensor
+        self._first_of_pair = None if seed is None else (int(seed), sketch_M.numpy().copy())
+
+    def close(self) -> None:
+        """Remove all hooks. Local."""
+        self._hooks += self._fsdp_hooks
+        self._remove_gradient_hooks()
+
+    @property
+    def _interval(self) -> int:
+        return self._throttle.interval * self._min_interval
+
+    def _remove_gradient_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _measured_parameters(self) -> Sequence[tuple[Any, ...]]:
+        """Return each parameter with its optimizer and group, in the same order on all ranks."""
+        if self._is_sharded:
+            return [(self._unsharded[name], None, None) for name in sorted(self._unsharded)]
+        return [
+            (parameter, optimizer, group)
+            for optimizer in self._optimizers
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        ]
+
+    def _find_unsharded_parameters(self, model: nn.Module, *_: Any) -> None:
+        """Note the parameters that FSDP2 has just put in place of shards (a forward pre-hook)."""
+        self._unsharded |= {n: p for n, p in model.named_parameters() if not is_dtensor(p)}
+
+    @torch.compiler.disable
+    @torch.no_grad()
+    def _add_gradient(
+        self, position: int, parameter: nn.Parameter, optimizer: Any, group: Any, grad: Tensor
+    ) -> None:
+        """Add one parameter's gradient of one backward pass to the sketch (a tensor hook)."""
+        began = time.perf_counter()
+        if position in self._seen:
+            self._begin_pass(is_discarded=parameter.grad is None and not self._is_sharded)
+        self._seen.add(position)
+        grad = grad.to_dense() if grad.is_sparse else grad
+        grad = torch.view_as_real(grad) if grad.is_complex() else grad
+        grad = grad.float() if grad.element_size() < 4 else grad
+        if not self._scaled:
+            self._sketch.add_parameter_gradient(position, grad.reshape(-1))
+        elif moment := _read_second_moment(optimizer.state.get(parameter, {}), group):
+            scaled = grad / moment.compute_denominator(moment.compute_floor())
+            self._sketch.add_parameter_gradient(position, scaled.reshape(-1))
+        self._measuring_s += time.perf_counter() - began
+
+    def _begin_pass(self, *, is_discarded: bool) -> None:
+        """Begin a further backward pass of this update, after the loop may have dropped some."""
+        assert self._seed is not None
+        self._seen.clear()
+        if is_discarded:
+            self._passes.clear()
+            self._on_discard()
+        elif self.comm.size == 1 and self._sketch.sums_M is not None:
+            self._passes.append(self._sketch.to_numpy())
+        if is_discarded or self.comm.size == 1:
+            self._sketch.restart(self._seed)
+
+    def _compare_on_one_rank(self, samples: float, loss_scale: float) -> None:
+        """Add the differences between backward passes, or between two updates, to the estimate."""
+        assert self._seed is not None
+        passes = [*self._passes, self._sketch.to_numpy()]
+        means_KM = np.array(passes) * (len(passes) / loss_scale)
+        if len(passes) == 1:
+            first, self._first_of_pair = self._first_of_pair, (self._seed, means_KM[0])
+            if first is None or first[0] != self._seed:
+                return
+            means_KM, samples = np.vstack([first[1], means_KM]), 2 * samples
+        weighted_sq = samples * float(np.square(means_KM).sum(1).mean())
+        mean_sq = float(np.square(means_KM.mean(0)).sum())
+        self._add_to_noise_average(GroupSums(len(means_KM), samples, weighted_sq, mean_sq))
+
+
+def _read_second_moment(state: Any, group: Any) -> optimizer_metric.SecondMoment | None:
+    """Return a parameter's second moment from the state of Adam or Muon; None before its update."""
+    if "momentum_buffer" in state and "exp_avg_sq" not in state:
+        momentum_N = state["momentum_buffer"].reshape(-1).float()
+        return optimizer_metric.second_moment_from_momentum(momentum_N, group["momentum"])
+    return optimizer_metric.read_torch_second_moment(state, group)

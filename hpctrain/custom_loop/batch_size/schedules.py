@@ -1,0 +1,70 @@
+"""Keeps a script's learning rate schedulers in step with the samples when the batch size changes.
+
+A scheduler that the loop steps for every batch follows the samples by itself. One that it steps
+with every update, inside `if track.update_due():`, would fall behind once an update has several
+batches. It is therefore stepped here for each batch that ends no update.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from hpctrain.state import State
+
+
+class ScheduleFollower:
+    """Steps the schedulers that a loop steps only after updates once per batch instead. Local.
+
+    A scheduler counts as such if it has advanced after both of the last two updates that did not
+    end an epoch, so one that is stepped once per epoch is left alone.
+
+    Args:
+        objects: The objects that the script has given to `track`.
+    """
+
+    def __init__(self, objects: Iterable[Any]) -> None:
+        inner = (getattr(value, "scheduler", value) for value in objects)  # Accelerate wraps them
+        self._schedulers = [
+            scheduler
+            for scheduler in inner
+            if isinstance(scheduler, LRScheduler)
+            and hasattr(scheduler, "last_epoch")
+            and not isinstance(scheduler, ReduceLROnPlateau)
+        ]
+        self._positions: list[int] | None = None
+        """Each scheduler's step count at the previous batch."""
+        self._advances: list[list[int]] = [[] for _ in self._schedulers]
+        """The steps that each scheduler has made after each of the last two updates."""
+        self._epoch = 0
+
+    def catch_up(self, epoch: int, *, after_update: bool) -> None:
+        """Step the schedulers for the previous batch, unless the loop has. Call it once per batch.
+
+        Args:
+            epoch: The number of finished passes over the loader.
+            after_update: True if the previous batch has ended an update.
+        """
+        known = zip(self._schedulers, self._positions or (), self._advances, strict=False)
+        for scheduler, position, advances in known:
+            advance = scheduler.last_epoch - position
+            if after_update and epoch == self._epoch:
+                advances[:] = [*advances[-1:], advance]
+            elif not after_update and not advance:
+                for _ in range(min(advances, default=0)):  # Accelerate steps once per rank
+                    scheduler.step()
+        self._positions = [scheduler.last_epoch for scheduler in self._schedulers]
+        self._epoch = epoch
+
+    def state(self) -> State:
+        """Return what is known about the schedulers, for a checkpoint."""
+        return State(counters={"known": json.dumps([self._positions, self._advances, self._epoch])})
+
+    def load_state(self, state: State) -> None:
+        """Restore what was known about the schedulers, unless their number has changed."""
+        positions, advances, epoch = json.loads(str(state.counters["known"]))
+        if len(advances) == len(self._schedulers):
+            self._positions, self._advances, self._epoch = positions, advances, epoch

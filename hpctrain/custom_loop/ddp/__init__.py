@@ -1,0 +1,8 @@
+"""hpctrain's exchanges and rules in a script that keeps its `DistributedDataParallel` wrapper.
+
+checks.py       refuses what cannot be combined, and warns of methods without an effect
+comm_hook.py    DDP's communication hook, which hands its buckets to an exchange
+flat_model.py   the flat vectors, whose gradients come from those buckets
+model.py        puts exchange, replicas and rules together, and checkpoints them
+handle.py       the handle that `track(..., exchange=..., sync=...)` returns
+"""

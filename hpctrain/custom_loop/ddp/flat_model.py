@@ -1,0 +1,76 @@
+"""Flat parameter and gradient vectors for a model whose `.grad` tensors belong to DDP."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection
+
+import torch
+from torch import Tensor, nn
+from torch.utils import dlpack
+from torch.utils.hooks import RemovableHandle
+
+from hpctrain.models.flat import FlatModel
+
+
+class DdpFlatModel(FlatModel):
+    """A `FlatModel` whose gradient vector is filled from DDP's buckets. All methods are local.
+
+    No `.grad` is a view of the vector. The exchange therefore keeps its own fixed buckets and
+    residuals by parameter, whichever buckets DDP makes, and a resume gives the same bits although
+    DDP rebuilds its buckets after every start.
+
+    Each parameter has a storage object of its own, although all lie in one vector. Libraries take
+    tensors with one storage for tied weights, and would save only one of them.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        comes_last: Callable[[torch.Size], bool],
+        held: Collection[nn.Parameter],
+    ) -> None:
+        super().__init__(module, comes_last, held)
+        self.positions = {parameter: index for index, parameter in enumerate(self.parameters)}
+        """The index of each parameter in `parameters`."""
+        self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
+            OrderedDict() for _ in self.parameters
+        ]
+
+    def put_gradient(self, parameter: nn.Parameter, gradient_N: Tensor, factor: float) -> None:
+        """Copy a parameter's part of a DDP bucket into the vector, multiplied by `factor`.
+
+        An exchange that has all gradients of one of its own buckets then starts to send that.
+        """
+        position = self.positions[parameter]
+        torch.mul(gradient_N, factor, out=self.grads_P[self.slices[position]])
+        for hook in self._gradient_hooks[position].values():
+            hook(parameter)
+
+    def get_gradient(self, parameter: nn.Parameter) -> Tensor:
+        """Return a parameter's (N,) part of the gradient vector, without a copy."""
+        return self.grads_P[self.slices[self.positions[parameter]]]
+
+    def register_gradient_hook(
+        self, position: int, hook: Callable[[Tensor], None]
+    ) -> RemovableHandle:
+        """Call `hook(parameter)` whenever `put_gradient` has delivered that parameter's."""
+        handle = RemovableHandle(self._gradient_hooks[position])
+        self._gradient_hooks[position][handle.id] = hook
+        return handle
+
+    def owns_gradient(self, parameter: nn.Parameter) -> bool:
+        """Return True, because the vector never needs to take a gradient from `.grad`."""
+        return True
+
+    def attach_gradients(self) -> None:
+        """Leave `.grad` to DDP."""
+
+    def _set_channels_last_format(self, flags: list[bool]) -> None:
+        if flags != self._channels_last:
+            super()._set_channels_last_format(flags)
+            self.module.zero_grad()  # the base class has made them views of the vector
+
+    def _parameter_memory(self, where: slice) -> Tensor:
+        part_N = super()._parameter_memory(where)
+        return part_N if self._separate_storages else dlpack.from_dlpack(part_N)

@@ -1,0 +1,149 @@
+"""Checks the arguments with which a script chooses methods: `exchange`, `sync`, `batch` and others.
+
+`track` saves any other keyword argument in checkpoints, and in release 0.2.0 it did so under these
+names too. So a value that can be saved is still taken as an object to save.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from hpctrain.config_base import Table, TopologyConfig
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.exchange.config import ExchangeSettings
+from hpctrain.sync import RuleTable
+from hpctrain.sync.rule_order import check_rule_order
+
+RankGroups = str | list[list[int]]
+"""The groups that scope "group" refers to, as in `topology.groups`."""
+
+_EXAMPLES = {
+    "exchange": 'Dense(wire_dtype="int4") from hpctrain.exchange',
+    "sync": "[Average(every=8)] from hpctrain.sync",
+    "batch": "Goodput(batch_max=2048) from hpctrain.batch",
+    "groups": '"nodes:2", "switch" or [[0, 1], [2, 3]]',
+}
+
+
+def separate_saved_objects(objects: dict[str, Any], **arguments: Any) -> dict[str, Any]:
+    """Move arguments that are objects with a state into `objects`, and return the others. Local.
+
+    Arguments that are None are left out of both.
+    """
+    methods = {}
+    for name, value in arguments.items():
+        is_plain = type(value) in (bool, int, float, str, list, tuple)
+        if is_plain or isinstance(value, (Table, type)):
+            methods[name] = value
+        elif value is not None:
+            objects[name] = value
+            if isinstance(value, dict) and "kind" in value and name in _EXAMPLES:
+                warn_user(
+                    f"warning: track saves the dictionary {name}=... in checkpoints, and takes no "
+                    f"method from it. To choose one, give {name}={_EXAMPLES[name]}"
+                )
+    return methods
+
+
+def check_no_ddp_methods(objects: dict[str, Any]) -> None:
+    """Refuse an exchange or rules among the objects that a handle's `track` is to save. Local."""
+    for name in objects.keys() & {"exchange", "sync", "groups"}:
+        if isinstance(objects[name], (Table, list, str)):
+            raise UsageError(
+                f"{name}= is for a script with DDP: hpctrain.track(model, optimizer, {name}=...). "
+                "Without DDP, use hpctrain.attach(model, optimizer, exchange=...) or "
+                "hpctrain.reconcile(model, optimizer, rules, groups=...)"
+            )
+
+
+def check_argument_type(name: str, value: Any, kind: type) -> None:
+    """Raise `UsageError` with an example unless a method's argument is a `kind`. Local."""
+    if not isinstance(value, kind):
+        given = f"the class {value.__name__}" if isinstance(value, type) else f"{value!r:.60}"
+        raise UsageError(f"{name}= got {given}. Give it an object such as {_EXAMPLES[name]}")
+
+
+def check_rules(rules: Any) -> tuple[RuleTable, ...]:
+    """Return a rule or a list of rules as a tuple, if they can run in a script. Local.
+
+    Raises:
+        UsageError: One is no rule, has a key that only `hpctrain train` supports, or is out of
+            order.
+    """
+    rules = tuple(rules) if isinstance(rules, (list, tuple)) else (rules,)
+    for rule in rules:
+        check_argument_type("sync", rule, RuleTable)
+        _check_rule_keys(rule)
+    try:
+        check_rule_order(rules)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    return rules
+
+
+def check_groups(groups: Any, scopes: list[str]) -> RankGroups:
+    """Return the groups of ranks, by default the nodes. Local.
+
+    Raises:
+        UsageError: They have another type, or none of the `scopes` in use is "group".
+    """
+    if groups is None:
+        return "node"
+    try:
+        checked = TopologyConfig(groups=groups).groups
+    except ValueError:
+        raise UsageError(f"groups= got {groups!r:.60}. Give it {_EXAMPLES['groups']}") from None
+    if "group" not in scopes:
+        raise UsageError(
+            f'groups={groups!r} has no effect unless a rule or the exchange has scope="group", as '
+            'in sync=[Average(scope="group", every=4), Average(every=32)]'
+        )
+    return checked
+
+
+@dataclass(frozen=True)
+class DdpMethods:
+    """The methods with which hpctrain replaces the all-reduce of a script's DDP wrapper."""
+
+    exchange: Any
+    """A configuration from `hpctrain.exchange`, or None for the default."""
+    rules: tuple[RuleTable, ...]
+    groups: RankGroups
+
+    @classmethod
+    def from_arguments(
+        cls, exchange: Any = None, sync: Any = (), groups: Any = None
+    ) -> DdpMethods | None:
+        """Check the arguments of `track`; return None if they leave DDP as it is. Local.
+
+        Raises:
+            UsageError: An argument has a wrong type, or cannot be used in a script.
+        """
+        rules = check_rules(sync)
+        scopes: list[str] = [rule.scope for rule in rules]
+        if exchange is not None:
+            check_argument_type("exchange", exchange, ExchangeSettings)
+            scopes.append(exchange.scope)
+            if exchange.scope != "world" and not rules:
+                raise UsageError(
+                    f"this exchange sums gradients only within a {exchange.scope}, so replicas "
+                    f"would drift apart. Add sync={_EXAMPLES['sync']}"
+                )
+        checked = check_groups(groups, scopes)
+        return cls(exchange, rules, checked) if scopes else None
+
+
+def _check_rule_keys(rule: RuleTable) -> None:
+    """Refuse keys that need what only the built-in trainer knows, such as the number of epochs."""
+    problem = ""
+    if rule.own_pace:
+        problem = "unit and asynchronous: ranks synchronize after a fixed number of optimizer steps"
+    elif rule.schedule:
+        problem = "schedule, which counts epochs: give `every`"
+    elif rule.momentum != "keep":
+        problem = 'momentum: the optimizer state belongs to the script; use "keep"'
+    elif rule.probe_samples_wanted:
+        problem = 'score = "probe", which needs the training set: use "train_loss"'
+    if problem:
+        raise UsageError(f"in a script, {type(rule).__name__}(...) does not take {problem}")
