@@ -71,15 +71,15 @@ def check_rules(rules: Any) -> tuple[RuleTable, ...]:
         UsageError: One is no rule, has a key that only `hpctrain train` supports, or is out of
             order.
     """
-    rules = tuple(rules) if isinstance(rules, (list, tuple)) else (rules,)
-    for rule in rules:
+    listed = tuple(rules) if isinstance(rules, (list, tuple)) else (rules,)
+    for rule in listed:
         check_argument_type("sync", rule, RuleTable)
         _check_rule_keys(rule)
     try:
-        check_rule_order(rules)
+        check_rule_order(listed)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    return rules
+    return listed
 
 
 def check_groups(groups: Any, scopes: list[str]) -> RankGroups:

@@ -65,9 +65,10 @@ class GradientAccumulator:
         if passes == 1:
             return
         self._without_sync.enter_context(self._no_sync())
+        divide = torch.compiler.disable(self._divide)
         for parameter in optimizer_params(self._optimizer):
             if parameter.requires_grad:
-                self._gradient_hooks.callback(parameter.register_hook(self._divide).remove)
+                self._gradient_hooks.callback(parameter.register_hook(divide).remove)
 
     def count_pass(self) -> bool:
         """Count the backward pass that has just ended; return True if it completes the update.
@@ -101,7 +102,6 @@ class GradientAccumulator:
         for hook in self._step_hooks:
             hook.remove()
 
-    @torch.compiler.disable
     def _divide(self, gradient: Tensor) -> Tensor | None:
         """Divide a new gradient by the number of passes, if the earlier ones are still there."""
         if self._marked is not None:

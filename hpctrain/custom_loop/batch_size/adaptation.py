@@ -128,8 +128,10 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     def _build_controller(self, policy: BatchTable) -> BatchController:
         reference = max(self._reference_batch // self._n_replicas, 1)
-        scaling = {} if self._lr_scaling == "none" else {"reference_batch": reference}
-        self._lr = LrConfig(kind=self._lr_scaling, base=1.0, **scaling)
+        kind = self._lr_scaling
+        self._lr = LrConfig(
+            kind=kind, base=1.0, reference_batch=None if kind == "none" else reference
+        )
         return BatchController(
             policy,
             self._lr,

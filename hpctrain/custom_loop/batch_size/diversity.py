@@ -100,8 +100,9 @@ class LoopDiversityMonitor(NoiseHistory):
         self._seed = None if number % self._interval or too_early else number
         if self._seed is not None:
             self._sketch.restart(self._seed)
+            add = torch.compiler.disable(self._add_gradient)
             self._hooks = [
-                parameter.register_hook(partial(self._add_gradient, position, parameter, *owner))
+                parameter.register_hook(partial(add, position, parameter, *owner))
                 for position, (parameter, *owner) in enumerate(self._measured_parameters())
                 if parameter.requires_grad
             ]
@@ -171,7 +172,6 @@ class LoopDiversityMonitor(NoiseHistory):
         """Note the parameters that FSDP2 has just put in place of shards (a forward pre-hook)."""
         self._unsharded |= {n: p for n, p in model.named_parameters() if not is_dtensor(p)}
 
-    @torch.compiler.disable
     @torch.no_grad()
     def _add_gradient(
         self, position: int, parameter: nn.Parameter, optimizer: Any, group: Any, grad: Tensor

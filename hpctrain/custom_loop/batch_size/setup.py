@@ -32,8 +32,10 @@ def plan_measurement(
             "diversity= cannot see the gradients inside FullyShardedDataParallel, or of a tensor-"
             "parallel model. Shard the model with torch.distributed.fsdp.fully_shard"
         )
-    if options is None or options.policy is None:
-        return options and partial(DiversityMeasurement, loop, options)
+    if options is None:
+        return None
+    if options.policy is None:
+        return partial(DiversityMeasurement, loop, options)
     if n_models > 1:
         raise UsageError(
             "batch= accumulates the gradients of one model, and this script has given hpctrain "

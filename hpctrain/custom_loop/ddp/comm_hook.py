@@ -45,7 +45,8 @@ def exchange_bucket(state, bucket):  # type: ignore[no-untyped-def] # noqa: ANN0
     refuses a hook whose annotations are strings, so this one has none.
     """
     reducer = _REDUCERS.get(state)
-    return allreduce_hook(None, bucket) if reducer is None else reducer.reduce_bucket(bucket)
+    world: Any = None  # the default process group
+    return allreduce_hook(world, bucket) if reducer is None else reducer.reduce_bucket(bucket)
 
 
 def has_foreign_comm_hook(ddp: nn.Module) -> bool:

@@ -190,22 +190,22 @@ class FsdpGradientReducer(GradientReducer):
         for tensor in tensors:
             tensor.copy_(broadcast_object(self.comm, tensor, "the optimizer's state", root))
 
-    def _error_feedback_state(self) -> State:
+    def error_feedback_state(self) -> State:
         """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
 
         This error-feedback residual is keyed by the index of this rank's FSDP shard.
         """
-        state = super()._error_feedback_state()
+        state = super().error_feedback_state()
         return dtensor.prefix_keys_with_shard_id(state, self.shard_comm.rank)
 
-    def _load_error_feedback_state(self, state: State) -> None:
+    def load_error_feedback_state(self, state: State) -> None:
         """Restore this FSDP shard's error-feedback residual from a checkpoint. Local.
 
         The residual is the gradient compression error that is still to be sent. It is dropped if
         the sharding has changed.
         """
         self._shards.copy_params_from_fsdp()
-        super()._load_error_feedback_state(dtensor.select_shard_state(state, self.shard_comm.rank))
+        super().load_error_feedback_state(dtensor.select_shard_state(state, self.shard_comm.rank))
 
     def add_parameters(self, parameters: list[nn.Parameter], factor: float) -> None:
         """Raise `UsageError`: parameters cannot be added to a sharded model after `attach`.

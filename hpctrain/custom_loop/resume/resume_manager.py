@@ -485,8 +485,9 @@ class ResumeManager:
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if checkpoint := manager.resume_checkpoint:
             stored = restore.load_checkpoint_scalars(checkpoint.path)
-            if (_MEASUREMENT in stored) != (_MEASUREMENT in current):
-                stored.pop(_MEASUREMENT, None)
+            if _MEASUREMENT in stored:
+                current.setdefault(_MEASUREMENT, State())
+            else:
                 current.pop(_MEASUREMENT, None)
             template = self._state.checkpoint_parts_to_load(checkpoint.path, stored, current)
             large = {*self._state.modules, *self._state.adapters} - self.loaders.keys()

@@ -1,0 +1,269 @@
+"""`track(..., exchange=, sync=)` in a script that keeps its DDP wrapper."""
+
+from __future__ import annotations
+
+import copy
+import io
+
+import pytest
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
+
+import hpctrain
+from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.errors import UsageError
+from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantise, Topk
+from hpctrain.sync import Average, Leader, Nesterov, Qsparse
+from hpctrain.transport.nccl_reducer import NcclReducer
+from tests.ranks import ddp_scripts
+from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, dataset, step_lines, vector
+
+world, folder = ddp_scripts.world, ddp_scripts.folder
+pytestmark = pytest.mark.ranks(4)
+
+INT4 = Dense(wire_dtype="int4", bucket_mib=0.002)
+TOPK = Topk(gives="gradient", density=0.1, dense_below=100, hierarchy=False, bucket_mib=0.005)
+PAIRS = Dense(scope="size:2", dense_backend="mpi")
+SPARSE = Qsparse(every=4, density=0.1, chunk=256, mean_over="senders", residual_decay=0.95)
+LEADERS = [Leader(scope="group", every=2, pull=0.3), Leader(every=6, pull=0.3)]
+SMALL_BUCKETS = {"bucket_cap_mb": 0.002}
+
+
+def alone(*rules, **more):
+    return {"exchange": NoExchange(), "sync": list(rules), **more}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"ddp": {"static_graph": True}},
+        {"ddp": {"gradient_as_bucket_view": True} | SMALL_BUCKETS, "passes": 3, "clip": 0.5},
+        {"passes": 3, "no_sync": False, "norm": True, "sgd": True},
+        {"rare": True, "overflows": (3, 9), "discards": (5,)},
+    ],
+    ids=str,
+)
+def test_a_dense_exchange_equals_ddps_own_all_reduce(world, folder, options):
+    plain = Script(epochs=1, **options).run(world, folder / "plain")
+    methods = {"exchange": Dense(dense_backend="mpi", bucket_mib=0.002)}
+    hooked = Script(methods, epochs=1, **options).run(world, folder / "hooked")
+    torch.testing.assert_close(vector(hooked), vector(plain), atol=2e-5, rtol=0)
+
+
+@pytest.mark.parametrize("exchange", [INT4, TOPK], ids=["int4", "topk"])
+def test_compression_gives_the_bits_of_attach(world, folder, exchange):
+    hooked = Script({"exchange": exchange}, SMALL_BUCKETS, epochs=1, discards=(4,))
+    net, data = Net(), dataset()
+    optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
+    with hpctrain.attach(net, optimizer, exchange):
+        for step, (x, y) in enumerate(DataLoader(data, 4, sampler=DistributedSampler(data)), 1):
+            (net(x) - y).square().mean().backward()
+            if step != 4:
+                optimizer.step()
+            optimizer.zero_grad()
+    assert torch.equal(vector(hooked.run(world, folder / "run")), vector(net))
+
+
+@pytest.mark.parametrize(
+    ("methods", "options"),
+    [
+        ({"exchange": INT4}, {"rare": True, "overflows": (4, 12), "clip": 0.3, "passes": 2}),
+        ({"exchange": TOPK}, {"ddp": SMALL_BUCKETS, "discards": (7,), "norm": True}),
+        ({"exchange": Topk(gives="gradient", dense_below=100)}, {}),
+        ({"exchange": PowerSgd(start_step=2)}, {"ddp": SMALL_BUCKETS}),
+        ({"exchange": Quantise(chunk=32)}, {}),
+        (alone(SPARSE), {"rare": True, "overflows": (4, 8, 13)}),
+        (alone(*LEADERS, groups="size:2"), {"norm": True}),
+        ({"exchange": PAIRS, "sync": Average(every=5, outer=Nesterov())}, {"norm": True}),
+        (
+            {"exchange": Dense(wire_dtype="int4", scope="size:2"), "sync": [Leader(every=3)]},
+            {"overflows": (6,), "passes": 2},
+        ),
+    ],
+    ids=["int4", "topk", "node topk", "powersgd", "sign", "sparse", "leaders", "pairs", "both"],
+)
+def test_a_stopped_script_resumes_with_the_same_bits(world, folder, methods, options):
+    Script(methods, epochs=4, **options).assert_resumes_exactly(world, folder)
+
+
+def test_the_residual_follows_the_loss_scale(world, folder):
+    """Powers of two change no bit, so a scaler that never overflows must change nothing."""
+    plain = Script({"exchange": TOPK}, epochs=1).run(world, folder / "plain")
+    scaled = Script({"exchange": TOPK}, epochs=1, overflows=(-1,)).run(world, folder / "scaled")
+    torch.testing.assert_close(vector(scaled), vector(plain), atol=1e-5, rtol=0)
+
+
+def test_rules_give_the_parameters_of_a_configured_run(world, folder):
+    data = dataset(96)
+    rule = {"kind": "average", "every": 3, "outer": {"kind": "nesterov"}}
+    tables = {
+        "data": {"kind": "tests.ranks.test_ddp_methods:configured_data"},
+        "model": {"kind": "tests.ranks.test_ddp_methods:configured_model"},
+        "optimiser": {"kind": "sgd", "momentum": 0.0, "weight_decay": 0.0},
+        "lr": {"base": 0.05},
+        "batch": {"batch_global": 96},
+        "train": {"steps": 9},
+        "exchange": {"kind": "dense", "scope": "size:2", "dense_backend": "mpi"},
+        "sync": [rule],
+        "record": {"progress": "none"},
+    }
+    hpctrain.train(tables, out=folder / "configured")
+    world.barrier()
+    net = Net()
+    model = DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    sampler = GlobalBatchSampler(96, 0, world.rank, world.size, None, (0, 1))
+    methods = {"exchange": PAIRS, "sync": [Average(every=3, outer=Nesterov())]}
+    with hpctrain.track(model, optimizer, out=folder / "script", **methods) as track:
+        for _ in track.steps(9):
+            x, y = data[torch.as_tensor(sampler.next_batch_indices(96).indices).long()]
+            optimizer.zero_grad()
+            ((model(x) - y).square().sum(1) / 2).mean().backward()
+            optimizer.step()
+    expected = load_file(folder / "configured" / "model.safetensors")
+    torch.testing.assert_close(net.state_dict(), expected, atol=1e-6, rtol=0)
+
+
+def configured_data():
+    return dataset(96), dataset(96)
+
+
+def configured_model(spec):
+    return Net()
+
+
+def test_ddp_does_not_wait_for_other_replicas_between_rounds(world, folder):
+    """One replica makes its steps before the other starts, with buffers and unused parameters."""
+    model = DistributedDataParallel(Net(norm=True, rare=True), find_unused_parameters=True)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    methods = {"exchange": PAIRS, "sync": [Average(every=100)]}
+    with hpctrain.track(model, optimizer, out=folder, **methods) as track:
+        for turn in range(2):
+            for _ in range(5 * (world.rank // 2 == turn)):
+                model(torch.full((4, 12), 1.0 + world.rank).cumsum(0)).square().mean().backward()
+                optimizer.step()
+            world.barrier()
+        own = vector(model)
+        with track.average():
+            assert_equal_on_ranks(world, model)
+        assert torch.equal(vector(model), own)
+        assert len(set(world.allgather_bytes(own.numpy().tobytes()))) == 2
+    model.zero_grad()
+    model(torch.randn(4, 12) + world.rank).sum().backward()  # DDP is whole again
+    optimizer.step()
+    assert_equal_on_ranks(world, model)
+
+
+def test_a_model_is_trained_twice_and_saved_whole(world, folder):
+    model = DistributedDataParallel(Net())
+    for number, methods in enumerate([{"exchange": Auto()}, alone(Average(every=2))]):
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        with hpctrain.track(model, optimizer, out=folder / str(number), **methods) as track:
+            for _ in track.steps(3):
+                optimizer.zero_grad()
+                model(torch.randn(4, 12) + world.rank).square().mean().backward()
+                optimizer.step()
+        assert_equal_on_ranks(world, model)
+        assert step_lines(world, folder / str(number))[-1]["bytes_sent_intra"] > 0
+    storages = {p.untyped_storage().data_ptr() for p in model.parameters()}
+    assert len(storages) == 6, "libraries save only one of the tensors that share a storage"
+    torch.save(copy.deepcopy(model), io.BytesIO())
+
+
+def test_the_torch_reducer_runs_beside_the_scripts_process_group(world):
+    pair = world.split_by([0, 0, 1, 1])
+    ranks = [world.rank // 2 * 2, world.rank // 2 * 2 + 1]
+    reducer = NcclReducer(pair, names=["one"], backend="gloo", torch_ranks=ranks)
+    bucket = torch.full((4,), float(world.rank))
+    reducer.start_bucket_reduce(0, bucket)
+    reducer.wait_for_all_buckets()
+    levels = reducer.make_two_level_collectives([(0,), (1,)])
+    assert levels.all_to_all(torch.full((2, 1), float(world.rank))).flatten().tolist() == ranks
+    reducer.close()
+    assert bucket.tolist() == [sum(ranks)] * 4
+    dist.all_reduce(bucket)
+    assert bucket.tolist() == [12.0] * 4
+
+
+def test_objects_under_the_new_names_are_still_saved(world, folder):
+    names = ("exchange", "sync", "groups", "batch", "lr_scaling", "diversity")
+    for expected in (0, 1):
+        model, held = DistributedDataParallel(Net()), {name: {"count": 0} for name in names}
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with hpctrain.track(model, optimizer, out=folder, comm=world.duplicate(), **held) as track:
+            assert all(entry == {"count": expected} for entry in held.values())
+            for _ in track.steps(1):
+                for entry in held.values():
+                    entry["count"] += 1
+
+
+def hooked_ddp():
+    model = DistributedDataParallel(Net())
+    model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    return model
+
+
+def sharded():
+    from torch.distributed.fsdp import fully_shard
+
+    return fully_shard(Net())
+
+
+@pytest.mark.parametrize(
+    ("build", "methods", "message"),
+    [
+        (Net, {"exchange": INT4}, "Give track the wrapper"),
+        (sharded, {"sync": [SPARSE]}, r"fully_shard\(model, mesh=hpctrain.node_mesh"),
+        (hooked_ddp, {"exchange": INT4}, "has one already"),
+        (
+            lambda: DistributedDataParallel(nn.Embedding(4, 4, sparse=True)),
+            alone(SPARSE),
+            "sparse=",
+        ),
+        (None, {"exchange": Delayed()}, "hpctrain.attach"),
+        (None, {"exchange": Topk()}, 'gives = "gradient"'),
+        (None, {"exchange": PAIRS}, "would drift apart"),
+        (None, {"exchange": Dense}, "got the class Dense"),
+        (None, {"exchange": "int4"}, r'Dense\(wire_dtype="int4"\)'),
+        (None, {"sync": [INT4]}, r"Average\(every=8\)"),
+        (None, {"sync": Average(momentum="mix")}, "does not take momentum"),
+        (None, {"sync": Average(), "groups": "size:2"}, "has no effect"),
+    ],
+)
+def test_what_cannot_be_combined_is_refused(world, folder, build, methods, message):
+    model = build() if build else DistributedDataParallel(Net())
+    with pytest.raises(UsageError, match=message):
+        hpctrain.track(model, torch.optim.SGD(model.parameters(), lr=0.1), out=folder, **methods)
+
+
+@pytest.mark.parametrize(
+    ("methods", "scales", "message"),
+    [
+        (alone(Leader(every=2)), False, r"record\(loss=loss\)"),
+        (alone(Average()), True, "scaler=scaler"),
+        ({"exchange": INT4}, True, "scaler=scaler"),
+    ],
+)
+def test_a_missing_loss_or_scaler_is_named(world, folder, methods, scales, message):
+    model, scaler = DistributedDataParallel(Net()), torch.amp.GradScaler("cpu", 2.0, enabled=scales)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+
+    def train():
+        with hpctrain.track(model, optimizer, out=folder, **methods) as track:
+            for _ in track.steps(2):
+                scaler.scale(model(torch.ones(4, 12)).sum()).backward()
+                scaler.step(optimizer)
+
+    with pytest.raises(UsageError, match=message):
+        train()
+
+
+def test_rules_on_one_node_say_that_they_do_nothing(world, folder, capfd):
+    Script({"sync": [SPARSE]}, epochs=1).run(world, folder)
+    assert ("exchange=NoExchange()" in capfd.readouterr().err) == (world.rank == 0)

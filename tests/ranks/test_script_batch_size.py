@@ -1,0 +1,218 @@
+"""`track(..., batch=, diversity=)` in scripts with DDP, FSDP and `attach`."""
+
+from __future__ import annotations
+
+import math
+import time
+from statistics import median
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LambdaLR, StepLR
+from torch.utils.data import DataLoader, DistributedSampler
+
+import hpctrain
+from hpctrain.batch import DiveBatch, Fixed, Goodput, NormTest, Replay, Seesaw
+from hpctrain.errors import UsageError
+from hpctrain.exchange import Dense
+from hpctrain.noise import noise_history
+from hpctrain.runs.status_text import format_status
+from hpctrain.sync import Average
+from tests.ranks import ddp_scripts
+from tests.ranks.ddp_scripts import Net, Script, dataset, step_lines, vector
+
+world, folder = ddp_scripts.world, ddp_scripts.folder
+
+
+def decay(batches):
+    return 1.0 - batches / 25
+
+
+def plan_of(world, out):
+    return ddp_scripts.read_lines(world, out / "batch_plan.jsonl")
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("entry", ["ddp", "attach", "weighted"])
+@pytest.mark.parametrize("steps_with_update", [False, True])
+def test_a_growing_batch_equals_one_process(world, folder, entry, steps_with_update):
+    """Four updates of 8 samples, two of 16 and four of 32, wherever the scheduler is stepped."""
+    data, reference = dataset(), Net()
+    optimizer, start = torch.optim.SGD(reference.parameters(), lr=0.0), 0
+    for size in [8] * 4 + [16] * 2 + [32] * 4:
+        x, y = data[start : (start := start + size)]
+        optimizer.param_groups[0]["lr"] = 0.02 * math.sqrt(size / 8) * decay(start // 8 - 1)
+        optimizer.zero_grad()
+        (reference(x) - y).square().mean().backward()
+        optimizer.step()
+
+    model = DistributedDataParallel(Net()) if entry == "ddp" else Net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+    schedule, per_epoch = LambdaLR(optimizer, decay), StepLR(optimizer, 1, 1.0)
+    given = {"batch": Replay(plan=[[0, 8], [32, 16], [64, 32]]), "lr_scaling": "sqrt"}
+    given |= {"out": folder, "schedule": schedule, "per_epoch": per_epoch}
+    if entry == "ddp":
+        loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
+        track = hpctrain.track(model, optimizer, loader=loader, **given)
+    else:
+        loader, track = hpctrain.share(DataLoader(data, 8)), hpctrain.attach(model, optimizer)
+        track.track(loader=loader, **given)
+    with track:
+        for x, y in loader:
+            loss = (model(x) - y).square().mean()
+            track.backward(loss, len(x)) if entry == "weighted" else loss.backward()
+            if is_due := track.update_due():
+                optimizer.step()
+                optimizer.zero_grad()
+            if is_due or not steps_with_update:
+                schedule.step()
+    torch.testing.assert_close(vector(model), vector(reference), atol=1e-6, rtol=0)
+    assert per_epoch.last_epoch == 0
+    assert [line["batch_global"] for line in plan_of(world, folder)] == [8, 16, 32]
+    last = step_lines(world, folder)[-1]
+    assert (last["batch_global"], last["passes"]) == (32, 4)
+    assert last["lr"] == pytest.approx(0.04 * decay(23))
+
+
+@pytest.mark.ranks(1, 2, 4)
+def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
+    policy = NormTest(batch_max=256, eta=0.3, measure="on", metric="optimizer", check_every=2)
+    methods = {"batch": policy} | ({"exchange": Dense(wire_dtype="int4")} if world.size > 1 else {})
+    epochs = 3 * world.size
+    if world.size == 4:
+        methods |= {"exchange": Dense(scope="size:2", wire_dtype="int4"), "sync": Average(every=4)}
+    script = Script(methods, epochs=epochs, overflows=(9,), clip=1.0)
+    script.assert_resumes_exactly(world, folder, stop_at=85)
+    sizes = [line["batch_global"] for line in plan_of(world, folder / "whole")]
+    assert sizes[0] == 4 * world.size < max(sizes)
+    assert all(size % sizes[0] == 0 for size in sizes)
+
+
+@pytest.mark.ranks(2)
+def test_goodput_grows_the_batch_where_a_step_has_a_fixed_cost(world, folder, monkeypatch):
+    step = torch.optim.AdamW.zero_grad
+    monkeypatch.setattr(torch.optim.AdamW, "zero_grad", lambda o: (time.sleep(0.02), step(o)))
+    Script({"batch": Goodput(batch_global=8, batch_max=64)}, epochs=6).run(world, folder)
+    assert max(line["batch_global"] for line in plan_of(world, folder)) > 8
+
+
+@pytest.mark.ranks(1)
+def test_seesaw_follows_the_scripts_schedule_without_a_loader(world, folder):
+    model = Net()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    policy, due = Seesaw(batch_global=4, batch_max=16, micro_batch=4), []
+    with hpctrain.track(model, optimizer, out=folder, batch=policy) as track:
+        for step in track.steps(11):
+            optimizer.param_groups[0]["lr"] = [0.005, 0.01, 0.005, 0.005, 0.002][min(step, 4)]
+            model(torch.ones(4, 12)).sum().backward()
+            if track.update_due():
+                optimizer.step()
+                optimizer.zero_grad()
+                due.append(step)
+    assert due == [0, 1, 2, 4, 8]
+
+
+@pytest.mark.ranks(1, 2)
+@pytest.mark.parametrize("entry", ["ddp", "accumulated", "no loader", "fsdp"])
+def test_the_measured_diversity_is_the_exact_one(world, folder, entry, monkeypatch):
+    """The parameters stand still, so the diversity of the whole data set is the truth."""
+    monkeypatch.setattr(noise_history, "COST_LIMIT", 1.0)  # so that time decides nothing
+    data, net = dataset(1024), Net()
+    net.head.bias.data += 0.3
+    gradients = []
+    for x, y in data:
+        parts = torch.autograd.grad((net(x) - y).square().mean(), [*net.parameters()])
+        gradients.append(nn.utils.parameters_to_vector(parts))
+    each = torch.stack(gradients)
+    exact = float(each.square().sum(1).mean() / each.mean(0).square().sum())
+
+    if entry == "fsdp":
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(net.body)
+    model = fully_shard(net) if entry == "fsdp" else DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    loader = DataLoader(data, 8, sampler=DistributedSampler(data))
+    given = {} if entry == "no loader" else {"loader": loader}
+    with hpctrain.track(model, optimizer, out=folder, diversity=True, **given) as track:
+        for index, (x, y) in zip(track.steps(256), cycle(loader), strict=False):
+            (model(x) - y).square().mean().backward()
+            if entry != "accumulated" or index % 2:
+                nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
+                optimizer.step()
+                optimizer.zero_grad()
+    *_, last = lines = step_lines(world, folder)
+    measured = median(line["bs_bound"] for line in lines if line["bs_bound"])
+    assert exact / 1.3 < measured < 1.3 * exact
+    assert "\ndiversity" in format_status(folder)
+    if entry == "ddp":
+        assert f"about {last['batch_suggested']} would train fastest" in " ".join(
+            format_status(folder).split()
+        )
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+@pytest.mark.ranks(2)
+def test_measuring_changes_no_bit_and_may_be_added_on_resume(world, folder):
+    whole = Script().run(world, folder / "whole")
+    assert Script().run(world, folder / "parts", stop_at=5) is None
+    assert Script({"diversity": "optimizer"}).run(world, folder / "parts", stop_at=50) is None
+    assert step_lines(world, folder / "parts")[-1]["bs_low"] >= 1
+    assert torch.equal(vector(Script().run(world, folder / "parts")), vector(whole))
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        ({"batch": Fixed(batch_global=12)}, "no multiple of the 8 samples"),
+        ({"batch": Fixed(batch_global=16, micro_batch=8)}, "differs from the loader"),
+        ({"batch": Goodput(batch_max=256, batch_min=16)}, "outside batch_min=16"),
+        ({"batch": DiveBatch(batch_max=256)}, "use Goodput or NormTest"),
+        ({"batch": 64}, r"Goodput\(batch_max=2048\)"),
+        ({"batch": Fixed(), "lr_scaling": "root"}, "'sqrt'"),
+        ({"lr_scaling": "sqrt"}, "no effect without batch="),
+        ({"diversity": "adam"}, '"euclidean" or "optimizer"'),
+        ({"diversity": "optimizer"}, "the optimizer is SGD"),
+        ({"batch": Fixed(), "loader": {}}, "micro_batch=N"),
+    ],
+)
+def test_wrong_arguments_are_refused(world, folder, given, message):
+    model = DistributedDataParallel(Net())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with pytest.raises(UsageError, match=message):
+        hpctrain.track(model, optimizer, out=folder, **{"loader": DataLoader(dataset(), 4)} | given)
+    assert not hpctrain.custom_loop.base_loop_handle.get_training_services(world).handles
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ("never asks", "only when an update is due"),
+        ("clears", "cleared or changed gradients"),
+        ("no_sync", "remove no_sync"),
+    ],
+)
+def test_mistakes_in_the_loop_are_named(world, folder, mistake, message):
+    model, policy = DistributedDataParallel(Net()), Fixed(batch_global=16, micro_batch=4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def train():
+        with hpctrain.track(model, optimizer, out=folder, batch=policy) as track:
+            for _ in track.steps(2):
+                if mistake == "clears":
+                    optimizer.zero_grad()
+                with model.no_sync() if mistake != "never asks" else torch.enable_grad():
+                    model(torch.ones(4, 12)).sum().backward()
+                if mistake == "never asks" or track.update_due():
+                    optimizer.step()
+
+    with pytest.raises(UsageError, match=message):
+        train()
