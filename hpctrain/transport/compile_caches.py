@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import stat
 import tempfile
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
 from hpctrain.transport.private_tmpdir import make_private_dir
@@ -40,12 +40,21 @@ def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -
     if not missing:
         return
     try:
-        parent = Path(configured or tempfile.gettempdir())
-        parent = parent if _is_safe_parent_dir(parent) else Path("/tmp")
-        folder = make_private_dir(parent, f"hpctrain-caches-{os.geteuid()}")
+        folder = private_cache_dir(environ)
     except OSError:  # the disk is full, or the directory does not exist
         folder = Path.home() / ".cache" / "hpctrain"
     environ.update({name: str(folder / subdir) for name, subdir in missing.items()})
+
+
+def private_cache_dir(environ: Mapping[str, str]) -> Path:
+    """Create or reuse this user's directory for compiled code on this node, and return it. Local.
+
+    Raises:
+        OSError: The disk is full, or has no private directories.
+    """
+    parent = Path(environ.get(CACHE_DIR_ENV) or tempfile.gettempdir())
+    parent = parent if _is_safe_parent_dir(parent) else Path("/tmp")
+    return make_private_dir(parent, f"hpctrain-caches-{os.geteuid()}")
 
 
 def _is_safe_parent_dir(path: Path) -> bool:

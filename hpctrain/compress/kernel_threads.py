@@ -1,0 +1,48 @@
+"""Spreads a kernel over the cores of a rank. The results do not depend on the number of cores."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from typing import TypeVar
+
+import torch
+
+_Result = TypeVar("_Result")
+
+MIN_ELEMENTS_PER_THREAD = 1 << 17
+"""Fewest elements that repay waking a thread."""
+
+
+def map_over_ranges(
+    function: Callable[[int, int], _Result], n_units: int, unit_elements: int
+) -> list[_Result]:
+    """Call `function(start, stop)` for consecutive parts of `range(n_units)`, in threads. Local.
+
+    It uses as many threads as torch does. The function must release the interpreter lock, as numba
+    kernels do.
+
+    Args:
+        function: Processes the units [start, stop).
+        n_units: The number of independent units, such as chunks.
+        unit_elements: The number of elements in one unit.
+
+    Returns:
+        The function's results, in the order of the parts.
+    """
+    repaid = n_units * unit_elements // MIN_ELEMENTS_PER_THREAD
+    n_threads = min(torch.get_num_threads(), repaid, n_units)
+    if n_threads < 2:
+        return [function(0, n_units)]
+    first, *others = pairwise(n_units * part // n_threads for part in range(n_threads + 1))
+    futures = [_thread_pool(os.getpid()).submit(function, *bounds) for bounds in others]
+    return [function(*first), *(future.result() for future in futures)]
+
+
+@functools.cache
+def _thread_pool(_pid: int) -> ThreadPoolExecutor:
+    """Return this process's pool; a forked process gets its own, since threads do not survive."""
+    return ThreadPoolExecutor(os.cpu_count(), thread_name_prefix="kernels")
