@@ -19,7 +19,9 @@ states their cost.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 import torch
@@ -27,57 +29,92 @@ from torch import Tensor
 
 from hpctrain.compress import int4_quantization_levels as levels
 from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import INT4, choose_numba_or_numpy
 
 _BLOCK_ELEMENTS = 64 * CHUNK
 """Elements per block of the torch fallback, so that its temporaries fit in the CPU cache."""
 
 
-class Int4Codec:
-    """Encoder and decoder between float32 vectors and 4-bit quantized messages.
+class Codec(ABC):
+    """Encoder and decoder between float32 vectors and the messages of a quantized all-reduce."""
 
-    Args:
-        max_elements: Length of the longest vector; 0 if nothing will be quantized.
-    """
+    kernel: str
+    """The name of the implementation."""
 
-    def __init__(self, max_elements: int) -> None:
-        self.kernel = choose_numba_or_numpy(INT4, max_elements)
-        self._encode_kernel, self._decode_kernel = encode_int4_chunks, decode_add_int4_chunks
-        if self.kernel == "numba":
-            from hpctrain.compress import int4_numba
-
-            self._encode_kernel = int4_numba.encode_int4_chunks
-            self._decode_kernel = int4_numba.decode_add_int4_chunks
-
+    @abstractmethod
     def message_bytes(self, n: int) -> int:
-        """Return the size in bytes of n elements quantized to 4 bits; always an even number."""
-        return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
+        """Return the size in bytes of a message of n elements; always an even number."""
 
+    @abstractmethod
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Quantize a float32 vector to 4 bits per element, writing into `message`. Local.
-
-        The vector is overwritten with its rounding error, for error feedback.
+        """Quantize a float32 vector into `message`, and overwrite it with its rounding error.
 
         Raises:
             ValueError: the message does not match the vector; nothing was changed.
         """
+
+    @abstractmethod
+    def decode_and_add(
+        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    ) -> None:
+        """Decode a message, and add it to a float32 vector or overwrite that.
+
+        Raises:
+            ValueError: the message does not match the vector; nothing was changed.
+        """
+
+    def encode_sum(
+        self,
+        residual_N: Tensor,
+        gradient_N: Tensor,
+        factor: float,
+        received_MB: np.ndarray,
+        error_N: Tensor,
+        message: np.ndarray,
+    ) -> None:
+        """Quantize residual + factor * gradient + the received messages, added in this order.
+
+        Args:
+            residual_N: The rounding error of earlier steps; it is not changed.
+            gradient_N: This rank's gradient.
+            factor: The gradient's weight.
+            received_MB: (M, bytes) the messages of M other ranks; M may be 0.
+            error_N: Gets the rounding error of the sum.
+            message: Gets the quantized sum.
+        """
+        torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
+        for received in received_MB:
+            self.decode_and_add(received, error_N)
+        self.encode(error_N, message)
+
+
+def make_int4_codec(max_elements: int) -> Int4Codec:
+    """Return the 4-bit codec for vectors of up to `max_elements`, with numba if that pays."""
+    return NumbaInt4Codec() if choose_numba_or_numpy(INT4, max_elements) == "numba" else Int4Codec()
+
+
+class Int4Codec(Codec):
+    """The 4-bit codec in torch operations: the fallback, and the reference for the kernels."""
+
+    kernel = "numpy"
+
+    def message_bytes(self, n: int) -> int:
+        return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
+
+    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
         _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
         scales, codes = self._split_scales_and_codes(message)
         for chunks, rows in _iter_padded_chunks(x_N):
-            self._encode_kernel(chunks, scales[rows], codes[rows])
+            encode_int4_chunks(chunks, scales[rows], codes[rows])
 
     def decode_and_add(
         self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
     ) -> None:
-        """Dequantize a 4-bit message, and add it to a float32 vector or overwrite that. Local.
-
-        Raises:
-            ValueError: the message does not match the vector; nothing was changed.
-        """
         _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
         scales, codes = self._split_scales_and_codes(message)
         for chunks, rows in _iter_padded_chunks(out_N):
-            self._decode_kernel(chunks, scales[rows], codes[rows], overwrite)
+            decode_add_int4_chunks(chunks, scales[rows], codes[rows], overwrite)
 
     def _split_scales_and_codes(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Split a quantized byte buffer into views of its per-chunk scales and its 4-bit codes.
@@ -89,36 +126,61 @@ class Int4Codec:
         return message[: SCALE_BYTES * n_chunks].view(np.int16), codes
 
 
-class Bfloat16Codec:
-    """Encoder and decoder between float32 vectors and bfloat16 messages, like `Int4Codec`."""
+class NumbaInt4Codec(Int4Codec):
+    """The 4-bit codec in numba kernels, which pass over memory once and use the rank's cores."""
+
+    kernel = "numba"
+
+    def __init__(self) -> None:
+        from hpctrain.compress import int4_numba
+
+        self._kernels = int4_numba
+
+    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
+        self.encode_sum(x_N, x_N[:0], 0.0, np.empty((0, message.size), np.uint8), x_N, message)
+
+    def encode_sum(
+        self,
+        residual_N: Tensor,
+        gradient_N: Tensor,
+        factor: float,
+        received_MB: np.ndarray,
+        error_N: Tensor,
+        message: np.ndarray,
+    ) -> None:
+        _check_vector_and_message(error_N, message, self.message_bytes(error_N.numel()))
+        summands = residual_N.numpy(), gradient_N.numpy(), factor, received_MB
+        encode = partial(self._kernels.encode_sum, *summands, error_N.numpy(), message)
+        map_over_ranges(encode, -(-len(error_N) // CHUNK), CHUNK)
+
+    def decode_and_add(
+        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    ) -> None:
+        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
+        decode = partial(self._kernels.decode_and_add, message, out_N.numpy(), overwrite)
+        map_over_ranges(decode, -(-len(out_N) // CHUNK), CHUNK)
+
+
+class Bfloat16Codec(Codec):
+    """The codec that rounds each element to bfloat16."""
 
     kernel = "torch"
 
     def message_bytes(self, n: int) -> int:
-        """Return the size in bytes of n elements encoded as bfloat16."""
         return 2 * n
 
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Round a float32 vector to bfloat16, writing into the byte buffer `message`. Local.
-
-        The vector is overwritten with its rounding error, for error feedback.
-        """
         _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
         x_N.sub_(self._view_as_bfloat16(message).copy_(x_N))
 
     def decode_and_add(
         self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
     ) -> None:
-        """Read bfloat16 bytes, and add them to a float32 vector or overwrite that. Local."""
         _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
         (out_N.copy_ if overwrite else out_N.add_)(self._view_as_bfloat16(message))
 
     def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
-
-
-Codec = Int4Codec | Bfloat16Codec
-"""The codec of a quantized all-reduce: 4 or 16 bits per element."""
 
 
 def _check_vector_and_message(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
@@ -146,8 +208,7 @@ def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
 
     Each array comes with the slice of the chunk indices that it covers.
 
-    A partial last chunk is zero-padded and copied back afterwards. NumPy is used because every
-    torch call would release the GIL to the thread that runs the backward pass.
+    A partial last chunk is zero-padded and copied back afterwards.
     """
     values_N = vector_N.numpy()
     n_full, remainder = divmod(len(values_N), CHUNK)

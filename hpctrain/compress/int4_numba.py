@@ -1,91 +1,166 @@
-"""numba kernels for 4-bit quantization, equivalent to the torch fallback in `int4.py`.
+"""numba kernels for 4-bit quantization, bitwise equal to the torch functions in `int4.py`.
 
-Importing this module compiles them, which takes about a second. Nothing is cached on disk (see
-`topk_select_numba.py`). numba checks dtypes and contiguity against the signatures, but no array
-bounds, so each kernel first checks the lengths of its arguments.
+Each kernel passes over memory once. It assembles a chunk in a buffer on the stack, which the
+compiler knows to overlap with nothing, so that all inner loops are vectorized. A message is given
+as its bytes: the scales of all chunks, then their codes.
+
+Importing this module compiles the kernels or loads them from the cache. numba checks dtypes and
+contiguity against the signatures, but no array bounds, so each kernel first checks the lengths.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
-from numba import boolean, float32, int16, njit, uint8, void
+from numba import boolean, carray, float32, int32, int64, types, uint8, uintp, void
+from numba.core import cgutils
+from numba.extending import intrinsic
 
 from hpctrain.compress import int4_quantization_levels as levels
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, A, B
+from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.kernel_cache import inlined, kernel
 
-_THRESHOLDS = np.array(levels.THRESHOLDS, np.float32)
+_THRESHOLDS = tuple(map(np.float32, levels.THRESHOLDS))
 _MIN_RATIO = np.float32(levels.MIN_SCALE_RATIO)
-_MISMATCH = "the vector, the scales and the codes must have the same number of whole chunks"
+_MISMATCH = "the vectors and the messages must have the same number of chunks"
 _ZERO_CODE, _A, _B = np.float32(levels.ZERO_CODE), np.float32(A), np.float32(B)
+_VECTOR, _MESSAGE = float32[::1], uint8[::1]
 
 
-@njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
-def encode_int4_chunks(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
-    """Quantize whole 256-element chunks to 4-bit codes with one scale each, using numba.
+@intrinsic
+def _chunk_on_stack(_: Any) -> Any:
+    """Return a pointer to `CHUNK` uninitialized floats on the kernel's stack."""
 
-    `x_N` is overwritten with its rounding error.
+    def generate(context: Any, builder: Any, *_: Any) -> Any:
+        return cgutils.alloca_once(builder, context.get_value_type(float32), size=CHUNK)
+
+    return types.CPointer(float32)(), generate
+
+
+@intrinsic
+def _multiply_add(_: Any, x: Any, factor: Any, addend: Any) -> Any:
+    """Return x * factor + addend, with one rounding if the processor can, as `torch.add` does."""
+
+    def generate(context: Any, builder: Any, _: Any, values: Any) -> Any:
+        kind = values[0].type
+        prototype = cgutils.ir.FunctionType(kind, [kind] * 3)
+        function = cgutils.get_or_insert_function(builder.module, prototype, "llvm.fmuladd.f32")
+        return builder.call(function, values)
+
+    return float32(float32, float32, float32), generate
+
+
+@inlined
+def _level_value(signed: Any, scale: Any) -> Any:
+    return (abs(signed) * _B + _A) * signed * scale
+
+
+@inlined
+def _add_decoded_chunk(x_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
+    """Decode one chunk of a message, and add it to `x_K`."""
+    at = uintp(SCALE_BYTES * chunk)
+    scale = np.int32(int32(message[at]) << 16 | int32(message[at + uintp(1)]) << 24).view(float32)
+    first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
+    for j in range(CODE_BYTES):
+        code = message[first + uintp(j)]
+        x_K[j] += _level_value(float32(uint8(code & 15)) - _ZERO_CODE, scale)
+        x_K[j + CODE_BYTES] += _level_value(float32(uint8(code >> 4)) - _ZERO_CODE, scale)
+
+
+@inlined
+def _scale_bits(x_K: Any, sums_K: Any) -> Any:
+    """Return the float32 bits of a chunk's scale; `sums_K` is scratch space."""
+    count, largest = int32(0), int32(0)
+    for j in range(CHUNK):
+        # Non-negative floats order like their bit patterns, and integer max vectorizes.
+        bits = np.float32(abs(x_K[j])).view(int32)
+        largest, count = max(largest, bits), int32(count + int32(bits != 0))
+    # The magnitudes are added in pairs: element j and j + 128, then j and j + 64, and so on.
+    for j in range(32):
+        even = (abs(x_K[j]) + abs(x_K[j + 128])) + (abs(x_K[j + 64]) + abs(x_K[j + 192]))
+        odd = (abs(x_K[j + 32]) + abs(x_K[j + 160])) + (abs(x_K[j + 96]) + abs(x_K[j + 224]))
+        sums_K[j] = even + odd
+    for j in range(8):
+        sums_K[j] = (sums_K[j] + sums_K[j + 16]) + (sums_K[j + 8] + sums_K[j + 24])
+    even = (sums_K[0] + sums_K[4]) + (sums_K[2] + sums_K[6])
+    odd = (sums_K[1] + sums_K[5]) + (sums_K[3] + sums_K[7])
+    min_scale = np.int32(largest).view(float32) * _MIN_RATIO
+    scale = max((even + odd) / float32(max(count, int32(1))), min_scale)
+    return int32(np.float32(scale).view(int32) & ~0xFFFF)
+
+
+@inlined
+def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
+    """Quantize `x_K` into one chunk of a message, and leave its rounding error in `x_K`."""
+    bits, at = _scale_bits(x_K, levels_K), uintp(SCALE_BYTES * chunk)
+    message[at], message[at + uintp(1)] = uint8(bits >> 16 & 255), uint8(bits >> 24 & 255)
+    scale = np.int32(bits).view(float32)
+    for j in range(CHUNK):
+        x, size = x_K[j], float32(0)
+        for level in range(len(_THRESHOLDS)):
+            size = float32(level + 1) if abs(x) > scale * _THRESHOLDS[level] else size
+        signed = -size if x < 0 else size
+        x_K[j], levels_K[j] = x - _level_value(signed, scale), signed + _ZERO_CODE
+    first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
+    for j in range(CODE_BYTES):
+        message[first + uintp(j)] = uint8(
+            int32(levels_K[j] + float32(16) * levels_K[j + CODE_BYTES])
+        )
+
+
+@kernel(void(_VECTOR, _VECTOR, float32, uint8[:, ::1], _VECTOR, _MESSAGE, int64, int64))
+def encode_sum(
+    x_N: Any,
+    y_N: Any,
+    factor: Any,
+    received_MB: Any,
+    error_N: Any,
+    message: Any,
+    start: Any,
+    stop: Any,
+) -> None:
+    """Quantize x + factor * y + the received messages, in the chunks [start, stop).
+
+    `y_N` may be empty, and so may `received_MB`. `error_N` gets the rounding error, and may be
+    `x_N` itself.
     """
-    if len(x_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
+    n, n_chunks = len(x_N), -(-len(x_N) // CHUNK)
+    fits = len(error_N) == n and (len(y_N) == n or len(y_N) == 0) and 0 <= start <= stop <= n_chunks
+    if not (fits and received_MB.shape[1] == len(message) == n_chunks * (SCALE_BYTES + CODE_BYTES)):
         raise ValueError(_MISMATCH)
-    x_bits = x_N.view(np.int32)
-    sums, size = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32)
-    cuts = _THRESHOLDS.copy()
-    sum_bits, scale_1 = sums.view(np.int32), np.empty(1, np.float32)
-    scale_bits = scale_1.view(np.int32)
-    for chunk in range(len(scales_C)):
-        start = chunk * CHUNK
-        count, largest = np.int32(0), np.int32(0)
-        for i in range(CHUNK):
-            # Non-negative floats order like their bit patterns, and integer max vectorizes.
-            bits = x_bits[start + i] & np.int32(0x7FFFFFFF)
-            largest = max(largest, bits)
-            count += np.int32(bits != 0)
-            sum_bits[i] = bits
-        scale_bits[0] = largest
-        min_scale, half = scale_1[0] * _MIN_RATIO, CHUNK // 2
-        while half:
-            for i in range(half):
-                sums[i] += sums[i + half]
-            half //= 2
-        scale_1[0] = max(sums[0] / np.float32(max(count, 1)), min_scale)
-        scales_C[chunk] = scale_bits[0] >> 16
-        scale_bits[0] &= ~0xFFFF
-        scale = scale_1[0]
-        for i in range(len(_THRESHOLDS)):
-            cuts[i] = scale * _THRESHOLDS[i]
-        code = codes_CB[chunk]
-        for nibble in range(2):
-            x = x_N[start + nibble * CODE_BYTES : start + (nibble + 1) * CODE_BYTES]
-            size[:] = 0
-            for cut in cuts:
-                for j in range(CODE_BYTES):
-                    size[j] += np.float32(abs(x[j]) > cut)
-            for j in range(CODE_BYTES):
-                signed = -size[j] if x[j] < 0 else size[j]
-                x[j] -= (size[j] * _B + _A) * signed * scale
-                level = np.uint8(signed + _ZERO_CODE)
-                if nibble == 0:
-                    code[j] = level
-                else:
-                    code[j] |= np.uint8(level << 4)
+    sum_K, scratch_K = carray(_chunk_on_stack(), CHUNK), carray(_chunk_on_stack(), CHUNK)
+    for chunk in range(start, stop):
+        first, length = uintp(chunk * CHUNK), uintp(min(CHUNK, n - chunk * CHUNK))
+        if len(y_N):
+            for j in range(length):
+                sum_K[j] = _multiply_add(y_N[first + j], factor, x_N[first + j])
+        else:
+            for j in range(length):
+                sum_K[j] = x_N[first + j]
+        for source in range(len(received_MB)):
+            _add_decoded_chunk(sum_K, received_MB[source], chunk, n_chunks)
+        for j in range(length, uintp(CHUNK)):
+            sum_K[j] = 0
+        _encode_chunk(sum_K, scratch_K, message, chunk, n_chunks)
+        for j in range(length):
+            error_N[first + j] = sum_K[j]
 
 
-@njit(void(float32[::1], int16[::1], uint8[:, ::1], boolean), nogil=True)
-def decode_add_int4_chunks(out_N, scales_C, codes_CB, overwrite):  # type: ignore[no-untyped-def]
-    """Dequantize chunks of 4-bit codes with numba, and add them to `out_N` or overwrite it."""
-    if len(out_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
+@kernel(void(_MESSAGE, _VECTOR, boolean, int64, int64))
+def decode_and_add(message: Any, out_N: Any, overwrite: Any, start: Any, stop: Any) -> None:
+    """Decode the chunks [start, stop) of a message, and add them to `out_N` or overwrite it."""
+    n, n_chunks = len(out_N), -(-len(out_N) // CHUNK)
+    if len(message) != n_chunks * (SCALE_BYTES + CODE_BYTES) or not 0 <= start <= stop <= n_chunks:
         raise ValueError(_MISMATCH)
-    scale_1 = np.empty(1, np.float32)
-    scale_bits = scale_1.view(np.int32)
-    for chunk in range(len(scales_C)):
-        scale_bits[0] = np.int32(scales_C[chunk]) << 16
-        code, scale = codes_CB[chunk], scale_1[0]
-        for nibble in range(2):
-            start = chunk * CHUNK + nibble * CODE_BYTES
-            out = out_N[start : start + CODE_BYTES]
-            if overwrite:
-                out[:] = 0
-            shift = np.uint8(4 * nibble)
-            for j in range(CODE_BYTES):
-                signed = np.float32((code[j] >> shift) & np.uint8(15)) - _ZERO_CODE
-                out[j] += (abs(signed) * _B + _A) * signed * scale
+    sum_K = carray(_chunk_on_stack(), CHUNK)
+    for chunk in range(start, stop):
+        first, length = uintp(chunk * CHUNK), uintp(min(CHUNK, n - chunk * CHUNK))
+        for j in range(CHUNK):
+            sum_K[j] = 0
+        if not overwrite:
+            for j in range(length):
+                sum_K[j] = out_N[first + j]
+        _add_decoded_chunk(sum_K, message, chunk, n_chunks)
+        for j in range(length):
+            out_N[first + j] = sum_K[j]

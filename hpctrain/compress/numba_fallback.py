@@ -1,7 +1,7 @@
 """Chooses between the numba kernels and their slower fallbacks, and reports a fallback.
 
-Both give bitwise identical results. numba is imported only when a kernel is chosen. Each process
-compiles its kernels in memory and writes no cache, so an installation may be read-only.
+Both give bitwise identical results. numba is imported only when a kernel is chosen. Compiled
+kernels are cached outside the installation (`kernel_cache.py`), so that may be read-only.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class NumbaKernelSpec:
     module: str
     """The module whose import compiles the kernel."""
     min_elements: int
-    """Minimum vector length for the kernel; below it, loading (three seconds) is not repaid."""
+    """Minimum vector length for the kernel; below it, loading numba is not repaid."""
     cost: str
     """Text for the warning that states how much slower the fallback is."""
 
@@ -47,7 +47,7 @@ INT4 = NumbaKernelSpec(
     "4-bit quantization",
     "hpctrain.compress.int4_numba",
     1 << 14,
-    "takes about 23 times as long (50 instead of 2.2 ns per element), which can double the time "
+    "takes over 20 times as long, which can double the time "
     "of a training step",
 )
 # At its limit the kernel saves 0.1 ms in each step.

@@ -58,6 +58,61 @@ def reduce_scatter(
             codec.decode_and_add(message, slices[rank])
 
 
+class BucketMessages:
+    """The message buffers for the quantized all-reduce of one vector, allocated once. Local.
+
+    Args:
+        codec: The format of the messages.
+        n: The length of the vector.
+        size: The number of ranks; each owns one slice of the vector.
+        rank: This rank; None if it only reads the result.
+    """
+
+    def __init__(self, codec: Codec, n: int, size: int, rank: int | None) -> None:
+        bounds = (shard_bounds(n, owner, size) for owner in range(size))
+        self._codec, self._lengths = codec, [stop - start for start, stop in bounds]
+        nbytes = [codec.message_bytes(length) for length in self._lengths]
+        self.sums = np.empty(sum(nbytes), np.uint8)
+        """The quantized sums of all slices, in the order of their owners."""
+        self._sums_by_owner = np.split(self.sums, np.cumsum(nbytes)[:-1])
+        if rank is not None:
+            self._outgoing = [np.empty_like(message) for message in self._sums_by_owner]
+            self._received_MB = np.empty((size - 1, nbytes[rank]), np.uint8)
+            self._incoming = [*self._received_MB]
+            self._incoming.insert(rank, self._outgoing[rank])  # never used
+
+    def allreduce_with_feedback(
+        self,
+        comm: Communicator,
+        residual_N: Tensor,
+        gradient_N: Tensor,
+        factor: float,
+        error_N: Tensor,
+    ) -> Iterator[AsyncOpHandle]:
+        """Sum residual + factor * gradient over the ranks into `sums`. Collective.
+
+        Yields two handles to wait on. `error_N` gets all rounding errors that this rank makes.
+        """
+        codec, rank = self._codec, comm.rank
+        vectors = residual_N, gradient_N, error_N
+        slices = list(zip(*(v.split_with_sizes(self._lengths) for v in vectors), strict=True))
+        for owner, (residual, gradient, error) in enumerate(slices):
+            if owner != rank:
+                message = self._outgoing[owner]
+                nothing_received = message[None][:0]
+                codec.encode_sum(residual, gradient, factor, nothing_received, error, message)
+        yield _start_all_to_all(comm, _SCATTER_TAG, self._outgoing, self._incoming)
+        (residual, gradient, error), message = slices[rank], self._sums_by_owner[rank]
+        codec.encode_sum(residual, gradient, factor, self._received_MB, error, message)
+        yield _start_all_to_all(comm, _GATHER_TAG, [message] * comm.size, self._sums_by_owner)
+
+    def decode_sums(self, out_N: Tensor) -> None:
+        """Overwrite a vector with the decoded `sums`."""
+        parts = out_N.split_with_sizes(self._lengths)
+        for message, part in zip(self._sums_by_owner, parts, strict=True):
+            self._codec.decode_and_add(message, part, overwrite=True)
+
+
 def all_gather(
     comm: Communicator, codec: Codec, slices: Sequence[Tensor], messages: Sequence[np.ndarray]
 ) -> AsyncOpHandle:

@@ -14,7 +14,7 @@ with `optimiser.sharded`, every rank acts as a node; with the latter, S stays wi
 not rounded.
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
-part. A GPU gradient passes through host memory.
+part, and three quantized copies of it. A GPU gradient passes through host memory.
 
 Source: Tang et al. 2019, DoubleSqueeze (arXiv 1905.05957, Algorithm 1): both quantizations keep
 their error. Two differences: every node is the server for its slices, and the owner's error goes
@@ -32,8 +32,12 @@ from torch import Tensor
 
 from hpctrain.compress import quantised_allreduce as quantised
 from hpctrain.compress.error_feedback import ResidualBuffers
-from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
-from hpctrain.compress.quantised_allreduce import CombinedRequest, split_into_rank_slices
+from hpctrain.compress.int4 import Bfloat16Codec, Codec, make_int4_codec
+from hpctrain.compress.quantised_allreduce import (
+    BucketMessages,
+    CombinedRequest,
+    split_into_rank_slices,
+)
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
@@ -190,7 +194,9 @@ class QuantizedReducer(QuantizationResidual):
         group = self._groups.index, self._groups.count
         super().__init__(formats, self._comm, regions, size, group)
         n = flat.n_params if self._groups.count > 1 else 0  # a single group quantizes nothing
-        self._codecs = {bits: Bfloat16Codec() if bits == 16 else Int4Codec(n) for bits in formats}
+        self._codecs = {b: Bfloat16Codec() if b == 16 else make_int4_codec(n) for b in formats}
+        self._messages: dict[tuple[int, int], list[BucketMessages]] = {}
+        """The message buffers by bucket and bits per element, one for each part of the bucket."""
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
         self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         self._pending_copies: list[tuple[Tensor, Tensor]] = []
@@ -230,7 +236,7 @@ class QuantizedReducer(QuantizationResidual):
         self._pipeline.close()
 
     @property
-    def _codec(self) -> Int4Codec | Bfloat16Codec:
+    def _codec(self) -> Codec:
         """The int4 or bfloat16 encoder with which gradients are sent in the current step."""
         return self._codecs[self._bits]
 
@@ -254,37 +260,48 @@ class QuantizedReducer(QuantizationResidual):
         parts = [sum_N[slice(*self._shard_range(len(sum_N), p))] for p in range(groups.n_shards)]
         if groups.intra_comm.size > 1:
             yield from self._reduce_scatter_in_node(parts)
-        # One buffer per part, holding the messages of all owners of its slices.
-        messages = [self._allocate_allgather_buffer(part) for part in parts]
+        rounds_sums = groups.count > 1 and not self._scatter
+        messages = self._message_buffers(index, parts) if rounds_sums else []
         if shard is not None:
             packed = self._regions[index][1]
-            acc_N = self._next_N[packed]
-            torch.add(self.residual_N[packed], parts[shard], alpha=1 / divisor, out=acc_N)
-            slices = split_into_rank_slices(acc_N, groups.count)
-            rank = groups.inter_comm.rank
-            if groups.count > 1:
-                yield from quantised.reduce_scatter(groups.inter_comm, self._codec, slices)
-            if self._scatter or groups.count == 1:
-                split_into_rank_slices(parts[shard], groups.count)[rank].copy_(slices[rank])
-                slices[rank].zero_()
+            summands = self.residual_N[packed], parts[shard], 1 / divisor
+            if not rounds_sums:
+                yield from self._reduce_to_owners(*summands, self._next_N[packed])
                 return
-            yield quantised.all_gather(groups.inter_comm, self._codec, slices, messages[shard][1])
+            yield from messages[shard].allreduce_with_feedback(
+                groups.inter_comm, *summands, self._next_N[packed]
+            )
         if groups.intra_comm.size > 1:
-            yield self._allgather_in_node([buffer for buffer, _ in messages])
-        for part, (_, by_owner) in zip(parts, messages, strict=True):
-            targets = split_into_rank_slices(part, groups.count)
-            for message, target in zip(by_owner, targets, strict=True):
-                self._codec.decode_and_add(message, target, overwrite=True)
+            yield self._allgather_in_node([buffers.sums for buffers in messages])
+        for part, buffers in zip(parts, messages, strict=True):
+            buffers.decode_sums(part)
 
-    def _allocate_allgather_buffer(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
-        """Allocate the byte buffer into which a quantized part of a bucket is all-gathered.
+    def _reduce_to_owners(
+        self, residual_N: Tensor, gradient_N: Tensor, factor: float, error_N: Tensor
+    ) -> Iterator[AsyncOpHandle]:
+        """Leave the unrounded sum of this rank's slice in the gradient. Collective."""
+        comm, count = self._groups.inter_comm, self._groups.count
+        torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
+        slices = split_into_rank_slices(error_N, count)
+        if count > 1:
+            yield from quantised.reduce_scatter(comm, self._codec, slices)
+        split_into_rank_slices(gradient_N, count)[comm.rank].copy_(slices[comm.rank])
+        slices[comm.rank].zero_()
 
-        Returns the buffer, and its view for each of the nodes or ranks that send a slice.
-        """
-        slices = split_into_rank_slices(part_N, self._groups.count)
-        lengths = [self._codec.message_bytes(len(piece)) for piece in slices]
-        buffer = np.empty(sum(lengths), np.uint8)
-        return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
+    def _message_buffers(self, index: int, parts: Sequence[Tensor]) -> list[BucketMessages]:
+        """Return the buffers for each part of a bucket, in the current format."""
+        groups, key = self._groups, (index, self._bits)
+        if key not in self._messages:
+            self._messages[key] = [
+                BucketMessages(
+                    self._codec,
+                    len(part),
+                    groups.count,
+                    groups.inter_comm.rank if shard == groups.shard_id else None,
+                )
+                for shard, part in enumerate(parts)
+            ]
+        return self._messages[key]
 
     def _reduce_scatter_in_node(self, parts: Sequence[Tensor]) -> Iterator[AsyncOpHandle]:
         """Reduce-scatter a gradient bucket among the ranks of this node, in full precision.

@@ -39,7 +39,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import Int4Codec
+from hpctrain.compress.int4 import Int4Codec, make_int4_codec
 from hpctrain.compress.quantised_allreduce import quantized_allreduce
 from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
@@ -75,7 +75,7 @@ class LocalSgdRule(PeriodicRule):
         self._codec: Int4Codec | None = None
         if config.wire_dtype == "int4":
             check_param_dtype(config, params_P)
-            self._codec = Int4Codec(len(params_P) if self.members.size > 1 else 0)
+            self._codec = make_int4_codec(len(params_P) if self.members.size > 1 else 0)
         needs_start = config.outer or config.adapt == "diversity" or self._codec
         self._start_P = params_P.clone() if needs_start else None
         self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None

@@ -290,7 +290,7 @@ def int4_average(node_of: Sequence[int]) -> Recursion:
 
 def int4_round_trip(x_N: np.ndarray) -> np.ndarray:
     """Return a vector after 4-bit quantization and dequantization."""
-    code, read = Int4Codec(len(x_N)), torch.zeros(len(x_N))
+    code, read = Int4Codec(), torch.zeros(len(x_N))
     message = np.empty(code.message_bytes(len(x_N)), np.uint8)
     code.encode(torch.tensor(x_N, dtype=torch.float32), message)
     code.decode_and_add(message, read)

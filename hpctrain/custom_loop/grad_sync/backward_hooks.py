@@ -216,7 +216,7 @@ class BackwardCoordinator:
             message[_RNG_SLOT:_FLAGS_SLOT] = self._shared_rng.checksums_to_allreduce()
         flags = [reducer.has_grad_flags() for reducer in self.reducers]
         message = np.concatenate([message, *flags])
-        self._comm.allreduce(message)
+        self._comm.iallreduce(message).wait()  # unlike allreduce, this sleeps while it waits
         self._check_ranks_at_same_point(point, message)
         checksums, rng = message[_RNG_SLOT:_FLAGS_SLOT].tolist(), self._shared_rng
         same_shuffle = rng is None or rng.verify_checksums(checksums, self._comm.size)

@@ -11,6 +11,7 @@ import torch
 
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy
+from hpctrain.transport.polling import pause_after
 
 BucketTask = Iterator[AsyncOpHandle]
 """One bucket's exchange, as a generator that yields each handle it must wait for. The code between
@@ -19,9 +20,8 @@ two yields is a phase.
 
 MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
-_POLL_INTERVAL_S = 2e-4
-_BUSY_WAIT_S = 1e-3
-"""Seconds to poll without sleeping while waiting for the remaining tasks."""
+_MIN_PAUSE_S = 2e-4
+"""The shortest pause between two polls during the backward pass."""
 
 
 class _BucketCommunication:
@@ -124,9 +124,11 @@ class BucketPipeline:
         """
         if self._device is not None and self._device.type == "cuda":
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
+        progress_s = 0.0
         while True:
+            pause_s = max(pause_after(time.perf_counter() - progress_s), _MIN_PAUSE_S)
             try:
-                item = self._queue.get(timeout=_POLL_INTERVAL_S if self._active else None)
+                item = self._queue.get(timeout=pause_s if self._active else None)
             except queue.Empty:
                 item = None
             try:
@@ -137,7 +139,8 @@ class BucketPipeline:
                     self._drained.set()
                 elif item is not None:
                     self._start_task(*item)
-                self._advance_ready_tasks()
+                if self._advance_ready_tasks() or item is not None:
+                    progress_s = time.perf_counter()
             except BaseException as error:  # finish() raises it in the main thread
                 self._error = error
                 self._drained.set()
@@ -178,8 +181,8 @@ class BucketPipeline:
                 last_s = time.perf_counter()
             elif isinstance(copy := self._active[0].handle, AsyncHostCopy):
                 copy.wait()  # the other tasks wait for the same GPU, or for this one
-            elif time.perf_counter() - last_s > _BUSY_WAIT_S:
-                time.sleep(_POLL_INTERVAL_S / 2)
+            elif pause_s := pause_after(time.perf_counter() - last_s):
+                time.sleep(pause_s)
 
     def _drop_finished_tasks(self) -> None:
         self._active = [running for running in self._active if running.handle is not None]

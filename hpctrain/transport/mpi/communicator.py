@@ -7,6 +7,7 @@ the pairwise all-to-all (see `Topology`), whichever algorithm the library ran.
 
 from __future__ import annotations
 
+import time
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ from hpctrain.transport.communicator_base import (
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES
+from hpctrain.transport.polling import poll_until
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
@@ -43,6 +45,7 @@ class MpiRequestHandle:
         ledger: Counts the seconds spent waiting.
         buffers: The buffers that the request uses.
         expected_bytes: The size that a received message must have; None for other requests.
+        rounds: The number of consecutive messages in the operation; see `polling.pause_after`.
     """
 
     def __init__(
@@ -51,40 +54,40 @@ class MpiRequestHandle:
         ledger: TrafficCounter,
         *buffers: np.ndarray,
         expected_bytes: int | None = None,
+        rounds: int = 1,
     ) -> None:
         self._request, self._ledger, self._buffers = request, ledger, buffers
-        self._expected_bytes = expected_bytes
+        self._expected_bytes, self._rounds = expected_bytes, rounds
+        self._status = None if expected_bytes is None else MPI.Status()
         self._done = False
 
     def test(self) -> bool:
         if not self._done:
-            with time_communication(self._ledger):
-                self._test_or_wait_request(wait=False)
+            began_s = time.perf_counter()
+            self._test_request()
+            self._ledger.seconds += time.perf_counter() - began_s
         return self._done
 
     def wait(self) -> None:
         if not self._done:
             with time_communication(self._ledger):
-                self._test_or_wait_request(wait=True)
+                poll_until(self._test_request, self._rounds)
 
-    def _test_or_wait_request(self, *, wait: bool) -> None:
-        status = MPI.Status()
+    def _test_request(self) -> bool:
         try:
-            if wait:
-                self._request.Wait(status)
-                self._done = True
-            else:
-                self._done = self._request.Test(status)
+            self._done = self._request.Test(self._status)
         except MPI.Exception as error:
             if error.Get_error_class() != MPI.ERR_TRUNCATE:
                 raise
             self._raise_size_mismatch("more")
         if self._done:
             self._buffers = ()
-            if self._expected_bytes is not None:
-                arrived = status.Get_count(MPI.BYTE)
-                if arrived != self._expected_bytes:
-                    self._raise_size_mismatch(str(arrived))
+            if (
+                self._status
+                and (arrived := self._status.Get_count(MPI.BYTE)) != self._expected_bytes
+            ):
+                self._raise_size_mismatch(str(arrived))
+        return self._done
 
     def _raise_size_mismatch(self, arrived: str) -> None:
         self._done = True
@@ -118,6 +121,8 @@ class MpiCommunicator(CommunicatorBase):
         self.is_simulated = False
         self._comm = comm
         self._untimed = TrafficCounter()
+        self._rounds = max((self.size - 1).bit_length(), 1)
+        """The depth of a collective over a binary tree."""
         self._resource = register_for_cleanup(comm, [self], comm.Free)
 
     def barrier(self) -> None:
@@ -140,21 +145,21 @@ class MpiCommunicator(CommunicatorBase):
         with time_communication(self.ledger):
             request = self._comm.Iallreduce(MPI.IN_PLACE, buffer, _OPS[op])
         self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
-        return MpiRequestHandle(request, self.ledger, buffer)
+        return MpiRequestHandle(request, self.ledger, buffer, rounds=self._rounds)
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
         with time_communication(self.ledger):
             request = self._comm.Iallgather(_as_mpi_buffer(send), _as_mpi_buffer(recv))
         self._count_allgather_bytes([send.nbytes] * self.size)
-        return MpiRequestHandle(request, self.ledger, send, recv)
+        return MpiRequestHandle(request, self.ledger, send, recv, rounds=self._rounds)
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
         with time_communication(self.ledger):
             request = self._comm.Ialltoall(_as_mpi_buffer(send), _as_mpi_buffer(recv))
         self._count_alltoall_bytes(send.nbytes)
-        return MpiRequestHandle(request, self.ledger, send, recv)
+        return MpiRequestHandle(request, self.ledger, send, recv, rounds=self._rounds)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduce_op_and_dtype(buffer, "sum")

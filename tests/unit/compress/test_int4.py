@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress import int4, int4_numba
-from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES
+from hpctrain.compress import int4_numba
+from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec, NumbaInt4Codec, make_int4_codec
+from hpctrain.compress.int4_quantization_levels import CHUNK
 
 
 def read_back(x):
-    code, read = Int4Codec(len(x)), torch.full((len(x),), torch.nan)
+    code, read = make_int4_codec(len(x)), torch.full((len(x),), torch.nan)
     message = np.empty(code.message_bytes(len(x)), np.uint8)
     code.encode(x.clone(), message)
     code.decode_and_add(message, read, overwrite=True)
@@ -24,7 +24,7 @@ def heavy_tailed(n, seed=0):
 
 @pytest.mark.parametrize("n", [1, CHUNK - 1, CHUNK, CHUNK + 1, 300_000])
 def test_nothing_is_lost_and_the_error_is_half_a_level(n):
-    code, x = Int4Codec(n), heavy_tailed(n)
+    code, x = make_int4_codec(n), heavy_tailed(n)
     left = x.clone()
     message = np.empty(code.message_bytes(n), np.uint8)
     code.encode(left, message)
@@ -52,21 +52,8 @@ def test_non_finite_values_survive_decoding(bad):
     assert read[:CHUNK].isfinite().all()
 
 
-@pytest.mark.parametrize("to_zero", [False, True])
-def test_compiled_code_gives_the_same_bits(to_zero):
-    x = heavy_tailed(200 * CHUNK).numpy()
-    results = []
-    for form in (int4, int4_numba):
-        left, out = x.copy(), np.ones_like(x)
-        scales, codes = np.empty(200, np.int16), np.empty((200, CODE_BYTES), np.uint8)
-        form.encode_int4_chunks(left, scales, codes)
-        form.decode_add_int4_chunks(out, scales, codes, to_zero)
-        results.append([part.tobytes() for part in (left, scales, codes, out)])
-    assert results[0] == results[1]
-
-
 @pytest.mark.parametrize(
-    "code", [Int4Codec(0), Int4Codec(1 << 20), Bfloat16Codec()], ids=lambda c: c.kernel
+    "code", [make_int4_codec(0), make_int4_codec(1 << 20), Bfloat16Codec()], ids=lambda c: c.kernel
 )
 @pytest.mark.parametrize(
     "flaw", ["long", "short", "int8", "strided message", "float64", "strided vector", "matrix"]
@@ -90,14 +77,31 @@ def test_a_message_that_does_not_fit_its_vector_is_refused(code, flaw):
     assert (message == 63).all()
 
 
-@pytest.mark.parametrize(
-    ("n", "rows", "width"),
-    [(2 * CHUNK - 1, 2, CODE_BYTES), (2 * CHUNK, 1, CODE_BYTES), (2 * CHUNK, 2, CODE_BYTES - 1)],
-)
-def test_the_kernels_check_their_lengths_themselves(n, rows, width):
-    vector, scales = np.ones(2 * CHUNK, np.float32)[:n], np.ones(2, np.int16)
-    codes = np.ones(2 * CODE_BYTES, np.uint8)[: rows * width].reshape(rows, width)
-    with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.encode_int4_chunks(vector, scales, codes)
-    with pytest.raises(ValueError, match="whole chunks"):
-        int4_numba.decode_add_int4_chunks(vector, scales, codes, False)
+@pytest.mark.parametrize(("n", "nbytes", "stop"), [(513, 260, 2), (512, 258, 2), (512, 260, 3)])
+def test_the_kernels_check_their_lengths_themselves(n, nbytes, stop):
+    vector, message = np.ones(n, np.float32), np.ones(nbytes, np.uint8)
+    with pytest.raises(ValueError, match="same number of chunks"):
+        int4_numba.encode_sum(vector, vector, 1.0, message[None], vector, message, 0, stop)
+    with pytest.raises(ValueError, match="same number of chunks"):
+        int4_numba.decode_and_add(message, vector, False, 0, stop)
+
+
+@pytest.mark.parametrize("n", [0, 1, CHUNK + 5, 1100 * CHUNK + 77])
+@pytest.mark.parametrize("factor", [1.0, 0.25, 1 / 3])
+@pytest.mark.parametrize("threads", [1, 2])
+def test_the_fused_kernels_give_the_bits_of_the_separate_steps(n, factor, threads, monkeypatch):
+    """Chunks are also zero, partly zero, tiny and huge."""
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+    scale = torch.tensor([1.0, 0.0, 1e-41, 1e30, 1e-3]).repeat_interleave(CHUNK + 9).repeat(300)[:n]
+    residual, gradient, *others = (heavy_tailed(n, seed) * scale for seed in range(4))
+    results = []
+    for codec in (Int4Codec(), NumbaInt4Codec()):
+        messages = np.empty((4, codec.message_bytes(n)), np.uint8)
+        errors, out = [other.clone() for other in others * 2], gradient.clone()
+        codec.encode(errors[0], messages[0])
+        codec.encode_sum(residual, others[1], factor, messages[:0], errors[1], messages[1])
+        codec.encode_sum(residual, gradient, factor, messages[:2], errors[2], messages[2])
+        codec.decode_and_add(messages[2], errors[3], overwrite=True)
+        codec.decode_and_add(messages[2], out)
+        results.append([messages[:3].tobytes(), *(x.numpy().tobytes() for x in (*errors, out))])
+    assert results[0] == results[1]

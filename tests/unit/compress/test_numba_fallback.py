@@ -13,8 +13,7 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.compress import int4_numba, topk_select_numba
-from hpctrain.compress.int4 import Int4Codec
+from hpctrain.compress.int4 import make_int4_codec
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse
@@ -82,14 +81,7 @@ def test_numba_is_a_requirement_and_the_released_extra_remains():
 
 def test_small_models_are_quantized_by_the_kernel_too():
     """The fallback would add 5 ms to each step of this model."""
-    assert Int4Codec(100_000).kernel == "numba"
-
-
-def test_no_kernel_is_cached_on_disk():
-    for module in (int4_numba, topk_select_numba):
-        kernels = [item for item in vars(module).values() if hasattr(item, "py_func")]
-        assert kernels
-        assert all(kernel.stats.cache_path is None for kernel in kernels)
+    assert make_int4_codec(100_000).kernel == "numba"
 
 
 @pytest.mark.parametrize(
