@@ -40,7 +40,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
+from hpctrain.compress.topk_select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
 from hpctrain.transport.communicator import AsyncOpHandle
 
 _Handles = Sequence[AsyncOpHandle]
@@ -325,7 +325,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             return selector.select_topk(self.acc_N[start:stop], k)
         assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
         sample, prepare = self.sample_accumulator, self.compute_accumulator_block
-        return selector.select_topk(self.acc_N, k, sample=sample, prepare=prepare)
+        terms = None
+        if self._uses_residual and self._direction_is_gradient:
+            terms = ScaledSum(self.residual_N, self._grad_N, self._lr)
+        return selector.select_topk(self.acc_N, k, sample=sample, prepare=prepare, terms=terms)
 
     def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the values of the error-corrected gradient (the accumulator) at given indices."""
@@ -345,7 +348,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
         No index may occur twice.
         """
-        self.acc_N[indices_K] -= sent_K
+        np.subtract.at(self.acc_N, indices_K, sent_K)
         if self._rule.masking:
             self._next_velocity_N[indices_K] = 0.0
 
@@ -423,6 +426,13 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     def _uses_residual(self) -> bool:
         """True if error feedback is on, and there are unsent values of earlier steps to add."""
         return self._rule.feedback and len(self.residual_N) > 0
+
+    @property
+    def _direction_is_gradient(self) -> bool:
+        """True if this step's update direction is this rank's gradient, unchanged."""
+        rule = self._rule
+        changed = self._peer_grads or rule.weight_decay or rule.momentum or self.second_moment
+        return not changed and self._clip == 1.0
 
     def _split_into_blocks(self, vector: np.ndarray) -> Sequence[Tensor]:
         return torch.from_numpy(vector).split(self._block) if len(vector) else ()

@@ -111,6 +111,7 @@ class SparseMessageBuffer:
         body = memory[HEADER_BYTES : coding.message_nbytes(n, capacity)]
         self._body = body.view(np.uint32)
         self._counts = body[:counts].view(np.uint32)
+        self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(_BLOCK_BITS)
         start = _pad_to_8_bytes(counts)
         index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
         self._indices = body[start : start + indices].view(index_dtype)
@@ -133,9 +134,9 @@ class SparseMessageBuffer:
         if self.coding.index == "uint32":
             self._indices[:count] = entries.indices_K
         elif self.coding.index == "block16":
-            edges = np.arange(1, len(self._counts) + 1, dtype=np.int64) << _BLOCK_BITS
-            ends = np.searchsorted(entries.indices_K, edges)
-            self._counts[:] = np.diff(ends, prepend=0)
+            firsts = entries.indices_K.searchsorted(self._block_starts)
+            self._counts[:-1] = firsts[1:] - firsts[:-1]
+            self._counts[-1:] = count - firsts[-1:]
             np.copyto(self._indices[:count], entries.indices_K, casting="unsafe")
         scale, sent = 1.0, entries.values_K
         if header.finite and self.coding.value != "none":
@@ -178,11 +179,10 @@ class SparseMessageBuffer:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
         header, count = self.decode_header(step, bucket), int(self._header_ints[_COUNT])
-        indices = self._indices[: count if self.coding.index != "none" else 0].astype(np.int64)
+        indices = self._indices[: count if self.coding.index != "none" else 0]
         if self.coding.index == "block16":
-            blocks = np.arange(len(self._counts), dtype=np.int64) << _BLOCK_BITS
-            indices += np.repeat(blocks, self._counts)
-        return header, indices, self._decode_values(count)
+            indices = indices + self._block_starts.repeat(self._counts)
+        return header, indices.astype(np.int64), self._decode_values(count)
 
     def _encode_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
         """Write a sparse message's values in their wire format, such as float16 or signs.

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import math
 from itertools import pairwise
+from typing import Literal
 
 import numpy as np
 
+from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries
 
 
@@ -42,6 +44,65 @@ def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseE
     indices_K = np.concatenate(indices)
     values_K = x_N[indices_K]
     return SparseEntries(indices_K.astype(np.uint32), values_K, bool(np.isfinite(values_K).all()))
+
+
+def add_change_and_select_by_chunk(
+    residual_N: np.ndarray,
+    decay: float,
+    centre_N: np.ndarray,
+    params_N: np.ndarray,
+    chunk: int,
+    density: float,
+    kernel: Literal["numpy", "numba"],
+) -> tuple[SparseEntries, float]:
+    """Run `add_change` and then `select_topk_by_chunk`; numba does both in one pass. Local.
+
+    Returns:
+        The selected elements of the residual, which are the same for both kernels, and the squared
+        norm of the others, whose last digits may differ.
+    """
+    if kernel == "numpy":
+        add_change(residual_N, decay, centre_N, params_N)
+        picked = select_topk_by_chunk(residual_N, chunk, density)
+        return picked, unselected_norm_sq(residual_N, picked)
+    from hpctrain.compress.topk_select_numba import add_change_and_select
+
+    unselected_sq_C = np.empty(-(-len(residual_N) // chunk))
+
+    def select_in_chunks(first: int, last: int) -> tuple[np.ndarray, np.ndarray]:
+        part = slice(first * chunk, last * chunk)
+        k = count_chunked_topk(len(residual_N[part]), chunk, density)
+        indices_K, values_K = np.empty(k, np.uint32), np.empty(k, np.float32)
+        change = residual_N[part], decay, centre_N[part], params_N[part]
+        results = indices_K, values_K, unselected_sq_C[first:last]
+        count = add_change_and_select(*change, chunk, density, *results)
+        return indices_K[:count] + np.uint32(part.start), values_K[:count]
+
+    parts = map_over_ranges(select_in_chunks, len(unselected_sq_C), chunk)
+    indices_K, values_K = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
+    picked = SparseEntries(indices_K, values_K, bool(np.isfinite(values_K).all()))
+    return picked, float(unselected_sq_C.sum())
+
+
+@np.errstate(all="ignore")
+def add_change(
+    residual_N: np.ndarray, decay: float, centre_N: np.ndarray, params_N: np.ndarray
+) -> None:
+    """Set residual = decay * residual + (centre - params), for (N,) float32 vectors. Local."""
+    for start in range(0, len(residual_N), BLOCK_ELEMENTS):
+        block = slice(start, start + BLOCK_ELEMENTS)
+        if decay != 1.0:
+            residual_N[block] *= np.float32(decay)
+        residual_N[block] += centre_N[block] - params_N[block]
+
+
+@np.errstate(all="ignore")
+def unselected_norm_sq(x_N: np.ndarray, picked: SparseEntries) -> float:
+    """Return the squared norm, in float64, of a vector without its entries `picked`. Local."""
+    x_N[picked.indices_K] = 0.0
+    norm_sq = float(np.einsum("i,i->", x_N, x_N, dtype=np.float64))
+    x_N[picked.indices_K] = picked.values_K
+    return norm_sq
 
 
 def _find_topk_of_rows(magnitudes_CL: np.ndarray, k: int) -> np.ndarray:

@@ -8,8 +8,8 @@ Every call takes a new sample at another offset, so the threshold cannot drift a
 When fewer than k elements exceed t (about one call in 500), the pass is repeated with a lower t.
 The result is always the exact top k; ties go to the lowest indices.
 
-Cost on one core: 3.5 (numba) to 5 (NumPy) times an in-place `r += g` at n = 1e7 and k = 1 %
-(benchmarks/speed/topk_selection.py). Memory: 5 (NumPy) or 9 (numba) bytes per element of a block,
+Cost on one core: 2 (numba) to 4 (NumPy) times an in-place `r += g` at n = 2.5e7 and k = 1 %
+(benchmarks/speed/topk_selection.py). Memory: 5 (NumPy) or 8 (numba) bytes per element of a block,
 plus the collected elements.
 
 The sampled threshold comes from Deep Gradient Compression (Lin et al. 2018, arXiv 1712.01887,
@@ -19,12 +19,15 @@ elements are selected.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
 import numpy as np
+import torch
 
+from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
 
 BLOCK_ELEMENTS = 1 << 17
@@ -49,6 +52,23 @@ class SparseEntries:
 
 NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
 """The empty selection."""
+
+
+@dataclass(frozen=True)
+class ScaledSum:
+    """The terms of `torch.add(base_N, step_N, alpha=factor)`, as contiguous float32 vectors."""
+
+    base_N: np.ndarray
+    step_N: np.ndarray
+    factor: float
+
+
+@functools.cache
+def _torch_add_rounds_once() -> bool:
+    """Return True if `torch.add` with `alpha` is a fused multiply-add, as with AVX2 or AVX-512."""
+    factor = 1.0 + 2.0**-12  # its square needs 25 bits
+    step_N = torch.full((127,), factor, dtype=torch.float32, device="cpu")  # vectors and a tail
+    return bool(torch.add(-step_N * step_N, step_N, alpha=factor).all())
 
 
 def _no_op_prepare_block(start: int, stop: int) -> None:
@@ -79,6 +99,7 @@ class TopkSelector:
         *,
         sample: Callable[[slice], np.ndarray] | None = None,
         prepare: Callable[[int, int], None] = _no_op_prepare_block,
+        terms: ScaledSum | None = None,
     ) -> SparseEntries:
         """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
 
@@ -88,6 +109,8 @@ class TopkSelector:
             sample: Returns a slice of `x_N` as it will be after `prepare`, without side effects.
                 By default `x_N` itself is sampled.
             prepare: Called once for each block [start, stop), in order, before it is read.
+            terms: The sum that `prepare` computes, if it does nothing else. The numba kernel then
+                replaces `prepare`, on processors where both give the same bits.
         """
         n = len(x_N)
         stride = _threshold_sample_stride(n, k)
@@ -101,12 +124,16 @@ class TopkSelector:
         hits = k / stride
         hits += 3.0 * hits**0.5 + 1.0
         threshold = _estimate_topk_threshold(magnitudes, hits)
-        indices, values = self._find_above_threshold(x_N, threshold, prepare)
+        if terms and n and self.kernel == "numba" and _torch_add_rounds_once():
+            indices, values = _add_and_find_above_threshold(x_N, terms, threshold)
+        else:
+            indices, values = self._find_above_threshold(x_N, threshold, prepare)
         while len(indices) < k and threshold > 0.0:
             hits *= 2.0
             threshold = _estimate_topk_threshold(magnitudes, hits)
             indices, values = self._find_above_threshold(x_N, threshold, _no_op_prepare_block)
-        entries = SparseEntries(indices.astype(np.uint32), values, bool(np.isfinite(values).all()))
+        finite = bool(np.isfinite(values).all())
+        entries = SparseEntries(indices.astype(np.uint32, copy=False), values, finite)
         return trim_to_topk(entries, k) if entries.finite else entries
 
     def _find_above_threshold(
@@ -127,6 +154,18 @@ class TopkSelector:
         if not indices:
             return np.empty(0, np.int64), np.empty(0, np.float32)
         return np.concatenate(indices), np.concatenate(values)
+
+
+def _add_and_find_above_threshold(
+    x_N: np.ndarray, terms: ScaledSum, threshold: float
+) -> tuple[np.ndarray, np.ndarray]:
+    """Write a sum to `x_N`, and return the indices and values of its top-k candidates."""
+    from hpctrain.compress.topk_select_numba import add_and_find_above
+
+    arguments = x_N, terms.base_N, terms.step_N, terms.factor, threshold
+    parts = map_over_ranges(functools.partial(add_and_find_above, *arguments), len(x_N), 1)
+    indices, values = zip(*(piece for pieces in parts for piece in pieces), strict=True)
+    return np.concatenate(indices), np.concatenate(values)
 
 
 def _threshold_sample_stride(n: int, k: int) -> int:
@@ -201,7 +240,7 @@ class NumpyThresholdScan:
 def make_threshold_scan(kernel: Literal["numpy", "numba"], block: int) -> ThresholdScan:
     """Create the NumPy or numba kernel that finds the elements above a top-k threshold.
 
-    The numba kernel is compiled first, which takes about a second.
+    The numba kernel is compiled first, or loaded from its cache.
     """
     if kernel == "numpy":
         return NumpyThresholdScan(block)

@@ -1,55 +1,280 @@
-"""numba kernel for the threshold scan of top-k selection (`topk_select.py`).
+"""numba kernels of top-k selection (`topk_select.py`, `topk_by_chunk.py`, `topk_senders.py`).
 
-Importing this module compiles it, which takes about a second on one core. Nothing is cached on
-disk: ranks that start together would write the same files, and containers are read-only.
+A cache-sized part of a vector is accumulated and then searched at once, so the vector passes
+through memory only once. Magnitudes are compared as integers: the bits of non-negative floats sort
+like their values, with inf and NaN last. numba checks dtypes and contiguity against the signatures,
+but no array bounds, so each kernel checks its lengths.
 """
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
-from numba import float32, int64, njit, uint8, uint64, uintp
+from llvmlite import ir
+from numba import float32, float64, int32, int64, njit, types, uint32, uint64
+from numba.cpython.unsafe.numbers import trailing_zeros
+from numba.extending import intrinsic
 
-_WORD_BYTES = 8
+from hpctrain.compress.kernel_cache import inlined, kernel
+
+_MAGNITUDE_BITS = 0x7FFFFFFF
+_WORD = 64
+"""Elements that are compared at once, giving one bit each."""
+_TILE = 512
+"""Elements that are accumulated before they are searched."""
+_WINDOW = 8192
+"""Consecutive indices whose occurrences are counted together."""
+_FLOATS, _INDICES = float32[::1], uint32[::1]
 
 
-@njit(int64(float32[::1], float32, uint8[::1], uint64[::1], int64[::1]), nogil=True)
-def _scan_above_threshold(block_B, threshold, mask, mask_u64, indices):  # type: ignore[no-untyped-def]
-    """Write the indices of magnitudes above `threshold` to `indices`; return their count.
+@intrinsic
+def _fma(_context, a, b, c):  # type: ignore[no-untyped-def]
+    """Return a * b + c in float32, rounded once."""
+    return float32(float32, float32, float32), lambda _, builder, __, args: builder.fma(*args)
 
-    `mask_u64` is a view of the scratch buffer `mask`, which tests eight elements at once.
+
+@intrinsic
+def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
+    """Return a uint64 whose bit i is set if the magnitude bits of x_N[start + i] exceed `limit`.
+
+    LLVM does not derive this vector comparison from a loop, but compiles it for any processor.
     """
-    # numba checks dtypes and contiguity against the signature, but no array bounds.
-    if not len(block_B) <= len(mask) == len(mask_u64) * _WORD_BYTES < len(indices):
+
+    def generate(context, builder, signature, args):  # type: ignore[no-untyped-def]
+        vector = ir.VectorType(ir.IntType(32), _WORD)
+        data = context.make_array(signature.args[0])(context, builder, args[0]).data
+        address = builder.bitcast(builder.gep(data, [args[1]]), vector.as_pointer())
+        magnitudes = builder.and_(builder.load(address, align=1), vector([_MAGNITUDE_BITS] * _WORD))
+        first = builder.insert_element(vector(None), args[2], ir.IntType(32)(0))
+        limits = builder.shuffle_vector(first, first, vector(None))
+        return builder.bitcast(builder.icmp_signed(">", magnitudes, limits), ir.IntType(_WORD))
+
+    return uint64(_FLOATS, int64, int32), generate
+
+
+@inlined
+def _magnitude_bits(value):  # type: ignore[no-untyped-def]
+    """Return the bits of a float32's magnitude as an int32."""
+    return int32(np.float32(value).view(np.int32) & _MAGNITUDE_BITS)
+
+
+@inlined
+def _find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-untyped-def]
+    """Append the indices in [start, stop) whose magnitude bits exceed `limit`; return the count.
+
+    `indices` holds `count` entries, and has room for stop - start + 1 more.
+    """
+    end, tail = uint64(count), stop - (stop - start) % _WORD
+    for first in range(start, tail, _WORD):
+        mask = _mask_above(x_N, first, limit)
+        # Write three indices, but advance only on a hit: cheaper than a mispredicted branch.
+        for _ in range(3):
+            indices[end] = first + int64(trailing_zeros(mask))
+            end += uint64(mask != 0)
+            mask &= mask - uint64(1)
+        while mask:
+            indices[end] = first + int64(trailing_zeros(mask))
+            end += uint64(1)
+            mask &= mask - uint64(1)
+    for i in range(tail, stop):
+        indices[end] = i
+        end += uint64(_magnitude_bits(x_N[i]) > limit)
+    return int64(end)
+
+
+@kernel(int64(_FLOATS, float32, int64[::1]))
+def _scan_above_threshold(block_B, threshold, indices):  # type: ignore[no-untyped-def]
+    """Write the indices of magnitudes above `threshold` to `indices`; return their count."""
+    if len(block_B) >= len(indices):
         raise ValueError("the block is longer than the scan's buffers")
-    n = uintp(len(block_B))
-    for i in range(n):
-        # Negate `<=` instead of testing `>`, so that a NaN is selected and detected.
-        mask[i] = not abs(block_B[i]) <= threshold
-    n_words = (n + uintp(_WORD_BYTES - 1)) // uintp(_WORD_BYTES)
-    for i in range(n, n_words * uintp(_WORD_BYTES)):
-        mask[i] = 0
-    count = uintp(0)
-    for word in range(n_words):
-        if mask_u64[word]:
-            # Write every index, but advance only on a hit: cheaper than eight branches.
-            for i in range(word * uintp(_WORD_BYTES), (word + uintp(1)) * uintp(_WORD_BYTES)):
-                indices[count] = i
-                count += uintp(mask[i])
-    return count
+    return _find_above(block_B, 0, len(block_B), _magnitude_bits(threshold), indices, 0)
 
 
 class NumbaThresholdScan:
     """Finds the elements above a threshold with numba, in blocks of at most `block`. Local."""
 
     def __init__(self, block: int) -> None:
-        n_words = -(-block // _WORD_BYTES)
-        self._mask_u64 = np.zeros(n_words, np.uint64)
-        self._mask = self._mask_u64.view(np.uint8)
-        # One extra element, because the branch-free loop writes one index past the last hit.
-        self._indices = np.empty(n_words * _WORD_BYTES + 1, np.int64)
+        self._indices = np.empty(block + 1, np.int64)
 
     def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
-        count = _scan_above_threshold(
-            block_B, np.float32(threshold), self._mask, self._mask_u64, self._indices
+        return self._indices[: _scan_above_threshold(block_B, np.float32(threshold), self._indices)]
+
+
+@kernel(types.UniTuple(int64, 2)(*[_FLOATS] * 3, float32, float32, int64, int64, _INDICES, _FLOATS))
+def _add_and_scan(x_N, base_N, step_N, factor, threshold, start, stop, indices, values):  # type: ignore[no-untyped-def]
+    """Run `add_and_find_above` until `indices` and `values` are full.
+
+    Returns the number of entries written, and the index of the first element not yet processed.
+    """
+    if not 0 <= start <= stop <= len(x_N) == len(base_N) == len(step_N):
+        raise ValueError("the vectors differ in length, or do not contain the range")
+    if not _TILE < len(indices) == len(values):
+        raise ValueError("the buffers for the entries are too short")
+    limit, count = _magnitude_bits(threshold), 0
+    while start < stop and count + _TILE < len(indices):
+        end = min(start + _TILE, stop)
+        for i in range(uint64(start), uint64(end)):
+            x_N[i] = _fma(step_N[i], factor, base_N[i])
+        found = _find_above(x_N, start, end, limit, indices, count)
+        for i in range(uint64(count), uint64(found)):
+            values[i] = x_N[indices[i]]
+        start, count = end, found
+    return count, start
+
+
+def add_and_find_above(
+    x_N: np.ndarray,
+    base_N: np.ndarray,
+    step_N: np.ndarray,
+    factor: float,
+    threshold: float,
+    start: int,
+    stop: int,
+) -> list[tuple[np.ndarray, np.ndarray]]:
+    """Set x = base + factor * step in [start, stop), rounded once, and search it. Local.
+
+    Returns:
+        The magnitudes above `threshold`, inf and NaN, as consecutive pairs of (K,) uint32 indices
+        and (K,) float32 values.
+    """
+    pieces, capacity = [], (stop - start) // 64 + 2 * _TILE
+    while start < stop:
+        indices, values = np.empty(capacity, np.uint32), np.empty(capacity, np.float32)
+        count, start = _add_and_scan(
+            x_N, base_N, step_N, factor, threshold, start, stop, indices, values
         )
-        return self._indices[:count]
+        pieces.append((indices[:count], values[:count]))
+    return pieces
+
+
+@inlined
+def _count_above(bits_M, m, limit):  # type: ignore[no-untyped-def]
+    """Count the first `m` elements of the int32 array `bits_M` that exceed `limit`."""
+    count = int32(0)
+    for i in range(uint64(m)):
+        count = int32(count + int32(bits_M[i] > int32(limit)))
+    return count
+
+
+@inlined
+def _find_cutoff(bits_M, m, k):  # type: ignore[no-untyped-def]
+    """Return a limit that separates the k largest of `m` magnitude bits, by bisection.
+
+    Either exactly k exceed it, or it is the k-th largest, which is tied, or it is 0.
+    """
+    low, high = 0, _MAGNITUDE_BITS
+    while low < high:
+        middle = (low + high) >> 1
+        count = _count_above(bits_M, m, middle)
+        if count == k:
+            return middle
+        low, high = (middle + 1, high) if count > k else (low, middle)
+    return low
+
+
+@inlined
+def _find_lower_bound(x_L, k, bits_L):  # type: ignore[no-untyped-def]
+    """Return a limit that the k largest non-zero magnitudes of a chunk exceed, and few others.
+
+    The chunk is viewed as a matrix of at least 2 k columns. The k largest column maxima are k
+    different elements, so the k-th largest element is no smaller. `bits_L` is scratch space.
+    """
+    width = -(-2 * k // _WORD) * _WORD
+    if width > len(x_L):
+        return 0
+    bits_L[:width] = 0
+    for row in range(len(x_L) // width):
+        for i in range(uint64(width)):
+            bits_L[i] = max(bits_L[i], _magnitude_bits(x_L[uint64(row * width) + i]))
+    return max(_find_cutoff(bits_L, width, k) - 1, 0)
+
+
+@njit(fastmath={"reassoc"})
+def _sum_of_squares(x_L):  # type: ignore[no-untyped-def]
+    """Sum the squares in float64, in any order so that it vectorizes; the sum is only logged."""
+    total = 0.0
+    for i in range(len(x_L)):
+        total += float64(x_L[i]) * float64(x_L[i])
+    return total
+
+
+@kernel(int64(_FLOATS, float32, _FLOATS, _FLOATS, int64, float64, _INDICES, _FLOATS, float64[::1]))
+def add_change_and_select(  # type: ignore[no-untyped-def]
+    residual_N, decay, centre_N, params_N, chunk, density, indices_K, values_K, unselected_sq_C
+):
+    """Set residual = decay * residual + (centre - params), and select the top of each chunk.
+
+    The entries go to `indices_K` and `values_K`, and the squared norm of each chunk's other
+    elements to `unselected_sq_C`. Returns the number of entries.
+    """
+    n = len(residual_N)
+    if not (n == len(centre_N) == len(params_N) and len(indices_K) == len(values_K)):
+        raise ValueError("the vectors differ in length")
+    if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != -(-n // chunk):
+        raise ValueError("the chunks or their density do not fit the vector")
+    found_L, bits_L = np.empty(min(chunk, n) + 1, np.uint32), np.empty(min(chunk, n), np.int32)
+    count = 0
+    for start in range(0, n, chunk):
+        stop, first = min(start + chunk, n), count
+        k = math.ceil(density * (stop - start))
+        if count + k > len(indices_K):
+            raise ValueError("the buffers for the entries are too short")
+        for i in range(uint64(start), uint64(stop)):
+            residual_N[i] = residual_N[i] * decay + (centre_N[i] - params_N[i])
+        x_L = residual_N[start:stop]
+        m = _find_above(residual_N, start, stop, _find_lower_bound(x_L, k, bits_L), found_L, 0)
+        for i in range(m):
+            bits_L[i] = _magnitude_bits(residual_N[found_L[i]])
+        cutoff = _find_cutoff(bits_L, m, k)
+        ties, kept = k - _count_above(bits_L, m, cutoff), uint64(0)
+        for i in range(m):
+            tied = (bits_L[i] == cutoff) & (ties > 0)
+            ties -= tied
+            found_L[kept] = found_L[i]
+            kept += uint64((bits_L[i] > cutoff) | tied)
+        for index in found_L[:kept]:
+            indices_K[count], values_K[count] = index, residual_N[index]
+            residual_N[index] = 0.0
+            count += 1
+        unselected_sq_C[start // chunk] = _sum_of_squares(x_L)
+        for i in range(first, count):
+            residual_N[indices_K[i]] = values_K[i]
+    return count
+
+
+@kernel(int64(_INDICES, int64[::1], int64, _FLOATS))
+def count_repeats(indices_T, edges, n, repeats_T):  # type: ignore[no-untyped-def]
+    """Write how often each index occurs to `repeats_T`; return the number of distinct indices.
+
+    The indices are below `n`, and ascend between any two consecutive `edges`. They are counted one
+    window of the vector at a time, so that the counters stay in the cache.
+    """
+    n_lists, total = len(edges) - 1, len(indices_T)
+    if n_lists < 0 or len(repeats_T) != total:
+        raise ValueError("the vectors differ in length")
+    firsts, lasts = np.empty(n_lists, np.uint64), np.empty(n_lists, np.uint64)
+    for m in range(n_lists):
+        if not 0 <= edges[m] <= edges[m + 1] <= total:
+            raise ValueError("the edges do not fit the indices")
+        lasts[m] = edges[m]
+    counts, n_distinct, n_counted = np.zeros(_WINDOW, np.int32), 0, 0
+    for window in range(0, n, _WINDOW):
+        start = uint64(window)
+        for m in range(n_lists):
+            i, end = lasts[m], uint64(edges[m + 1])
+            while i < end and indices_T[i] - start < uint64(_WINDOW):
+                n_distinct += counts[indices_T[i] - start] == 0
+                counts[indices_T[i] - start] += 1
+                i += uint64(1)
+            n_counted += int64(i - lasts[m])
+            firsts[m], lasts[m] = lasts[m], i
+        for m in range(n_lists):
+            for i in range(firsts[m], lasts[m]):
+                repeats_T[i] = counts[indices_T[i] - start]
+        for m in range(n_lists):
+            for i in range(firsts[m], lasts[m]):
+                counts[indices_T[i] - start] = 0
+    if n_counted != total:
+        raise ValueError("the indices do not ascend, or lie outside the vector")
+    return n_distinct

@@ -31,8 +31,14 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageBuffer, SparseMessageHeader
-from hpctrain.compress.topk_by_chunk import count_chunked_topk, select_topk_by_chunk
+from hpctrain.compress.topk_by_chunk import (
+    add_change,
+    add_change_and_select_by_chunk,
+    count_chunked_topk,
+    unselected_norm_sq,
+)
 from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
+from hpctrain.compress.topk_senders import count_senders
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
@@ -79,8 +85,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._config = config
         self._k = count_chunked_topk(n, config.chunk or max(n, 1), config.density)
         self._coding = SparseEncoding("block16", config.value)
-        uses_selector = self.members.size > 1 and config.chunk is None
-        self._topk = TopkSelector(max(n, 1), kernel="auto" if uses_selector else "numpy")
+        self._topk = TopkSelector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
         self._n_rounds = 0
         self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
@@ -98,9 +103,8 @@ class QsparseLocalSgdRule(PeriodicRule):
             return
         square, messages = np.zeros(1), []
         if members.across is not None:
-            messages = self._allgather_topk_updates(vector_N)
-            norm = torch.linalg.vector_norm(self._residual_P[self._part], dtype=torch.float64)
-            square[0] = float(norm) ** 2 if all(m.finite for m in messages) else math.inf
+            messages, residual_sq = self._allgather_topk_updates(vector_N)
+            square[0] = residual_sq if all(m.finite for m in messages) else math.inf
         members.sum_pieces(square)
         if not math.isfinite(square[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
@@ -144,34 +148,38 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._trigger.load_checkpoint_counters(state.counters)
         self._n_rounds = int(state.counters["meetings"] or 0)
 
-    def _allgather_topk_updates(self, vector_N: Tensor) -> list[SparseEntries]:
+    def _allgather_topk_updates(self, vector_N: Tensor) -> tuple[list[SparseEntries], float]:
         """Add the parameter change to the residual, and all-gather the residual's top-k.
 
         Collective over the corresponding ranks of all replicas.
 
         Returns:
-            Each replica's message, with indices into this rank's part of the vector.
+            Each replica's message, with indices into this rank's part of the vector, and the
+            squared norm of that part of the residual.
         """
         config, part, coding = self._config, self._part, self._coding
-        if config.residual_decay != 1.0:
-            self._residual_P[part] *= config.residual_decay
-        self._residual_P[part] += self._centre_P[part] - vector_N[part]
-        residual_K = self._residual_P[part].numpy()
+        residual_K, centre_K = self._residual_P[part].numpy(), self._centre_P[part].numpy()
+        change = residual_K, config.residual_decay, centre_K, vector_N[part].numpy()
         if config.chunk is None:
+            add_change(*change)
             picked = self._topk.select_topk(residual_K, self._k)
+            unselected_sq = unselected_norm_sq(residual_K, picked)
         else:
-            picked = select_topk_by_chunk(residual_K, config.chunk, config.density)
+            picked, unselected_sq = add_change_and_select_by_chunk(
+                *change, config.chunk, config.density, self._topk.kernel
+            )
         entries, n = picked if picked.finite else NO_ENTRIES, len(residual_K)
         encoded = np.zeros(coding.message_nbytes(n, self._k), np.uint8)
         slot = SparseMessageBuffer(encoded, n, self._k, coding)
         sent_K = slot.encode(self._n_rounds, 0, entries, SparseMessageHeader(picked.finite))
-        residual_K[entries.indices_K] -= sent_K
+        unsent_K = entries.values_K - sent_K
+        residual_K[entries.indices_K] = unsent_K
         messages = []
         for row in self.members.gather_rows(encoded):
             received = SparseMessageBuffer(row, n, self._k, coding)
             header, indices, values = received.decode(self._n_rounds, 0)
             messages.append(SparseEntries(indices, values, header.finite))
-        return messages
+        return messages, unselected_sq + float(np.square(unsent_K, dtype=np.float64).sum())
 
     def _clip_to_median_norm(self, messages: list[SparseEntries]) -> None:
         """Scale the messages in place to at most their median norm. Collective over the replica.
@@ -197,20 +205,18 @@ class QsparseLocalSgdRule(PeriodicRule):
             The outer learning rate of this round.
         """
         config, centre_K = self._config, self._centre_P[self._part].numpy()
-        senders_K, amplification = None, 1.0
+        senders, amplification = None, 1.0
         if config.mean_over == "senders":
-            senders_K = np.zeros(len(centre_K), np.min_scalar_type(self.members.size))
-            for message in messages:
-                senders_K[message.indices_K] += 1
-            sent = sum(len(message.indices_K) for message in messages)
-            counts = np.array([np.count_nonzero(senders_K), sent], np.float64)
+            indices = [message.indices_K for message in messages]
+            senders, n_distinct = count_senders(indices, len(centre_K), self._topk.kernel)
+            counts = np.array([n_distinct, sum(map(len, indices))], np.float64)
             self._sum_over_replica(counts)
             if counts[1]:
                 amplification = self.members.size * float(counts[0] / counts[1])
         lr = config.outer_lr or auto_outer_lr(amplification, config.density, config.residual_decay)
-        for message in messages:
-            count = self.members.size if senders_K is None else senders_K[message.indices_K]
-            centre_K[message.indices_K] -= message.values_K / np.float32(count) * np.float32(lr)
+        for replica, message in enumerate(messages):
+            count = np.float32(self.members.size) if senders is None else senders[replica]
+            np.subtract.at(centre_K, message.indices_K, message.values_K / count * np.float32(lr))
         return lr
 
     def _sum_over_replica(self, numbers: np.ndarray) -> None:

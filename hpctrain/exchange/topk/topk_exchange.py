@@ -429,9 +429,9 @@ class SummedUpdateWriter:
         if self._host_P is None:
             self._pending.append((indices_K + start, values_K))
         elif self._subtracts:
-            self._host_P[start:][indices_K] -= values_K
+            np.subtract.at(self._host_P[start:], indices_K, values_K)
         else:
-            self._host_P[start:][indices_K] += values_K
+            np.add.at(self._host_P[start:], indices_K, values_K)
 
     def flush_sparse_values_to_gpu(self) -> None:
         """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.

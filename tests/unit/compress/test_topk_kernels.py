@@ -1,0 +1,175 @@
+"""The numba kernels of top-k give the bits of the NumPy code, in any number of threads."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from contract import rules
+
+from hpctrain.compress import kernel_threads, topk_select, topk_select_numba
+from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk_by_chunk import add_change_and_select_by_chunk
+from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk_senders import count_senders
+from hpctrain.sync import Qsparse, qsparse
+from hpctrain.transport.threads import run_threads
+
+KERNELS = ("numpy", "numba")
+KINDS = ["heavy", "ties", "constant", "mostly zeros", "zeros", "subnormal", "columns"]
+
+
+@pytest.fixture(params=[1, 3], ids=["1 thread", "3 threads"])
+def threads(request, monkeypatch):
+    monkeypatch.setattr(kernel_threads, "MIN_ELEMENTS_PER_THREAD", 1)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: request.param)
+
+
+def vectors(kind, n, count):
+    rng = np.random.default_rng(n)
+    normal = rng.standard_normal((count, n))
+    by_kind = {
+        "heavy": normal * np.exp(rng.standard_normal((count, n))),
+        "ties": normal.round(),
+        "constant": np.repeat(normal[:, :1], n, axis=1),
+        "mostly zeros": normal * (rng.random((count, n)) < 0.002),
+        "zeros": normal * 0.0,
+        "subnormal": normal * 1e-43,
+        "columns": normal * np.where(np.arange(n) % 128, 1.0, 1e3),
+    }
+    return by_kind[kind].astype(np.float32)
+
+
+def bits(picked, residual_N):
+    indices_K, values_K = picked.indices_K, picked.values_K
+    return picked.finite, indices_K.dtype, *(x.tobytes() for x in (indices_K, values_K, residual_N))
+
+
+def feedback_steps(kernel, grads_SN, k, lr, rule=None, clip=1.0, peers=()):
+    n = grads_SN.shape[1]
+    grad_N, selector = np.empty(n, np.float32), TopkSelector(n, kernel=kernel)
+    feedback = ErrorFeedback(rule or PreTopkUpdateRule(), grad_N, peers, np.ones(n, np.float32))
+    history = []
+    for fresh_N in grads_SN:
+        grad_N[:] = fresh_N
+        feedback.begin_step(lr, clip)
+        picked = feedback.select_topk(selector, k)
+        if picked.finite:
+            feedback.subtract_sent_values(picked.indices_K, picked.values_K)
+            feedback.commit_step()
+        history.append(bits(picked, feedback.residual_N))
+    return history
+
+
+@pytest.mark.usefixtures("threads")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("n", [1, 63, 577, 20_011])
+def test_accumulating_and_selecting(kind, n):
+    grads_SN = vectors(kind, n, 3)
+    for k, lr in [(0, 1.0), (-(-n // 100), 0.1), (n // 3, 0.25), (n, 1 / 3)]:
+        plain, fast = (feedback_steps(kernel, grads_SN, k, lr) for kernel in KERNELS)
+        assert plain == fast
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rule": PreTopkUpdateRule(momentum=0.9)},
+        {"rule": PreTopkUpdateRule(weight_decay=0.1)},
+        {"rule": PreTopkUpdateRule(feedback=False)},
+        {"clip": 0.3},
+        {"peers": list(vectors("ties", 5000, 1))},
+    ],
+)
+def test_a_direction_that_is_not_the_plain_gradient(options):
+    grads_SN = vectors("heavy", 5000, 3)
+    plain, fast = (feedback_steps(kernel, grads_SN, 50, 0.1, **options) for kernel in KERNELS)
+    assert plain == fast
+
+
+def test_torch_accumulates_where_it_rounds_twice(monkeypatch):
+    monkeypatch.setattr(topk_select, "_torch_add_rounds_once", lambda: False)
+    monkeypatch.delattr(topk_select_numba, "add_and_find_above")
+    plain, fast = (feedback_steps(kernel, vectors("heavy", 5000, 3), 50, 0.1) for kernel in KERNELS)
+    assert plain == fast
+
+
+@pytest.mark.usefixtures("threads")
+@pytest.mark.parametrize("value", [np.nan, -np.nan, np.inf, -np.inf])
+@pytest.mark.parametrize("index", [0, 4100, 9000])
+def test_inf_and_nan_are_found(value, index):
+    x_SN = vectors("heavy", 9001, 3)
+    x_SN[1, index] = value
+    plain, fast = (feedback_steps(kernel, x_SN, 90, 0.1) for kernel in KERNELS)
+    assert plain == fast
+    assert [step[0] for step in fast] == [True, False, True]
+    assert not assert_same_by_chunk(x_SN, 0.95, 4096, 1 / 64).finite
+
+
+def assert_same_by_chunk(x_3N, decay, chunk, density):
+    results = []
+    for kernel in KERNELS:
+        residual_N, centre_N, params_N = x_3N.copy()
+        picked, unselected_sq = add_change_and_select_by_chunk(
+            residual_N, decay, centre_N, params_N, chunk, density, kernel
+        )
+        results.append(bits(picked, residual_N))
+        expected_N = (torch.tensor(x_3N[0]) * decay + torch.tensor(x_3N[1] - x_3N[2])).numpy()
+        assert residual_N.tobytes() == expected_N.tobytes()
+        others_N = np.delete(residual_N, picked.indices_K).astype(np.float64)
+        assert unselected_sq == pytest.approx(np.square(others_N).sum(), rel=1e-12, abs=0.0)
+    assert results[0] == results[1]
+    return picked
+
+
+@pytest.mark.usefixtures("threads")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("n", "chunk"), [(0, 4), (3, 8), (50, 1), (1001, 100), (8192, 4096), (30_001, 4096)]
+)
+def test_accumulating_and_selecting_by_chunk(kind, n, chunk):
+    x_3N = vectors(kind, n, 3)
+    for decay, density in [(0.95, 1 / 64), (1.0, 0.001), (0.8, 0.3), (0.95, 1.0)]:
+        assert_same_by_chunk(x_3N, decay, chunk, density)
+
+
+@pytest.mark.parametrize("n", [0, 5, 8192, 30_001])
+@pytest.mark.parametrize("densities", [[], [0.0, 0.02, 0.5, 0.0], [1.0] * 3, [0.9] * 300])
+def test_counting_senders(n, densities):
+    rng = np.random.default_rng(n)
+    sent_MN = rng.random((len(densities), n), np.float32) < np.array(densities)[:, None]
+    messages, senders_N = [np.flatnonzero(row) for row in sent_MN], sent_MN.sum(0, np.float32)
+    for kernel in KERNELS:
+        counts, n_distinct = count_senders(messages, n, kernel)
+        assert n_distinct == np.count_nonzero(senders_N)
+        assert [x.tobytes() for x in counts] == [senders_N[x].tobytes() for x in messages]
+
+
+@pytest.mark.parametrize("chunk", [None, 4])
+def test_sparse_rounds(chunk, monkeypatch):
+    rule = Qsparse(every=2, density=0.3, chunk=chunk, mean_over="senders", residual_decay=0.95)
+
+    def train(kernel):
+        monkeypatch.setattr(qsparse, "TopkSelector", lambda n, **_: TopkSelector(n, kernel=kernel))
+        return run_threads(3, lambda c: rules.train(c, [rule], [[0] * 3], dtype=torch.float32))
+
+    plain, fast = (np.stack(train(kernel)).tobytes() for kernel in KERNELS)
+    assert plain == fast
+
+
+def test_the_kernels_refuse_arrays_that_do_not_fit():
+    x_N, indices_K = np.ones(100, np.float32), np.zeros(10, np.uint32)
+    for step_N, stop in [(x_N[:99], 99), (x_N, 101)]:
+        with pytest.raises(ValueError, match="differ in length"):
+            topk_select_numba.add_and_find_above(x_N, x_N, step_N, 1.0, 0.0, 0, stop)
+    for params_N, density, n_chunks, message in [
+        (x_N[:99], 0.1, 2, "differ in length"),
+        (x_N, 0.1, 1, "do not fit"),
+        (x_N, 0.5, 2, "too short"),
+    ]:
+        results = indices_K, np.zeros(10, np.float32), np.zeros(n_chunks)
+        with pytest.raises(ValueError, match=message):
+            topk_select_numba.add_change_and_select(x_N, 1.0, x_N, params_N, 50, density, *results)
+    for indices in ([20_000, 1], [1, 90_000]):
+        with pytest.raises(ValueError, match="do not ascend, or lie outside"):
+            count_senders([np.array(indices)], 30_000, "numba")
