@@ -55,7 +55,7 @@ TOPK = NumbaKernelSpec(
     "top-k selection",
     "hpctrain.compress.topk_select_numba",
     1 << 18,
-    "takes about 1.4 times as long (1.7 instead of 1.2 ns per element)",
+    "takes about twice as long, and four times as long by chunk",
 )
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")

@@ -37,7 +37,7 @@ RUN = {
     "record": {"progress": "none"},
 }
 INT4 = "4-bit quantization runs without its fast kernel", "23 times as long"
-TOPK = "top-k selection runs without its fast kernel", "1.4 times as long"
+TOPK = "top-k selection runs without its fast kernel", "twice as long"
 LOCAL = {"exchange": {"kind": "none"}}
 
 
