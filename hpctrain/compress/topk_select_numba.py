@@ -9,6 +9,7 @@ but no array bounds, so each kernel checks its lengths.
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 from llvmlite import ir
@@ -26,15 +27,16 @@ _TILE = 512
 _WINDOW = 8192
 """Consecutive indices whose occurrences are counted together."""
 _FLOATS, _INDICES = float32[::1], uint32[::1]
+_intrinsic: Any = intrinsic  # its annotations count the typing context among the arguments
 
 
-@intrinsic
+@_intrinsic
 def _fma(_context, a, b, c):  # type: ignore[no-untyped-def]
     """Return a * b + c in float32, rounded once."""
     return float32(float32, float32, float32), lambda _, builder, __, args: builder.fma(*args)
 
 
-@intrinsic
+@_intrinsic
 def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
     """Return a uint64 whose bit i is set if the magnitude bits of x_N[start + i] exceed `limit`.
 

@@ -101,7 +101,8 @@ class QsparseLocalSgdRule(PeriodicRule):
         if members.size == 1:
             self.held(at, {})
             return
-        square, messages = np.zeros(1), []
+        square = np.zeros(1)
+        messages: list[SparseEntries] = []
         if members.across is not None:
             messages, residual_sq = self._allgather_topk_updates(vector_N)
             square[0] = residual_sq if all(m.finite for m in messages) else math.inf
