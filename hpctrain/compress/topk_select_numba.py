@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 from llvmlite import ir
 from numba import float32, float64, int32, int64, njit, types, uint32, uint64
-from numba.cpython.unsafe.numbers import trailing_zeros
 from numba.extending import intrinsic
 
 from hpctrain.compress.kernel_cache import inlined, kernel
@@ -34,6 +33,12 @@ _intrinsic: Any = intrinsic  # its annotations count the typing context among th
 def _fma(_context, a, b, c):  # type: ignore[no-untyped-def]
     """Return a * b + c in float32, rounded once."""
     return float32(float32, float32, float32), lambda _, builder, __, args: builder.fma(*args)
+
+
+@_intrinsic
+def _trailing_zeros(_context, mask):  # type: ignore[no-untyped-def]
+    """Return the position of the lowest set bit of a uint64, or 64 if there is none."""
+    return int64(uint64), lambda _, builder, __, args: builder.cttz(args[0], ir.IntType(1)(0))
 
 
 @_intrinsic
@@ -72,11 +77,11 @@ def _find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unt
         mask = _mask_above(x_N, first, limit)
         # Write three indices, but advance only on a hit: cheaper than a mispredicted branch.
         for _ in range(3):
-            indices[end] = first + int64(trailing_zeros(mask))
+            indices[end] = first + _trailing_zeros(mask)
             end += uint64(mask != 0)
             mask &= mask - uint64(1)
         while mask:
-            indices[end] = first + int64(trailing_zeros(mask))
+            indices[end] = first + _trailing_zeros(mask)
             end += uint64(1)
             mask &= mask - uint64(1)
     for i in range(tail, stop):
