@@ -42,6 +42,10 @@ def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
         waits = 1 - min(fc.own_s / fc.step_s, 1.0)
         nodes = _format_nodes(fc.nodes)
         yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
+    for method, reason in dict.fromkeys((fc.method, fc.limit) for fc in results if fc.limit):
+        counts = sorted({fc.nodes for fc in results if (fc.method, fc.limit) == (method, reason)})
+        where = "".join(f"{count}, " for count in counts[:-1]) + _format_nodes(counts[-1])
+        yield f"not advised on {where}: {method}, because {reason}"
     limit = scaling_planner.max_efficient_nodes(results)
     if limit < fastest[-1].nodes:
         reason = "the run takes over twice the node-hours"

@@ -23,16 +23,17 @@ from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
+from hpctrain.sync import Qsparse
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.memory_report import memory_by_component
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
 from hpctrain.transport.communicator import Communicator
 
 METHODS = {
-    "dense": ('exchange.kind="dense"', "sync=[]"),
-    "topk": ('exchange.kind="topk"', "sync=[]"),
-    "leader": ('exchange.kind="none"', 'sync=[{kind="leader"}]'),
-    "qsparse": ('exchange.kind="none"', 'sync=[{kind="qsparse"}]'),
+    "dense": ('exchange.kind="dense"', 'exchange.scope="world"', "sync=[]"),
+    "topk": ('exchange.kind="topk"', 'exchange.scope="world"', "sync=[]"),
+    "leader": ('exchange={kind="none"}', 'sync=[{kind="leader"}]'),
+    "qsparse": ('exchange={kind="none"}', 'sync=[{kind="qsparse"}]'),
 }
 """The methods to compare, each with the overrides that select it; other settings are kept."""
 ADAMW_METHODS = {
@@ -48,6 +49,8 @@ _ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.13}
 """Steps of a GPT to the same loss, relative to dense training (docs/benchmarks.md)."""
 _MAX_SPARSELOCO_NODES = 8
 """With more replicas, SparseLoCo ended too far above dense training in the benchmark."""
+_MIN_SPARSELOCO_SAMPLES = 2
+"""The fewest samples per node and step with which SparseLoCo stayed close to dense training."""
 WARMUP_STEPS = 4
 _MIN_STEPS = 8
 _NEAR_FACTOR = 4
@@ -91,6 +94,8 @@ class ScalingForecast:
     certainty: Certainty
     relative_steps: float | None = None
     """Steps to the loss of dense training, divided by that training's; None if it is unknown."""
+    limit: str = ""
+    """Why the method does not pay at this size (docs/scaling.md); empty if nothing is known."""
 
     @property
     def node_hours(self) -> float:
@@ -149,16 +154,35 @@ def iter_scaling_forecasts(
             for name, loaded in methods.items():
                 barrier()
                 fc = _predict_training_time(name, loaded, nodes, batch, base.run, request, network)
-                is_known = uses_adamw and (name != "sparseloco" or nodes <= _MAX_SPARSELOCO_NODES)
-                yield replace(fc, relative_steps=_ADAMW_STEPS.get(name)) if is_known else fc
+                limit = exceeded_limit(name, loaded.run, nodes, batch)
+                steps = _ADAMW_STEPS.get(name) if uses_adamw and not limit else None
+                yield replace(fc, relative_steps=steps, limit=limit)
+
+
+def exceeded_limit(name: str, run: Run, nodes: int, batch: int) -> str:
+    """Return why a method does not pay at this size, or "" if no limit is known. Local, pure.
+
+    These are the limits of docs/scaling.md that a predicted step time does not show. Those of
+    SparseLoCo also hold if it is the configured method, which is then named "qsparse".
+    """
+    if nodes == 1 and name in ADAMW_METHODS:
+        return "it saves bytes only between nodes"
+    if any(isinstance(rule, Qsparse) and rule.mean_over == "senders" for rule in run.sync):
+        if nodes > _MAX_SPARSELOCO_NODES:
+            return f"it ends at a higher loss on more than {_MAX_SPARSELOCO_NODES} nodes"
+        if batch < _MIN_SPARSELOCO_SAMPLES * nodes:
+            return f"it needs at least {_MIN_SPARSELOCO_SAMPLES} samples per node and step"
+    return ""
 
 
 def fastest_per_node_count(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
-    """Return the forecast with the shortest run time for each node count. Local, pure."""
+    """Return the forecast with the shortest run time for each node count. Local, pure.
+
+    A method beyond its limit is returned only if there is no other.
+    """
     by_nodes: dict[int, ScalingForecast] = {}
-    for fc in results:
-        if fc.nodes not in by_nodes or fc.run_s < by_nodes[fc.nodes].run_s:
-            by_nodes[fc.nodes] = fc
+    for fc in sorted(results, key=lambda fc: (bool(fc.limit), fc.run_s)):
+        by_nodes.setdefault(fc.nodes, fc)
     return [by_nodes[nodes] for nodes in sorted(by_nodes)]
 
 

@@ -17,6 +17,7 @@ from hpctrain.analysis.plan.communication_trace import (
     RankGroups,
 )
 from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
+from hpctrain.analysis.plan.forecast_table import format_recommendations
 from hpctrain.analysis.plan.network_cost_model import (
     NetworkCostModel,
     NetworkLink,
@@ -250,6 +251,36 @@ def test_with_adamw_the_command_recommends_the_settings_of_gpt_sparse():
     planned = load_config(None, printed[1::2]).run
     example = load_config(list_example_configs()["gpt-sparse"]).run
     assert (planned.exchange, planned.sync) == (example.exchange, example.sync)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "batch", "pays"),
+    [(1, 64, False), (4, 64, True), (8, 16, True), (8, 8, False), (16, 512, False)],
+)
+def test_the_limits_of_sparse_rounds(nodes, batch, pays):
+    run = load_config(list_example_configs()["gpt-sparse"]).run
+    assert (not scaling_planner.exceeded_limit("sparseloco", run, nodes, batch)) == pays
+
+
+def test_the_advice_stays_within_the_limits_of_the_scaling_page():
+    """On a slow link sparse rounds have the shortest step on 16 nodes, also as configured."""
+    settings = ['optimiser={kind="adamw"}', *scaling_planner.ADAMW_METHODS["sparseloco"]]
+    request = scaling_planner.ForecastOptions((1, 4, 16, 64, 256), 1, batches=(512,))
+    link = parse_network_link("100kbit")
+    results = list(
+        scaling_planner.iter_scaling_forecasts(None, settings, request, link, pytest.fail)
+    )
+    recommended = scaling_planner.recommended_per_node_count(results)
+    assert [fc.method for fc in recommended[:4]] == ["dense", "sparseloco", "int4", "int4"]
+    assert recommended[4].method in ("dense", "int4")
+    for fc in fastest_per_node_count(results)[2:]:
+        assert fc.method not in ("sparseloco", "qsparse")
+    advice = "\n".join(format_recommendations(results))
+    assert "not advised on 16, 64, 256 nodes: qsparse, because it ends at a higher loss" in advice
+
+    sent = {(fc.method, fc.nodes): fc.node_bytes for fc in results}
+    assert sent["sparseloco", 16] < sent["int4", 16] < sent["dense", 16]
+    assert sent["sparseloco", 256] > 15 * sent["sparseloco", 16]
 
 
 def test_the_command():
