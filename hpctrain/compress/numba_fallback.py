@@ -47,8 +47,7 @@ INT4 = NumbaKernelSpec(
     "4-bit quantization",
     "hpctrain.compress.int4_numba",
     1 << 14,
-    "takes over 20 times as long, which can double the time "
-    "of a training step",
+    "takes over 20 times as long, which can double the time of a training step",
 )
 # At its limit the kernel saves 0.1 ms in each step.
 TOPK = NumbaKernelSpec(

@@ -36,7 +36,7 @@ RUN = {
     "evaluate": {"every_epochs": 0},
     "record": {"progress": "none"},
 }
-INT4 = "4-bit quantization runs without its fast kernel", "23 times as long"
+INT4 = "4-bit quantization runs without its fast kernel", "over 20 times as long"
 TOPK = "top-k selection runs without its fast kernel", "twice as long"
 LOCAL = {"exchange": {"kind": "none"}}
 
