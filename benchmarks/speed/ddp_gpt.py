@@ -1,0 +1,184 @@
+"""The GPT of configs/gpt-*.toml as a plain DDP script, for the benchmarks of `track`'s methods.
+
+The loop, the loader, the optimizer, the clipping and the scheduler are torch's. The model, its
+initial weights, the samples with their order, and all hyperparameters are read from a
+configuration, so that the script can be compared with `hpctrain train`. As a program it trains with
+the configuration's rules as `sync=`, and rank 0 prints the last validation loss.
+
+    mpirun -n 4 hpctrain run --ddp python -m benchmarks.speed.ddp_gpt RUN CONFIG [KEY=VALUE ...]
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import hpctrain
+from benchmarks.speed.harness import python_module
+from hpctrain.config.loader import load_config
+from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.optimiser import AdamW
+from hpctrain.trainer.rng_state import RngState
+from hpctrain.transport.threads import run_threads
+
+if TYPE_CHECKING:
+    from tests.cluster.cluster import Cluster
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks" / "results"
+DENSE, SPARSE = (ROOT / "configs" / f"gpt-{name}.toml" for name in ("dense", "sparse"))
+SHAKESPEARE = ["data.train=text/tinyshakespeare.txt", 'data.test=""']
+"""Overrides for a text that loads at once; the novels take several seconds on each rank."""
+
+
+class GptTask:
+    """A configuration's data and hyperparameters, on one rank of an initialized process group."""
+
+    def __init__(self, config: Path, overrides: Sequence[str] = ()) -> None:
+        self.run = run = load_config(config, list(overrides)).run
+        self.data = run_threads(1, lambda comm: run.data.load(comm, run.seed))[0]
+        assert run.train.samples is not None
+        self.samples, self.batch = run.train.samples, run.batch.batch_global
+        order = GlobalBatchSampler(len(self.data.train), run.seed, 0, 1)
+        indices = order.next_batch_indices(self.samples).indices
+        # DistributedSampler deals samples out in turn; `hpctrain train` splits a batch into blocks.
+        ranks = dist.get_world_size()
+        dealt = indices.reshape(-1, ranks, self.batch // ranks).swapaxes(1, 2).ravel()
+        self.windows = TensorDataset(*self.data.train.batch(dealt, epoch=0))
+
+    def build_model(self) -> nn.Module:
+        """Return the model with the initial weights of the configured run, equal on all ranks."""
+        RngState(self.run.seed, 0).seed_for_model_init()
+        return self.run.model.build(self.data.spec)
+
+    def lr_factor(self, step: int) -> float:
+        """Return the schedule's factor on the learning rate after so many steps."""
+        lr, per_epoch = self.run.lr, len(self.data.train)
+        return lr.lr_at(step * self.batch, self.samples, per_epoch, self.batch) / lr.base
+
+    @torch.no_grad()
+    def validation_loss(self, net: nn.Module) -> float:
+        """Return the mean loss of a model on the whole validation set."""
+        inputs, targets = self.data.test.batch(np.arange(len(self.data.test)), epoch=0)
+        logits = torch.cat([net(part) for part in inputs.split(self.run.evaluate.batch)])
+        return float(F.cross_entropy(logits.flatten(0, 1), targets.flatten()))
+
+
+class GptTraining:
+    """The objects of a plain training script, and its step.
+
+    Args:
+        task: The data and the hyperparameters.
+        ddp: The options of DistributedDataParallel, or None for a model without that wrapper.
+    """
+
+    def __init__(self, task: GptTask, ddp: dict[str, Any] | None) -> None:
+        config = task.run.optimiser
+        assert isinstance(config, AdamW)
+        assert config.clip_norm is not None
+        self.net, self._clip_norm = task.build_model(), config.clip_norm
+        self.model = self.net if ddp is None else DistributedDataParallel(self.net, **ddp)
+        parameters = list(self.net.parameters())
+        groups: list[dict[str, Any]] = [
+            {"params": [p for p in parameters if p.dim() > 1], "weight_decay": config.weight_decay},
+            {"params": [p for p in parameters if p.dim() <= 1], "weight_decay": 0.0},
+        ]
+        betas = config.betas[0], config.betas[1]
+        self.optimizer = torch.optim.AdamW(groups, task.run.lr.base, betas, config.eps, fused=True)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, task.lr_factor)
+        sampler: Any = DistributedSampler(task.windows, shuffle=False)
+        self.loader = DataLoader(task.windows, task.batch // dist.get_world_size(), sampler=sampler)
+
+    @property
+    def objects(self) -> dict[str, Any]:
+        """The further objects that `track` saves."""
+        return {"loader": self.loader, "scheduler": self.scheduler}
+
+    def step(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Train on one batch, and return its loss."""
+        self.optimizer.zero_grad()
+        loss = F.cross_entropy(self.model(inputs).flatten(0, 1), targets.flatten())
+        loss.backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), self._clip_norm)
+        self.optimizer.step()
+        self.scheduler.step()
+        return loss
+
+
+def ddp_command(module: str, *args: object) -> list[str]:
+    """Return the command line of one rank of a DDP script, which gets its run folder itself."""
+    return python_module("hpctrain", "run", "--ddp", "--", *python_module(module, *args))
+
+
+def run_on_nodes(cluster: Cluster, command: list[str], ranks: int, timeout_s: float) -> str:
+    """Run ranks that are spread evenly over the virtual nodes, and return the output."""
+    extra = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "eth0"}
+    return cluster.run(command, ranks=ranks, timeout_s=timeout_s, extra=extra)
+
+
+def run_on_host(command: list[str], ranks: int) -> str:
+    """Run ranks with one thread each on this machine, and return the output."""
+    extra = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    launch = [str(ROOT / "tools" / "launch"), str(ranks), "--", *command]
+    job = subprocess.run(launch, env=os.environ | extra, capture_output=True, text=True, cwd=ROOT)
+    if job.returncode:
+        raise RuntimeError(f"code {job.returncode}:\n{job.stdout[-4000:]}{job.stderr[-4000:]}")
+    return job.stdout
+
+
+def report(result: object) -> None:
+    """Print a job's result on rank 0, for `parse_result`."""
+    if dist.get_rank() == 0:
+        print("RESULT", json.dumps(result), flush=True)
+
+
+def read_step_lines(run: Path) -> list[dict[str, Any]]:
+    """Return the lines of a run's metrics file that describe training steps."""
+    lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return [line for line in lines if line["kind"] == "step"]
+
+
+def summarize(values: Sequence[float], digits: int) -> list[float]:
+    """Return the median, the minimum and the maximum."""
+    return [round(value, digits) for value in (statistics.median(values), min(values), max(values))]
+
+
+def update_results(out: Path, key: str, value: object) -> None:
+    """Print a result, and store it under one key of a JSON file whose other keys stay."""
+    print(json.dumps(value))
+    results = json.loads(out.read_text()) if out.exists() else {}
+    out.write_text(json.dumps(results | {key: value}, indent=1) + "\n")
+
+
+def main() -> None:
+    """Train in the run folder of the first argument, with a configuration and its overrides."""
+    out, config, *overrides = sys.argv[1:]
+    dist.init_process_group("gloo")
+    task = GptTask(Path(config), overrides)
+    training = GptTraining(task, ddp={})
+    model, optimizer, rules = training.model, training.optimizer, task.run.sync
+    with hpctrain.track(model, optimizer, sync=rules, out=out, **training.objects) as track:
+        for _ in track.epochs(1):
+            for inputs, targets in training.loader:
+                track.record(loss=training.step(inputs, targets))
+    if dist.get_rank() == 0:
+        report({"loss": task.validation_loss(training.net)})
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
