@@ -200,6 +200,8 @@ def get_or_create_loop_handle(
     plain = multi_optimizer.as_single_optimizer(members)
     _check_optimizer_updates_model(inner, plain)
     ddp = model_registration.find_ddp_wrapper(model)
+    if methods and methods.rules:
+        _check_optimizers_are_local(optimizers)
     if methods and _can_use_methods(inner, ddp, ranks):
         from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
         from hpctrain.custom_loop.ddp.model import DdpModel
@@ -244,6 +246,16 @@ def _can_use_methods(model: nn.Module, ddp: nn.Module | None, comm: Communicator
             "hpctrain.attach(model, optimizer, exchange=...) or hpctrain.reconcile"
         )
     return ddp is not None
+
+
+def _check_optimizers_are_local(optimizers: Sequence[Any]) -> None:
+    """Raise `UsageError` for an optimizer that mixes the parameters of all ranks itself. Local."""
+    for wrapper in (link for member in optimizers for link in _optimizer_wrapper_chain(member)):
+        if type(wrapper).__module__.startswith("torch.distributed.optim"):
+            raise UsageError(
+                f"{type(wrapper).__name__} sends parameters between all ranks, so the replicas of "
+                "sync= would overwrite each other. Use the plain optimizer, or exchange= alone"
+            )
 
 
 def _is_accelerate_wrapper(optimizer: Any) -> bool:

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -262,6 +263,13 @@ def test_a_missing_loss_or_scaler_is_named(world, folder, methods, scales, messa
 
     with pytest.raises(UsageError, match=message):
         train()
+
+
+def test_rules_refuse_an_optimizer_that_is_sharded_over_all_ranks(world, folder):
+    model = DistributedDataParallel(Net())
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
+    with pytest.raises(UsageError, match="would overwrite each other"):
+        hpctrain.track(model, optimizer, out=folder, **alone(SPARSE))
 
 
 def test_rules_on_one_node_say_that_they_do_nothing(world, folder, capfd):

@@ -197,22 +197,52 @@ def test_wrong_arguments_are_refused(world, folder, given, message):
     [
         ("never asks", "only when an update is due"),
         ("clears", "cleared or changed gradients"),
+        ("clears before the batch grows", "after the update and nowhere else"),
         ("no_sync", "remove no_sync"),
     ],
 )
 def test_mistakes_in_the_loop_are_named(world, folder, mistake, message):
-    model, policy = DistributedDataParallel(Net()), Fixed(batch_global=16, micro_batch=4)
+    model = DistributedDataParallel(Net())
+    policy = Fixed(batch_global=8 if "grows" in mistake else 16, micro_batch=4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
     def train():
         with hpctrain.track(model, optimizer, out=folder, batch=policy) as track:
             for _ in track.steps(2):
-                if mistake == "clears":
+                if "clears" in mistake:
                     optimizer.zero_grad()
-                with model.no_sync() if mistake != "never asks" else torch.enable_grad():
+                with model.no_sync() if mistake == "no_sync" else torch.enable_grad():
                     model(torch.ones(4, 12)).sum().backward()
                 if mistake == "never asks" or track.update_due():
                     optimizer.step()
 
     with pytest.raises(UsageError, match=message):
         train()
+
+
+class TwoHeads(Net):
+    def forward(self, x):
+        return super().forward(x), self.rare(self.body(x))
+
+
+@pytest.mark.ranks(2)
+def test_accumulation_leaves_the_rest_of_the_loop_alone(world, folder):
+    """An ignored output, `autograd.grad`, a pass without gradients, and an inner scheduler."""
+    net = TwoHeads(rare=True)
+    model = DistributedDataParallel(net, find_unused_parameters=True)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    schedule = LambdaLR(optimizer, decay)
+    given = {"batch": Fixed(batch_global=32, micro_batch=4), "diversity": True}
+    with hpctrain.track(model, optimizer, out=folder, schedule=schedule, **given) as track:
+        for step in track.steps(12):
+            (of_bias,) = torch.autograd.grad(2 * net.head.bias.sum(), net.head.bias)
+            assert of_bias.tolist() == [2.0] * 3
+            model(torch.randn(4, 12))[0].sum().backward()
+            with torch.no_grad():
+                model(torch.ones(4, 12))
+            if track.update_due():
+                assert schedule.last_epoch == (step if step > 3 else 0)
+                optimizer.step()
+                optimizer.zero_grad()
+                schedule.step()
+    assert schedule.last_epoch == 12

@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 from torch.optim import Optimizer
 
 from hpctrain import torch_compat
+from hpctrain.custom_loop.collectives import grad_as_dense_real
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.errors import UsageError
 
@@ -34,7 +36,7 @@ class GradientAccumulator:
     def __init__(
         self, optimizer: Optimizer, no_sync: Callable[[], AbstractContextManager[Any]], ddp: Any
     ) -> None:
-        self._optimizer, self._no_sync, self._ddp = optimizer, no_sync, ddp
+        self._optimizer, self._no_sync = optimizer, no_sync
         self.passes = 1
         """The number of backward passes of the running update."""
         self._lr_factor = 1.0
@@ -43,12 +45,18 @@ class GradientAccumulator:
         """The factor on the learning rate of the update that was last due."""
         self.divides_gradients = True
         """False if the loop weights its losses by samples, which yields the mean already."""
-        self._is_due = False
+        self._is_due, self._is_synced = False, True
+        self._checks_clearing = True
+        self._grad_nodes: list[Any] = []
+        """The parameters' `AccumulateGrad` nodes, which torch holds only weakly."""
         self._marked: tuple[nn.Parameter, int] | None = None
         """A parameter with an accumulated gradient, and that tensor's version after its pass."""
         self._script_lrs: list[tuple[dict[str, Any], Any]] = []
         self._without_sync, self._gradient_hooks = ExitStack(), ExitStack()
         self._step_hooks = []
+        if ddp is not None:
+            note = torch.compiler.disable(self._note_sync_mode)
+            self._step_hooks.append(ddp.register_forward_pre_hook(note))
         for member in unwrap_optimizers(optimizer):
             before, after = map(torch.compiler.disable, (self._scale_lr, self._restore_lr))
             self._step_hooks += [
@@ -66,9 +74,12 @@ class GradientAccumulator:
             return
         self._without_sync.enter_context(self._no_sync())
         divide = torch.compiler.disable(self._divide)
-        for parameter in optimizer_params(self._optimizer):
-            if parameter.requires_grad:
-                self._gradient_hooks.callback(parameter.register_hook(divide).remove)
+        # A hook of the parameter itself would also divide the results of torch.autograd.grad.
+        with torch.enable_grad():
+            trained = [p for p in optimizer_params(self._optimizer) if p.requires_grad]
+            self._grad_nodes = [get_gradient_edge(parameter).node for parameter in trained]
+        for node in self._grad_nodes:
+            self._gradient_hooks.callback(node.register_prehook(divide).remove)
 
     def count_pass(self) -> bool:
         """Count the backward pass that has just ended; return True if it completes the update.
@@ -80,11 +91,11 @@ class GradientAccumulator:
         self._is_due = self.passes_done == self.passes
         if self._is_due:
             self.last_lr_factor = self._lr_factor
-            if self._ddp is not None and not self._ddp.require_forward_param_sync:
+            if not self._is_synced:
                 raise UsageError(
                     "an update is due, but DDP has not averaged the last backward pass. With "
                     "batch=, hpctrain decides which passes communicate: remove no_sync and the "
-                    "loop's own accumulation, and call track.update_due() right after backward()"
+                    "loop's own accumulation"
                 )
             return True
         if self.passes_done == self.passes - 1:
@@ -95,6 +106,22 @@ class GradientAccumulator:
                 break
         return False
 
+    def check_gradients_cleared(self) -> None:
+        """Between two batches, check that the first update has ended with `zero_grad`.
+
+        Raises:
+            UsageError: It has not. The loop then clears the gradients before each batch, which
+                would only fail when the batch size grows.
+        """
+        if self._is_due and self._checks_clearing:
+            self._checks_clearing = False
+            gradients = [p.grad for p in optimizer_params(self._optimizer) if p.grad is not None]
+            if any(grad_as_dense_real(gradient).any() for gradient in gradients):
+                raise UsageError(
+                    "with batch=, an update accumulates several batches, so clear the gradients "
+                    f"after the update and nowhere else: {LOOP_FORM}"
+                )
+
     def close(self) -> None:
         """Remove all hooks, and let every backward pass communicate again."""
         self._gradient_hooks.close()
@@ -102,7 +129,7 @@ class GradientAccumulator:
         for hook in self._step_hooks:
             hook.remove()
 
-    def _divide(self, gradient: Tensor) -> Tensor | None:
+    def _divide(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor, ...] | None:
         """Divide a new gradient by the number of passes, if the earlier ones are still there."""
         if self._marked is not None:
             (parameter, version), self._marked = self._marked, None
@@ -111,7 +138,15 @@ class GradientAccumulator:
                     "the loop has cleared or changed gradients that batch= is still accumulating. "
                     f"Clip and clear them only when an update is due: {LOOP_FORM}"
                 )
-        return gradient / self.passes if self.divides_gradients else None
+        (gradient,) = gradients
+        return (
+            (gradient / self.passes,) if self.divides_gradients and gradient is not None else None
+        )
+
+    def _note_sync_mode(self, ddp: Any, _: Any) -> None:
+        """Note whether DDP will average the gradients of this forward pass (a pre-hook)."""
+        if torch.is_grad_enabled():
+            self._is_synced = ddp.require_backward_grad_sync
 
     def _scale_lr(self, optimizer: Optimizer, *_: Any) -> None:
         if not self._is_due:

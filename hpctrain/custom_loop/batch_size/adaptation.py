@@ -92,6 +92,9 @@ class AdaptiveBatchSize(DiversityMeasurement):
         if "times" in self._policy.needs:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
+    def on_batch_boundary(self) -> None:
+        self.accumulator.check_gradients_cleared()
+
     def note_weighted_loss(self) -> None:
         self.accumulator.divides_gradients = False
 
@@ -144,6 +147,9 @@ class AdaptiveBatchSize(DiversityMeasurement):
     def _samples_of_update(self) -> int:
         return self.accumulator.passes * self._per_pass
 
+    def _gradient_scale(self) -> float:
+        return super()._gradient_scale() * self.accumulator.passes
+
     def _use_reduced_totals(self, sums: SummedStepStats) -> None:
         super()._use_reduced_totals(sums)
         self._controller.record_loss_and_step_times(self._updates, sums)
@@ -157,7 +163,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         batch, per_replica = decision.batch_global, decision.batch_global // self._n_replicas
         lr_factor = self._lr.lr_at(0, 1, 1, batch, per_replica, gain=decision.gain)
         self.accumulator.begin_update(batch // self._per_pass, lr_factor)
-        super()._begin_update()  # its hooks come second, and so see the divided gradients
+        super()._begin_update()
 
     def _decide(self) -> None:
         chosen = self._controller.next_batch_size(self._clock)

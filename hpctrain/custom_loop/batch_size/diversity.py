@@ -113,7 +113,7 @@ class LoopDiversityMonitor(NoiseHistory):
 
         Args:
             samples: The number of this rank's samples in the update.
-            loss_scale: Returns the factor by which a GradScaler has multiplied the gradients.
+            loss_scale: Returns the factor by which the measured gradients exceed their mean.
         """
         while self._fsdp_hooks and self._unsharded:
             self._fsdp_hooks.pop().remove()
@@ -174,9 +174,16 @@ class LoopDiversityMonitor(NoiseHistory):
 
     @torch.no_grad()
     def _add_gradient(
-        self, position: int, parameter: nn.Parameter, optimizer: Any, group: Any, grad: Tensor
+        self,
+        position: int,
+        parameter: nn.Parameter,
+        optimizer: Any,
+        group: Any,
+        grad: Tensor | None,
     ) -> None:
         """Add one parameter's gradient of one backward pass to the sketch (a tensor hook)."""
+        if grad is None:  # DDP's search for unused parameters passes such gradients
+            return
         began = time.perf_counter()
         if position in self._seen:
             self._begin_pass(is_discarded=parameter.grad is None and not self._is_sharded)

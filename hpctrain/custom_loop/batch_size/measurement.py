@@ -106,6 +106,9 @@ class DiversityMeasurement:
     def record_loss(self, loss: Any) -> None:
         """Note a training loss, for a policy that watches it. Local."""
 
+    def on_batch_boundary(self) -> None:
+        """Check the loop between two batches. Local."""
+
     def note_weighted_loss(self) -> None:
         """Note that `sync.backward(loss, samples)` averages over all passes by itself. Local."""
 
@@ -155,6 +158,10 @@ class DiversityMeasurement:
             )
         return samples
 
+    def _gradient_scale(self) -> float:
+        """Return the factor by which the sum of an update's passes exceeds its mean gradient."""
+        return float(self._loop.scaler.get_scale()) if self._loop.scaler else 1.0
+
     def _begin_update(self) -> None:
         self._samples_before = self._counted_samples
         if self._measures:
@@ -163,7 +170,7 @@ class DiversityMeasurement:
     def _end_update(self) -> None:
         """Finish measuring an update, and begin the next. Collective."""
         loop, samples = self._loop, self._samples_of_update() / self._loop.comm.size
-        self._monitor.end_update(samples, loop.scaler.get_scale if loop.scaler else lambda: 1.0)
+        self._monitor.end_update(samples, self._gradient_scale)
         self._updates += 1
         now_s, totals = time.perf_counter(), self._totals
         compute_s = loop.observer.pop_compute_seconds() if loop.observer else 0.0

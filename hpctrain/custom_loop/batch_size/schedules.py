@@ -16,6 +16,12 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from hpctrain.state import State
 
 
+def _step_scheduler(scheduler: LRScheduler, count: int) -> None:
+    """Step a scheduler several times, as Accelerate does once per rank for each update."""
+    for _ in range(count):
+        scheduler.step()
+
+
 class ScheduleFollower:
     """Steps the schedulers that a loop steps only after updates once per batch instead. Local.
 
@@ -39,7 +45,7 @@ class ScheduleFollower:
         """Each scheduler's step count at the previous batch."""
         self._advances: list[list[int]] = [[] for _ in self._schedulers]
         """The steps that each scheduler has made after each of the last two updates."""
-        self._epoch = 0
+        self._epoch = self._n_batches = 0
 
     def catch_up(self, epoch: int, *, after_update: bool) -> None:
         """Step the schedulers for the previous batch, unless the loop has. Call it once per batch.
@@ -52,19 +58,21 @@ class ScheduleFollower:
         for scheduler, position, advances in known:
             advance = scheduler.last_epoch - position
             if after_update and epoch == self._epoch:
+                if not advances and advance == scheduler.last_epoch:  # the first update's batches
+                    _step_scheduler(scheduler, advance * (self._n_batches - 1))
                 advances[:] = [*advances[-1:], advance]
             elif not after_update and not advance:
-                for _ in range(min(advances, default=0)):  # Accelerate steps once per rank
-                    scheduler.step()
+                _step_scheduler(scheduler, min(advances, default=0))
         self._positions = [scheduler.last_epoch for scheduler in self._schedulers]
-        self._epoch = epoch
+        self._epoch, self._n_batches = epoch, 1 if after_update else self._n_batches + 1
 
     def state(self) -> State:
         """Return what is known about the schedulers, for a checkpoint."""
-        return State(counters={"known": json.dumps([self._positions, self._advances, self._epoch])})
+        known = [self._positions, self._advances, self._epoch, self._n_batches]
+        return State(counters={"known": json.dumps(known)})
 
     def load_state(self, state: State) -> None:
         """Restore what was known about the schedulers, unless their number has changed."""
-        positions, advances, epoch = json.loads(str(state.counters["known"]))
+        positions, advances, epoch, self._n_batches = json.loads(str(state.counters["known"]))
         if len(advances) == len(self._schedulers):
             self._positions, self._advances, self._epoch = positions, advances, epoch

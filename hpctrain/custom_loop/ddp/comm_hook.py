@@ -158,9 +158,9 @@ class DdpGradientReducer(LoopExchange):
         self._reached[:] = 0
         return unused
 
-    def _on_gradient(self, position: int, _: Tensor) -> None:
+    def _on_gradient(self, position: int, gradient: Tensor | None) -> None:
         """Note a new gradient, and roll the residual back if the loop has dropped the last ones."""
-        self._reached[position] = 1
+        self._reached[position] |= gradient is not None
         if self._is_unapplied:
             self._is_unapplied = False
             if not any(p.grad is not None and p.grad.any() for p in self._flat.parameters):

@@ -96,7 +96,7 @@ class DdpModel(CheckpointedModel):
             by_rule,
             on_cpu=flat.grads_P.is_cpu,
         )
-        for warning in warnings if comm.rank == 0 else ():
+        for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
             warn_user(f"warning: {warning}")
 
     def step_metrics(self) -> dict[str, Any]:

@@ -155,6 +155,8 @@ class ResumeManager:
         """Measures the gradient diversity, and may choose the batch size; None if not asked for."""
         if self.measurement:
             self._components[_MEASUREMENT] = self.measurement
+            # Otherwise rounding errors could change a later batch size.
+            state.keeps_bucket_order = self.measurement.logs_decisions
         lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out)
         self._exit_stack = lock.exit_stack
         try:
@@ -236,6 +238,8 @@ class ResumeManager:
             self.metrics.discard_current_step_values()  # the earlier attempt has recorded it
             if self.measurement:
                 self.measurement.restart_update()
+        if self.measurement:
+            self.measurement.on_batch_boundary()
         if loader is not None and self._has_read_last_batch(loader):
             self._before_end()  # so that what the last epoch evaluates and saves is the result
         if self._updated and not self._has_warmed_up:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from hpctrain import torch_compat
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
@@ -70,6 +71,8 @@ class ScriptCheckpointState:
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
         wrappers = (model.ddp for model in models if isinstance(model, CheckpointedModel))
         self.ddp_wrappers = [ddp for ddp in wrappers if ddp is not None]
+        self.keeps_bucket_order = False
+        """True if DDP's own all-reduce is to add in the same order after a resume."""
         self._has_ddp_replicas = self.replicas is not None and bool(self.ddp_wrappers)
         self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
         known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
@@ -256,9 +259,9 @@ class ScriptCheckpointState:
         """Return the order of the parameters in DDP's gradient buckets as JSON, for a checkpoint.
 
         There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
-        communication hook is checkpointed.
+        communication hook is checkpointed, or it has no hook and `keeps_bucket_order` is set.
         """
-        is_saved = self._is_comm_hook_saved
+        is_saved = self._is_bucket_order_saved
         orders = [is_saved(w) and ddp_state.gradient_bucket_order(w) for w in self.ddp_wrappers]
         return json.dumps(orders)
 
@@ -268,7 +271,9 @@ class ScriptCheckpointState:
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
-    def _is_comm_hook_saved(self, wrapper: Any) -> bool:
+    def _is_bucket_order_saved(self, wrapper: Any) -> bool:
+        if not torch_compat.ddp_comm_hooks(wrapper):
+            return self.keeps_bucket_order
         tracked = {id(obj) for obj in self.objects.values()}
         return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 
