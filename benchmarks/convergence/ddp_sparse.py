@@ -9,11 +9,11 @@ validation loss is stored beside that of the configured run in results/gpt_varia
 
 `time` launches the script and `hpctrain train` alternately for short runs, and needs a quiet
 machine. These runs read tinyshakespeare, because it loads quickly. A run's step time is the mean of
-`step_s` in its metrics file after step 32, without evaluations. The result is the median over the
-launches, with the range.
+`step_s` in its metrics file after step 32. The last line is left out, because it may include the
+final average of the replicas. The result is the median over the launches, with the range.
 
     python -m benchmarks.convergence.ddp_sparse loss
-    python -m benchmarks.convergence.ddp_sparse time [--rate 27mbit] [--pairs 3] [--steps 112]
+    python -m benchmarks.convergence.ddp_sparse time [--rate 27mbit] [--pairs 3] [--steps 128]
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def measure_loss() -> dict[str, Any]:
 
 
 def read_step_ms(run: Path) -> float:
-    """Return a run's mean milliseconds per step after the warm-up."""
-    lines = [line for line in ddp_gpt.read_step_lines(run) if line["step"] >= WARMUP_STEPS]
+    """Return a run's mean milliseconds per step between the warm-up and the last metrics line."""
+    lines = [line for line in ddp_gpt.read_step_lines(run)[:-1] if line["step"] >= WARMUP_STEPS]
     steps = [line["step"] for line in lines]
     spans = zip(lines[1:], steps, strict=False)
     seconds: float = sum(line["step_s"] * (line["step"] - before) for line, before in spans)
@@ -90,7 +90,7 @@ def main() -> None:
     parser.add_argument("command", choices=["loss", "time"])
     parser.add_argument("--rate", default="27mbit")
     parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=112)
+    parser.add_argument("--steps", type=int, default=128)
     parser.set_defaults(out=ddp_gpt.RESULTS / "ddp_sparse.json")
     args = parser.parse_args()
     machine = describe_machine()

@@ -73,7 +73,7 @@ def train_case(methods: dict[str, Any], steps: int, out: Path) -> dict[str, Any]
     scaler = torch.amp.GradScaler("cpu", 1024.0, growth_interval=20)
     torch.manual_seed(1 + rank)
     shared, own = random.Random(0), random.Random(1 + rank)
-    objects = {"scaler": scaler, "shared": shared, "own": own}
+    objects: dict[str, Any] = {"scaler": scaler, "shared": shared, "own": own}
     losses: list[float] = []
     passes = skipped = 0
     ddp_buckets: list[int] = []

@@ -86,7 +86,7 @@ def measure_cost(args: argparse.Namespace) -> dict[str, Any]:
     for name, warmup in (("with", args.settle), ("without", 2 * BLOCK_STEPS)):
         samples = f"train.samples={(warmup + timed_steps) * BATCH}"
         task = GptTask(ddp_gpt.DENSE, [*ddp_gpt.SHAKESPEARE, samples, "lr.warmup_samples=160"])
-        options = {"comm": world.duplicate(), "diversity": name == "with" or None}
+        options: dict[str, Any] = {"comm": world.duplicate(), "diversity": name == "with" or None}
         systems[name] = train_steps(GptTraining(task, ddp={}), args.job / name, **options)
         time_block(systems[name], warmup)
     blocks: dict[str, list[tuple[float, float]]] = {name: [] for name in systems}

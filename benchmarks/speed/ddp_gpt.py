@@ -58,7 +58,8 @@ class GptTask:
         # DistributedSampler deals samples out in turn; `hpctrain train` splits a batch into blocks.
         ranks = dist.get_world_size()
         dealt = indices.reshape(-1, ranks, self.batch // ranks).swapaxes(1, 2).ravel()
-        self.windows = TensorDataset(*self.data.train.batch(dealt, epoch=0))
+        windows: Any = self.data.train.batch(dealt, epoch=0)
+        self.windows = TensorDataset(*windows)
 
     def build_model(self) -> nn.Module:
         """Return the model with the initial weights of the configured run, equal on all ranks."""
@@ -73,7 +74,8 @@ class GptTask:
     @torch.no_grad()
     def validation_loss(self, net: nn.Module) -> float:
         """Return the mean loss of a model on the whole validation set."""
-        inputs, targets = self.data.test.batch(np.arange(len(self.data.test)), epoch=0)
+        windows: Any = self.data.test.batch(np.arange(len(self.data.test)), epoch=0)
+        inputs, targets = windows
         logits = torch.cat([net(part) for part in inputs.split(self.run.evaluate.batch)])
         return float(F.cross_entropy(logits.flatten(0, 1), targets.flatten()))
 
