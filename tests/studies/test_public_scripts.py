@@ -6,7 +6,13 @@ import subprocess
 
 import pytest
 
-from benchmarks.correctness.public_scripts.__main__ import Script, ScriptRun, compare_updates
+from benchmarks.correctness.public_scripts.__main__ import HERE, Script, ScriptRun, compare_updates
+from benchmarks.correctness.public_scripts.methods import (
+    METHODS,
+    bytes_per_update,
+    script_with_method,
+)
+from hpctrain.config.toml_read import parse_toml
 
 
 def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
@@ -52,3 +58,19 @@ def test_updates_of_two_starts(first, last, verdict, tmp_path):
         return single
 
     assert compare_updates(training("abcdef"), training(first, last)).startswith(verdict)
+
+
+def test_bytes_are_counted_over_whole_periods_between_the_start_and_the_end():
+    updates = range(1, 17)  # a round after every 4th; the start and the end have other traffic
+    node = [5000 + 400 * (update // 4) + 999 * (update == 16) for update in updates]
+    assert bytes_per_update([node, node]) == 200
+
+
+def test_only_the_batch_size_changes_the_loop():
+    table = parse_toml((HERE / "methods.toml").read_text(), "methods.toml")
+    for name, entry in table.items():
+        for method in METHODS:
+            text = "\n".join(script_with_method(entry, method).lines.values())
+            assert METHODS[method].arguments in text
+            assert METHODS[method].imports in text
+            assert ("update_due" in text) == (method == "batch" and name in ("ddp", "accelerate"))

@@ -132,9 +132,9 @@ def lose_node(training: ScriptRun, at: int, slurm: Slurm) -> None:
         raise RuntimeError(f"ended as {state}")
 
 
-def compare_updates(baseline: ScriptRun, other: ScriptRun) -> str:
+def compare_updates(baseline: ScriptRun, other: ScriptRun, ranks: int = 2) -> str:
     """Compare a resumed run's updates with an uninterrupted run's, and return the verdict."""
-    for rank in (1, 0):
+    for rank in reversed(range(ranks)):
         [expected], (first, last) = baseline.updates_by_launch(rank), other.updates_by_launch(rank)
         begins = len(expected) - len(last)
         if expected != expected[:begins] + last or expected[: len(first)] != first:

@@ -21,6 +21,8 @@ CONFIGS = {
 
 def write_materials(folder: Path) -> None:
     """Write the stand-in datasets, tokenizers and models into a folder."""
+    random.seed(0)
+    torch.manual_seed(0)
     vocab = [a + b + c for a in "bdfg" for b in "aeiou" for c in "klm"]
 
     def text(count: int) -> str:
@@ -60,9 +62,11 @@ def write_materials(folder: Path) -> None:
     special = {"pad_token": "[PAD]", "eos_token": "[EOS]"}
     size = {"vocab_size": len(numbers), "hidden_size": 16, "intermediate_size": 32}
     size |= {"num_hidden_layers": 2, "num_attention_heads": 2, "max_position_embeddings": 64}
+    wide = size | {"vocab_size": 4096, "hidden_size": 128, "intermediate_size": 256}
     for name, model in (
         ("bert-base-cased", hf.BertForSequenceClassification(hf.BertConfig(**size))),
         ("llama", hf.LlamaForCausalLM(hf.LlamaConfig(**size))),
+        ("llama-wide", hf.LlamaForCausalLM(hf.LlamaConfig(**wide))),
     ):
         model.save_pretrained(folder / name)
         hf.PreTrainedTokenizerFast(tokenizer_object=rules, **special).save_pretrained(folder / name)

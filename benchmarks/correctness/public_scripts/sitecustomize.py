@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -77,9 +79,44 @@ def redirect_gpus_to_cpu() -> None:
     )  # fmt: skip
 
 
-if "RANK" in os.environ and "UPDATES" in os.environ:
+def log_link(file: Path, interface: str) -> None:
+    """Log the bytes that an interface has received, and the trained parameters, at each update."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    def write(optimizer: Any, *_: Any) -> None:
+        counters = Path("/proc/net/dev").read_text().partition(f"{interface}:")[2]
+        trained = (p for g in optimizer.param_groups for p in g["params"] if p.requires_grad)
+        with file.open("a") as lines:
+            lines.write(f"{counters.split()[0]} {sum(p.numel() for p in trained)}\n")
+
+    register_optimizer_step_post_hook(write)
+
+
+def signal_at_update(number: int) -> None:
+    """Send SIGUSR1 to this process after the update with this number, counted from 1."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    updates = count(1)
+
+    def send(*_: Any) -> None:
+        if next(updates) == number:
+            os.kill(os.getpid(), signal.SIGUSR1)
+
+    register_optimizer_step_post_hook(send)
+
+
+def instrument_rank() -> None:
+    """Install the hooks that the environment asks for."""
     ranks, per_node = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])
     os.environ["PL_TRAINER_DEVICES"] = str(per_node)
     os.environ["PL_TRAINER_NUM_NODES"] = str(ranks // per_node)
     redirect_gpus_to_cpu()
-    log_updates(Path(os.environ["UPDATES"]), float(os.environ["PAUSE_S"]))
+    folder = Path(os.environ["UPDATES"])
+    if interface := os.environ.get("LINK"):
+        log_link(folder / f"{os.environ['RANK']}.link", interface)
+    log_updates(folder, float(os.environ["PAUSE_S"]))
+    signal_at_update(int(os.environ.get("STOP_AT", "0")))
+
+
+if "RANK" in os.environ and "UPDATES" in os.environ:
+    instrument_rank()
