@@ -16,6 +16,8 @@ Farach-Colton 2002 (its buckets; here a position's bucket is fixed and only the 
 
 from __future__ import annotations
 
+from hashlib import blake2b
+
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -57,25 +59,32 @@ class GradientRandomProjection:
     def add_parameter_gradient(self, position: int, grad_N: Tensor) -> None:
         """Add the gradient of the parameter with index `position`, in place of a flat gradient.
 
-        Each parameter has chunks of its own, so that a small one costs little.
+        Each parameter has chunks of its own. The signs depend on the kind of device, which must
+        be the same on all ranks.
         """
-        start, full = position * _PARAMETER_STRIDE, len(grad_N) // _CHUNK * _CHUNK
-        self.add_gradient_slice(start, grad_N[:full])
-        assert self.sums_M is not None
-        if rest := len(grad_N) - full:
-            sign, shift = self._random_sign_and_offset((start + full) // _CHUNK)
-            signed = grad_N[full:] * self._signs[shift : shift + rest]
-            if rest > SKETCH_SIZE:
-                signed = F.pad(signed, (0, -rest % SKETCH_SIZE)).view(-1, SKETCH_SIZE).sum(0)
-            self.sums_M[: len(signed)].add_(signed, alpha=sign)
+        start = position * _PARAMETER_STRIDE
+        if grad_N.is_cuda:
+            self.add_gradient_slice(start, grad_N)
+            return
+        # NumPy multiplies and sums in one call, which costs a fifth of torch's several.
+        sums_M = self._begin_sums(grad_N).numpy()
+        values_N, pool = grad_N.numpy(), self._signs.numpy()
+        for first in range(0, len(values_N), _CHUNK):
+            values = values_N[first : first + _CHUNK]
+            digest = blake2b(f"{self._seed} {start + first}".encode(), digest_size=4).digest()
+            drawn = int.from_bytes(digest, "little") % (2 * _CHUNK)
+            signs = pool[drawn % _CHUNK :][: len(values)]
+            add = np.add if drawn // _CHUNK else np.subtract
+            full = len(values) // SKETCH_SIZE * SKETCH_SIZE
+            if full:
+                rows = (part[:full].reshape(-1, SKETCH_SIZE) for part in (values, signs))
+                add(sums_M, np.einsum("ij,ij->j", *rows), out=sums_M)
+            if rest := len(values) - full:
+                add(sums_M[:rest], values[full:] * signs[full:], out=sums_M[:rest])
 
     def add_gradient_slice(self, start: int, part_N: Tensor) -> None:
         """Add the gradient's elements [start, start + N) to its random projection."""
-        if self.sums_M is None:
-            self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
-        if not len(self._signs):
-            self._signs = self._seeded_randint(self._pool_seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
-            self._negated_signs = -self._signs
+        self._begin_sums(part_N)
         stop = start + len(part_N)
         first, last = -(-start // _CHUNK), stop // _CHUNK
         if part_N.is_cuda and first < last:  # as few and large kernels as memory allows
@@ -87,6 +96,15 @@ class GradientRandomProjection:
             self._project_chunk_by_chunk(last * _CHUNK, part_N[last * _CHUNK - start :])
         else:
             self._project_chunk_by_chunk(start, part_N)
+
+    def _begin_sums(self, part_N: Tensor) -> Tensor:
+        """Return the sketch so far, after creating it and the signs on the gradient's device."""
+        if self.sums_M is None:
+            self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
+        if not len(self._signs):
+            self._signs = self._seeded_randint(self._pool_seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
+            self._negated_signs = -self._signs
+        return self.sums_M
 
     def _project_chunk_by_chunk(self, start: int, part_N: Tensor) -> None:
         """Add a gradient slice to the random projection, one fixed-size chunk at a time.

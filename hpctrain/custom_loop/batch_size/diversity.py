@@ -172,7 +172,6 @@ class LoopDiversityMonitor(NoiseHistory):
         """Note the parameters that FSDP2 has just put in place of shards (a forward pre-hook)."""
         self._unsharded |= {n: p for n, p in model.named_parameters() if not is_dtensor(p)}
 
-    @torch.no_grad()
     def _add_gradient(
         self,
         position: int,
@@ -188,7 +187,7 @@ class LoopDiversityMonitor(NoiseHistory):
         if position in self._seen:
             self._begin_pass(is_discarded=parameter.grad is None and not self._is_sharded)
         self._seen.add(position)
-        grad = grad.to_dense() if grad.is_sparse else grad
+        grad = grad.detach().to_dense() if grad.is_sparse else grad.detach()
         grad = torch.view_as_real(grad) if grad.is_complex() else grad
         grad = grad.float() if grad.element_size() < 4 else grad
         if not self._scaled:
