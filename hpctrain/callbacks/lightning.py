@@ -79,6 +79,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         if stage != "fit" or trainer.fast_dev_run:
             return
         _check_trainer_supported(trainer)
+        if self._methods and self._methods.rules:
+            _check_no_weight_averaging(trainer)
         # A Tuner calls `fit` and leaves it before training starts.
         comm = communicator_or_world(self._comm)
         self._lock = lock = self._lock or RunDirectoryLock(comm, self._out)
@@ -315,6 +317,18 @@ def _check_trainer_supported(trainer: Any) -> None:
             "Trainer(reload_dataloaders_every_n_epochs=...) makes loaders that hpctrain's Track "
             "does not know: leave it out"
         )
+
+
+def _check_no_weight_averaging(trainer: Any) -> None:
+    """Raise `UsageError` if a callback would end the training with another model on each node."""
+    names = ("WeightAveraging", "StochasticWeightAveraging")
+    kinds = tuple(getattr(lightning.callbacks, n) for n in names if hasattr(lightning.callbacks, n))
+    for callback in trainer.callbacks:
+        if isinstance(callback, kinds):
+            raise UsageError(
+                f"{type(callback).__name__} averages each replica's own weights, so with sync= the "
+                "ranks would end with different models. Leave it out, or use exchange= instead"
+            )
 
 
 def _is_last_batch_of_training(trainer: Any) -> bool:

@@ -90,6 +90,12 @@ def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
     assert all(size % sizes[0] == 0 for size in sizes)
 
 
+@pytest.mark.ranks(3)
+def test_ddps_own_all_reduce_resumes_with_the_same_bits_too(world, folder):
+    script = Script({"batch": Fixed(batch_global=24)}, ddp={"bucket_cap_mb": 0.002}, epochs=1)
+    script.assert_resumes_exactly(world, folder, stop_at=6)
+
+
 @pytest.mark.ranks(2)
 def test_goodput_grows_the_batch_where_a_step_has_a_fixed_cost(world, folder, monkeypatch):
     step = torch.optim.AdamW.zero_grad
