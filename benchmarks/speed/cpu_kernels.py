@@ -48,7 +48,7 @@ def make_operations(gradient_N: Tensor, residual_N: Tensor) -> dict[str, Callabl
     """Return the timed operations by name."""
     codec, out_N = NumbaInt4Codec(), torch.zeros(N)
     message = np.empty(codec.message_bytes(N), np.uint8)
-    feedback = ErrorFeedback(PreTopkUpdateRule(), gradient_N, [], out_N)
+    feedback = ErrorFeedback(PreTopkUpdateRule(), gradient_N.numpy(), [], out_N.numpy())
     selector = TopkSelector(N, kernel="numba")
 
     def write_and_read_int4() -> None:

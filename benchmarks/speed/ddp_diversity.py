@@ -3,8 +3,8 @@
 The GPT of configs/gpt-dense.toml trains with AdamW on 2 ranks of this machine.
 
 `cost` needs a quiet machine. One job holds two copies of the script, each under its own `track`,
-and only one measures. That one first trains alone until its measuring interval has settled, and the
-other for a few steps. Then they take turns in blocks of 16 steps. The cost is the geometric mean of
+and only one measures. Both first train until the measuring interval has settled, so that they have
+equal parameters. Then they take turns in blocks of 16 steps. The cost is the geometric mean of
 the paired ratios of the blocks' times, minus 1, with its 95 % interval. It is given for wall time
 and for processor time, beside the `measure_share` that hpctrain logged. The text is
 tinyshakespeare, because it loads quickly.
@@ -83,12 +83,12 @@ def measure_cost(args: argparse.Namespace) -> dict[str, Any]:
     """Let a script with and one without the measurement take turns. Collective."""
     world, timed_steps = mpi.start(), args.blocks * BLOCK_STEPS
     systems = {}
-    for name, warmup in (("with", args.settle), ("without", 2 * BLOCK_STEPS)):
-        samples = f"train.samples={(warmup + timed_steps) * BATCH}"
+    for name in ("with", "without"):
+        samples = f"train.samples={(args.settle + timed_steps) * BATCH}"
         task = GptTask(ddp_gpt.DENSE, [*ddp_gpt.SHAKESPEARE, samples, "lr.warmup_samples=160"])
         options: dict[str, Any] = {"comm": world.duplicate(), "diversity": name == "with" or None}
         systems[name] = train_steps(GptTraining(task, ddp={}), args.job / name, **options)
-        time_block(systems[name], warmup)
+        time_block(systems[name], args.settle)
     blocks: dict[str, list[tuple[float, float]]] = {name: [] for name in systems}
     for block in range(args.blocks):
         for name in sorted(systems, reverse=block % 2 == 1):

@@ -69,7 +69,7 @@ def sparse_rounds_rule() -> Qsparse:
     return rule
 
 
-def make_step(system: str, width: int, head: str) -> Step:
+def make_step(system: str, args: argparse.Namespace) -> Step:
     """Build a model with the system's exchange, and return its training step. Collective."""
     import torch
     import torch.distributed as dist
@@ -83,11 +83,11 @@ def make_step(system: str, width: int, head: str) -> Step:
     rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
     torch.manual_seed(0)
     spec = Spec("language", (CONTEXT,), "int64", VOCABULARY)
-    model = Gpt(n_layer=4, n_head=4, d_model=width).build(spec)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    model = Gpt(n_layer=4, n_head=4, d_model=args.width).build(spec)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=args.fused)
     if system.startswith("ddp"):
         if not dist.is_initialized():
-            dist.init_process_group("gloo", f"tcp://{head}:29533", rank=rank, world_size=NODES)
+            dist.init_process_group("gloo", f"tcp://{args.head}:29533", rank=rank, world_size=NODES)
         # With DDP's default of 25 MB, most of this model would be sent after the backward pass.
         model = wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=1)
         if system == "ddp16":
@@ -98,7 +98,9 @@ def make_step(system: str, width: int, head: str) -> Step:
         hpctrain.attach(model, optimizer, Topk(gives="gradient", density=0.01))
     elif system != "none":
         keys: dict[str, Any] = {} if system == "dense" else {"wire_dtype": system}
-        hpctrain.attach(model, optimizer, Dense(dense_backend="mpi", **keys))
+        hpctrain.attach(
+            model, optimizer, Dense(dense_backend="mpi", bucket_mib=args.bucket_mib, **keys)
+        )
     generator = torch.Generator().manual_seed(rank)
 
     def step() -> None:
@@ -177,7 +179,7 @@ def rank_main(args: argparse.Namespace) -> None:
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD.Dup()
-    systems = {name: make_step(name, args.width, args.head) for name in args.systems}
+    systems = {name: make_step(name, args) for name in args.systems}
     steps = args.periods * sparse_rounds_rule().period(0.0)
     turns: dict[str, list[dict[str, float]]] = {name: [] for name in systems}
     for index in range(args.rounds + 1):
@@ -267,6 +269,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help="timed rounds: 6, or 4 with --rate")
     parser.add_argument("--periods", type=int, default=1, help="of the sparse rounds, per turn")
     parser.add_argument("--width", type=int, default=256, help="of the GPT")
+    parser.add_argument("--bucket-mib", type=float, help="of hpctrain's dense exchanges")
+    parser.add_argument("--fused", action="store_true", help="use torch's fused AdamW")
     parser.add_argument("--profile", action="store_true", help="split the user time with perf")
     parser.add_argument("--head", help=argparse.SUPPRESS)
     parser.add_argument("--report", help=argparse.SUPPRESS)
@@ -298,6 +302,7 @@ def main() -> None:
         suffix = "" if args.rate == "none" else f"_{args.rate}"
         args.out = RESULTS / f"exchange_overhead{suffix}.json"
     settings = {"machine": machine, "rate": args.rate, "width": args.width}
+    settings |= {"bucket_mib": args.bucket_mib, "fused": args.fused}
     write_results(args.out, settings | {"systems": summary} | found)
 
 

@@ -153,7 +153,7 @@ class DdpGradientReducer(LoopExchange):
         """
         if not (self.has_residual and self._may_have_unused):
             return []
-        self._aux_comm.allreduce(self._reached, "max")
+        self._aux_comm.iallreduce(self._reached, "max").wait()
         unused: list[int] = np.flatnonzero(self._reached == 0).tolist()
         self._reached[:] = 0
         return unused
