@@ -75,7 +75,13 @@ def track(
     )
     _check_trainer_supported(trainer)
     lock = RunDirectoryLock(communicator_or_world(comm), out)
-    options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
+    options: dict[str, Any] = {
+        "out": lock,
+        "every": every,
+        "keep": keep,
+        "walltime": walltime,
+        "abort_s": abort_s,
+    }
     options |= {"ignore_warnings": ignore_warnings, "diversity": diversity}
     callback = _ResumeCallback(trainer, comm, methods, options)
     trainer.add_callback(callback)

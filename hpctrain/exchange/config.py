@@ -301,8 +301,8 @@ class TopkSettings(Scoped):
     xi_every: int = Field(default=0, ge=0)
     """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
-    """The implementation of top-k selection on CPUs. Both give the same result, and numba takes about
-    half the time. "auto" uses numba from 262,144 elements, and warns if it cannot."""
+    """The implementation of top-k selection on CPUs. Both give the same result, and numba takes
+    about half the time. "auto" uses numba from 262,144 elements, and warns if it cannot."""
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""
     bucket_mib: float = Field(default=16.0, gt=0.0)
