@@ -13,6 +13,7 @@ import pytest
 
 from hpctrain.batch import NormTest
 from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.sync import Qsparse
 
 SCRIPT = Path(__file__).with_name("library_methods_script.py")
 N_BATCHES, N_BATCHES_TOGETHER = 39, 143
@@ -109,3 +110,15 @@ def test_batch_is_refused_with_the_measurement_as_remedy(library):
     start, arguments = (adapter.Track, ()) if library == "lightning" else (adapter.track, (None,))
     with pytest.raises(UsageError, match=r"fixes its number of steps.*diversity=True"):
         start(*arguments, batch=NormTest(batch_max=256))
+
+
+def test_lightning_refuses_weight_averaging_with_sync_rules(tmp_path):
+    lightning = pytest.importorskip("lightning", reason="needs `pip install lightning`")
+    from hpctrain.callbacks.lightning import Track
+
+    track = Track(sync=Qsparse(every=4, density=0.1), out=tmp_path / "run")
+    callbacks = [track, lightning.pytorch.callbacks.StochasticWeightAveraging(0.01)]
+    trainer = lightning.Trainer(callbacks=callbacks, logger=False, default_root_dir=tmp_path)
+    with pytest.raises(UsageError, match=r"StochasticWeightAveraging averages each replica's"):
+        track.setup(trainer, lightning.LightningModule(), "fit")
+    assert not (tmp_path / "run").exists()
