@@ -11,7 +11,6 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -265,7 +264,10 @@ def test_a_missing_loss_or_scaler_is_named(world, folder, methods, scales, messa
         train()
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch warns while it imports the class
 def test_rules_refuse_an_optimizer_that_is_sharded_over_all_ranks(world, folder):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
     model = DistributedDataParallel(Net())
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
     with pytest.raises(UsageError, match="would overwrite each other"):

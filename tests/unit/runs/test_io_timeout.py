@@ -27,6 +27,7 @@ WATCHED = {
     "exchange/topk/bucket_pipeline.py",  # sums between ranks: trainer's watchdog looks after them
     "transport/horovod_reducer.py",
     "transport/mpi_reducer.py",
+    "transport/polling.py",  # takes the place of MPI's blocking wait for such a sum
     "transport/threads/rank_thread_scheduler.py",  # a tool of tests, which have a limit each
     "transport/watchdog.py",  # its own thread, which sleeps for a heartbeat at most
     "data/worker_processes.py",  # in the worker: it lives as long as its rank

@@ -187,7 +187,18 @@ def check_distributed():
     compat.rebuild_ddp_buckets(ddp)
     (bucket,) = compat.get_ddp_buckets_if_rebuilt(ddp)
     assert bucket.parameters()[0] is layer[0].weight
+    assert compat.ddp_option_that_bypasses_hooks(ddp) == ""
+    other_group = dist.new_group([0])
+    compat.set_ddp_process_group(ddp, other_group)
+    assert ddp.process_group is other_group
     compat.remove_ddp_hooks(ddp)
+    net = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    delayed = DistributedDataParallel(
+        net,
+        delay_all_reduce_named_params=[("1.bias", net[1].bias)],
+        param_to_hook_all_reduce=net[0].weight,
+    )
+    assert compat.ddp_option_that_bypasses_hooks(delayed) == "delay_all_reduce_named_params"
     dist.destroy_process_group()
 
 
