@@ -20,6 +20,8 @@ activity. hpctrain's background threads use at most half of this while the main 
 
 _IGNORED_THREADS: set[str] = set()
 """IDs of threads that are always busy, whatever the process does."""
+_GLOO_THREAD_NAME = b"gloo_tcp_loop"
+"""The thread of a Gloo process group, which wakes every 10 ms even if nothing is sent."""
 
 
 @contextmanager
@@ -94,7 +96,8 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
         ignored = () if thread.name == folder.name else (FileNotFoundError, ProcessLookupError)
         with suppress(*ignored):  # any thread but the main one may have ended
             children += (thread / "children").read_text().split()
-            if thread.name != caller and thread.name not in _IGNORED_THREADS:
+            is_gloo = (thread / "comm").read_bytes().strip() == _GLOO_THREAD_NAME
+            if thread.name != caller and thread.name not in _IGNORED_THREADS and not is_gloo:
                 read += int((thread / "io").read_text().split()[1])
                 schedstat = (thread / "schedstat").read_text().split()
                 cpu_ns += int(schedstat[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ def world():
     yield comm
     dist.destroy_process_group()
     del store
+    gc.collect()  # DDP wrappers in reference cycles keep the group's threads running
 
 
 @pytest.fixture

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch.distributed as dist
 
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.nccl_reducer import init_torch_distributed
 from hpctrain.transport.watchdog import Watchdog
 
 
@@ -148,6 +150,14 @@ def test_a_rank_that_hangs_before_the_first_step_ends_all(
         assert f"missing: rank {reader} (" in messages[-1]
         assert "in the start (reading the data) for" in messages[-1]
         assert "test_watchdog.py" in messages[-1]
+
+
+@pytest.mark.ranks(2)
+def test_an_idle_gloo_group_does_not_hide_a_hang(comm: Communicator, rank_tmp_path: Path) -> None:
+    store = init_torch_distributed("gloo", comm, 60.0)
+    test_a_rank_that_hangs_before_the_first_step_ends_all(1, comm, rank_tmp_path)
+    dist.destroy_process_group()
+    del store
 
 
 @pytest.mark.ranks(2, 3)
