@@ -109,7 +109,7 @@ class CpuBucketAllreduce:
         self._wire = HALF_DTYPES.get(wire_dtype)
         self._half = torch.empty(0, dtype=self._wire, device="cpu")
         self._parts = torch.empty(0, dtype=self._wire, device="cpu")
-        self._total = torch.empty(0, dtype=torch.float32, device="cpu")
+        self._total = torch.empty(2, 0, dtype=torch.float32, device="cpu")
 
     def sum_over_ranks(self, bucket: torch.Tensor) -> None:
         """Sum a contiguous 1-D CPU tensor over all ranks, in place. Collective.
@@ -181,10 +181,10 @@ class CpuBucketAllreduce:
         for handle in handles:
             handle.wait()
 
-        total = self._total[: shard.numel()]
+        total, widened = self._total[:, : shard.numel()]
         total.copy_(parts[0])
         for part in parts[1:]:
-            total.add_(part)
+            total.add_(widened.copy_(part))  # with mixed dtypes, add_ would allocate this copy
         shard.copy_(total)
         if self._scatter:
             return
@@ -197,6 +197,6 @@ class CpuBucketAllreduce:
             send.wait()
 
     def _grow_scratch_buffers(self, slice_numel: int) -> None:
-        if self._total.numel() < slice_numel:
-            self._total = torch.empty(slice_numel, dtype=torch.float32, device="cpu")
+        if self._total.shape[1] < slice_numel:
+            self._total = torch.empty(2, slice_numel, dtype=torch.float32, device="cpu")
             self._parts = torch.empty(slice_numel * self._comm.size, dtype=self._wire, device="cpu")

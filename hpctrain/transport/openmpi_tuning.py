@@ -40,6 +40,7 @@ from hpctrain.transport.private_tmpdir import make_private_dir
 RING_FROM_BYTES = 1 << 20
 EAGER_BYTES = 2 << 20
 _HEADER_BYTES = 4096
+_RING_DESCRIPTION = f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below"
 _OPEN_MPI_4_LAUNCH_ENV = "OMPI_MCA_orte_launch"
 """Variable that Open MPI 4's mpirun sets. SLURM's pmix sets others with the same prefix."""
 _DEFAULT_EXCLUDES = "127.0.0.1/8,sppp"
@@ -143,8 +144,12 @@ def choose_mca_params(
     elif version[1] == "5":
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file()
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
-    description = f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below ({title} tuned)"
-    return OpenMpiTuning(files, variables, description)
+    return OpenMpiTuning(files, variables, f"{_RING_DESCRIPTION} ({title} tuned)")
+
+
+def is_ring_selected(description: str) -> bool:
+    """Return True if an all-reduce's description is that of the ring which hpctrain selects."""
+    return description.startswith(_RING_DESCRIPTION)
 
 
 @contextmanager

@@ -8,6 +8,7 @@ the time waited so far, which keeps the added delay small beside the wait itself
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable
 
 SPIN_S = 3e-4
@@ -15,6 +16,8 @@ SPIN_S = 3e-4
 _PAUSE_FRACTION = 1 / 8
 _MAX_PAUSE_S = 2e-3
 """The longest pause. The socket buffers of a slow link do not run empty during it."""
+_MAX_TRANSFER_PAUSE_S = 16e-3
+"""The longest pause of a `TransferPacer`, which only a link that is slow throughout reaches."""
 
 
 def pause_after(waited_s: float, rounds: int = 1) -> float:
@@ -34,3 +37,28 @@ def poll_until(is_done: Callable[[], bool], rounds: int = 1) -> None:
     while not is_done():
         if pause_s := pause_after(time.perf_counter() - began_s, rounds):
             time.sleep(pause_s)
+
+
+class TransferPacer:
+    """Polls for a series of large messages at a pace that follows the earlier waits. Local.
+
+    On a slow link all such waits are long, so spinning and short pauses at the start of each would
+    only cost processor time. The shorter of the last two waits counts, so that a single wait for a
+    late rank does not delay the next message.
+    """
+
+    def __init__(self) -> None:
+        self._waits_s = deque([0.0, 0.0], maxlen=2)
+
+    def poll_until(self, is_done: Callable[[], bool]) -> None:
+        """Call `is_done` until it returns True."""
+        if is_done():
+            return
+        began_s, expected_s = time.perf_counter(), min(self._waits_s)
+        paced_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S) * (expected_s > SPIN_S)
+        while True:
+            if pause_s := max(pause_after(time.perf_counter() - began_s), paced_s):
+                time.sleep(pause_s)
+            if is_done():
+                break
+        self._waits_s.append(time.perf_counter() - began_s)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import numpy as np
 import pytest
 from contract import communicators
 
-from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.openmpi_tuning import is_ring_selected
+from hpctrain.transport.topology import Topology
 
 
 @pytest.mark.ranks(1, 2, 3, 4)
@@ -24,3 +27,27 @@ def test_contract_on_a_sub_communicator(
     part = comm.split(0 if comm.rank != 1 else None, key=-comm.rank)
     if part is not None:
         check(part)
+
+
+@pytest.mark.ranks(2, 3, 4)
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("n", [(1 << 18) - 1, 1 << 18, 300_001, 2_500_003])
+def test_ring_between_nodes_is_bitwise_identical_to_the_library(n, dtype, comm, monkeypatch):
+    """Runs of earlier versions used MPI_Allreduce, and must resume with the same sums."""
+    from hpctrain.transport.mpi import communicator as module
+
+    if not is_ring_selected(comm.algorithm):
+        pytest.skip(f"this MPI keeps its own all-reduce: {comm.algorithm}")
+    calls, ring = [], module.ring_allreduce
+    monkeypatch.setattr(module, "ring_allreduce", lambda *args: calls.append(ring(*args)))
+    nodes = Topology.from_node_labels(range(comm.size), [f"node{r}" for r in range(comm.size)])
+    mpi_comm = module.MPI.COMM_WORLD.Dup()
+    between_nodes = module.MpiCommunicator(mpi_comm, nodes, TrafficCounter(), comm.algorithm)
+    ours = np.random.default_rng(comm.rank).standard_cauchy(n).astype(dtype)
+    ours[comm.rank], ours[-1] = np.inf, np.finfo(dtype).max
+    library = ours.copy()
+    comm.allreduce(library)
+    assert not calls
+    between_nodes.allreduce(ours)
+    assert bool(calls) == (ours.nbytes >= 1 << 20)
+    assert ours.tobytes() == library.tobytes()

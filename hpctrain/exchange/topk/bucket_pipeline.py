@@ -20,8 +20,8 @@ two yields is a phase.
 
 MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
-_MIN_PAUSE_S = 2e-4
-"""The shortest pause between two polls during the backward pass."""
+_MIN_PAUSE_S = 1e-3
+"""The shortest pause between polls during the backward pass, from which each poll takes the GIL."""
 
 
 class _BucketCommunication:

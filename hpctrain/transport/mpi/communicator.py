@@ -25,8 +25,9 @@ from hpctrain.transport.communicator_base import (
 )
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
-from hpctrain.transport.openmpi_tuning import EAGER_BYTES
-from hpctrain.transport.polling import poll_until
+from hpctrain.transport.openmpi_tuning import EAGER_BYTES, RING_FROM_BYTES, is_ring_selected
+from hpctrain.transport.polling import TransferPacer, poll_until
+from hpctrain.transport.ring_allreduce import ring_allreduce
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow
 
 _RELAY_TAG, _FIRST_USER_TAG = 0, 1
+_PACED_FROM_BYTES = 1 << 16
+"""Messages between nodes of at least this size are waited for with a `TransferPacer`."""
 _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
 
 
@@ -46,6 +49,7 @@ class MpiRequestHandle:
         buffers: The buffers that the request uses.
         expected_bytes: The size that a received message must have; None for other requests.
         rounds: The number of consecutive messages in the operation; see `polling.pause_after`.
+        pacer: Waits for the request instead of `polling.poll_until`.
     """
 
     def __init__(
@@ -55,9 +59,10 @@ class MpiRequestHandle:
         *buffers: np.ndarray,
         expected_bytes: int | None = None,
         rounds: int = 1,
+        pacer: TransferPacer | None = None,
     ) -> None:
         self._request, self._ledger, self._buffers = request, ledger, buffers
-        self._expected_bytes, self._rounds = expected_bytes, rounds
+        self._expected_bytes, self._rounds, self._pacer = expected_bytes, rounds, pacer
         self._status = None if expected_bytes is None else MPI.Status()
         self._done = False
 
@@ -71,7 +76,10 @@ class MpiRequestHandle:
     def wait(self) -> None:
         if not self._done:
             with time_communication(self._ledger):
-                poll_until(self._test_request, self._rounds)
+                if self._pacer is None:
+                    poll_until(self._test_request, self._rounds)
+                else:
+                    self._pacer.poll_until(self._test_request)
 
     def _test_request(self) -> bool:
         try:
@@ -123,6 +131,10 @@ class MpiCommunicator(CommunicatorBase):
         self._untimed = TrafficCounter()
         self._rounds = max((self.size - 1).bit_length(), 1)
         """The depth of a collective over a binary tree."""
+        self._pacer = TransferPacer()
+        self._runs_ring = topology.n_nodes > 1 and is_ring_selected(algorithm)
+        """True if large sums use `ring_allreduce`, which sleeps where the library would spin."""
+        self._ring_scratch = np.empty(0, np.uint8)
         self._resource = register_for_cleanup(comm, [self], comm.Free)
 
     def barrier(self) -> None:
@@ -137,8 +149,28 @@ class MpiCommunicator(CommunicatorBase):
             # may send in turn, although the link between them is full duplex.
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
-                self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
+                if self._runs_ring and op == "sum" and chunk.nbytes >= RING_FROM_BYTES:
+                    self._ring_allreduce(chunk)
+                else:
+                    self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
         self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
+
+    def _ring_allreduce(self, chunk_N: np.ndarray) -> None:
+        """Sum a vector over the ranks in place, as Open MPI's ring does. Collective."""
+        nbytes = -(-chunk_N.size // self.size) * chunk_N.itemsize
+        if self._ring_scratch.size < nbytes:
+            self._ring_scratch = np.empty(nbytes, np.uint8)
+        scratch = self._ring_scratch[:nbytes].view(chunk_N.dtype)
+        ring_allreduce(chunk_N, scratch, self.rank, self.size, self._pass_along_ring)
+
+    def _pass_along_ring(self, outgoing: np.ndarray, incoming: np.ndarray) -> None:
+        """Send to the next rank and receive from the previous one, without counting the bytes."""
+        source, dest = (self.rank - 1) % self.size, (self.rank + 1) % self.size
+        requests = [
+            self._comm.Irecv(_as_mpi_buffer(incoming), source, _RELAY_TAG),
+            self._comm.Isend(_as_mpi_buffer(outgoing), dest, _RELAY_TAG),
+        ]
+        self._pacer.poll_until(lambda: MPI.Request.Testall(requests))
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         check_reduce_op_and_dtype(buffer, op)
@@ -247,7 +279,8 @@ class MpiCommunicator(CommunicatorBase):
         self.count_p2p_bytes_sent(dest, buffer.nbytes)
         request = self._comm.Isend(_as_mpi_buffer(buffer), dest, tag)
         self._resource.unmatched += 1
-        return MpiRequestHandle(request, ledger or self.ledger, buffer)
+        pacer = self._pacer_for(buffer, dest)
+        return MpiRequestHandle(request, ledger or self.ledger, buffer, pacer=pacer)
 
     def _start_recv(
         self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
@@ -255,8 +288,14 @@ class MpiCommunicator(CommunicatorBase):
         check_contiguous_array(buffer)
         request = self._comm.Irecv(_as_mpi_buffer(buffer), source, tag)
         self._resource.unmatched -= 1
-        ledger = ledger or self.ledger
-        return MpiRequestHandle(request, ledger, buffer, expected_bytes=buffer.nbytes)
+        ledger, pacer = ledger or self.ledger, self._pacer_for(buffer, source)
+        return MpiRequestHandle(request, ledger, buffer, expected_bytes=buffer.nbytes, pacer=pacer)
+
+    def _pacer_for(self, buffer: np.ndarray, peer: int) -> TransferPacer | None:
+        """Return the pacer if this is a large message between nodes."""
+        node_of = self.topology.node_of
+        is_paced = buffer.nbytes >= _PACED_FROM_BYTES and node_of[peer] != node_of[self.rank]
+        return self._pacer if is_paced else None
 
 
 def _as_mpi_buffer(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:
