@@ -147,9 +147,15 @@ def choose_mca_params(
     return OpenMpiTuning(files, variables, f"{_RING_DESCRIPTION} ({title} tuned)")
 
 
-def is_ring_selected(description: str) -> bool:
-    """Return True if an all-reduce's description is that of the ring which hpctrain selects."""
-    return description.startswith(_RING_DESCRIPTION)
+def is_ring_over_tcp(description: str, devices: Path = Path("/sys/class")) -> bool:
+    """Return True if the all-reduce is the ring that hpctrain selects, and can only use TCP. Local.
+
+    Args:
+        description: The result of `describe_mpi_allreduce`.
+        devices: Lists this node's InfiniBand, RoCE, Omni-Path and Slingshot adapters.
+    """
+    has_fabric = any(any(devices.glob(f"{kind}/*")) for kind in ("infiniband", "cxi"))
+    return description.startswith(_RING_DESCRIPTION) and not has_fabric
 
 
 @contextmanager

@@ -43,8 +43,9 @@ class TransferPacer:
     """Polls for a series of large messages at a pace that follows the earlier waits. Local.
 
     On a slow link all such waits are long, so spinning and short pauses at the start of each would
-    only cost processor time. The shorter of the last two waits counts, so that a single wait for a
-    late rank does not delay the next message.
+    only cost processor time. The pauses are long until shortly before the message is expected, and
+    short from then on, because in a ring every delay leaves a link idle. The shorter of the last
+    two waits counts, so that a single wait for a late rank does not delay the next message.
     """
 
     def __init__(self) -> None:
@@ -55,9 +56,11 @@ class TransferPacer:
         if is_done():
             return
         began_s, expected_s = time.perf_counter(), min(self._waits_s)
-        paced_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S) * (expected_s > SPIN_S)
+        long_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S) * (expected_s > SPIN_S)
+        short_s, due_s = long_s * _PAUSE_FRACTION, began_s + expected_s - long_s
         while True:
-            if pause_s := max(pause_after(time.perf_counter() - began_s), paced_s):
+            early_s = due_s - time.perf_counter()
+            if pause_s := max(short_s, min(early_s, long_s), pause_after(-early_s / 2)):
                 time.sleep(pause_s)
             if is_done():
                 break

@@ -9,7 +9,6 @@ import pytest
 from contract import communicators
 
 from hpctrain.transport.communicator import Communicator, TrafficCounter
-from hpctrain.transport.openmpi_tuning import is_ring_selected
 from hpctrain.transport.topology import Topology
 
 
@@ -36,13 +35,13 @@ def test_ring_between_nodes_is_bitwise_identical_to_the_library(n, dtype, comm, 
     """Runs of earlier versions used MPI_Allreduce, and must resume with the same sums."""
     from hpctrain.transport.mpi import communicator as module
 
-    if not is_ring_selected(comm.algorithm):
+    if not comm.algorithm.startswith("ring from"):
         pytest.skip(f"this MPI keeps its own all-reduce: {comm.algorithm}")
     calls, ring = [], module.ring_allreduce
     monkeypatch.setattr(module, "ring_allreduce", lambda *args: calls.append(ring(*args)))
     nodes = Topology.from_node_labels(range(comm.size), [f"node{r}" for r in range(comm.size)])
     mpi_comm = module.MPI.COMM_WORLD.Dup()
-    between_nodes = module.MpiCommunicator(mpi_comm, nodes, TrafficCounter(), comm.algorithm)
+    between_nodes = module.MpiCommunicator(mpi_comm, nodes, TrafficCounter(), "ring", own_ring=True)
     ours = np.random.default_rng(comm.rank).standard_cauchy(n).astype(dtype)
     ours[comm.rank], ours[-1] = np.inf, np.finfo(dtype).max
     library = ours.copy()

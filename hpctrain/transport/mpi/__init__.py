@@ -89,9 +89,10 @@ def start() -> MpiCommunicator:
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     node_leader = node.bcast(comm.Get_rank())
     node.Free()
-    leaders, hosts = zip(*comm.allgather((node_leader, socket.gethostname())), strict=True)
+    local = node_leader, socket.gethostname(), algorithm.is_ring_over_tcp(_MpiState.allreduce)
+    leaders, hosts, over_tcp = zip(*comm.allgather(local), strict=True)
     topology = Topology.from_node_labels(leaders, hosts)
-    world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce)
+    world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce, all(over_tcp))
     exit_comm = comm.Dup()
     _MpiState.world, _MpiState.comm = world, comm
     _MpiState.guard = AbortAllRanksGuard(

@@ -25,9 +25,9 @@ from hpctrain.transport.communicator_base import (
 )
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
-from hpctrain.transport.openmpi_tuning import EAGER_BYTES, RING_FROM_BYTES, is_ring_selected
+from hpctrain.transport.openmpi_tuning import EAGER_BYTES, RING_FROM_BYTES
 from hpctrain.transport.polling import TransferPacer, poll_until
-from hpctrain.transport.ring_allreduce import ring_allreduce
+from hpctrain.transport.ring_allreduce import MIN_BLOCK_BYTES, Wait, ring_allreduce
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
@@ -115,10 +115,17 @@ class MpiCommunicator(CommunicatorBase):
         topology: The node placement of its ranks.
         ledger: Counts bytes and seconds.
         algorithm: Human-readable name of the all-reduce algorithm.
+        own_ring: Sum large buffers between nodes with `ring_allreduce`, which sleeps where the
+            library would spin. It must be equal on all ranks.
     """
 
     def __init__(
-        self, comm: MPI.Intracomm, topology: Topology, ledger: TrafficCounter, algorithm: str
+        self,
+        comm: MPI.Intracomm,
+        topology: Topology,
+        ledger: TrafficCounter,
+        algorithm: str,
+        own_ring: bool,
     ) -> None:
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
@@ -132,8 +139,7 @@ class MpiCommunicator(CommunicatorBase):
         self._rounds = max((self.size - 1).bit_length(), 1)
         """The depth of a collective over a binary tree."""
         self._pacer = TransferPacer()
-        self._runs_ring = topology.n_nodes > 1 and is_ring_selected(algorithm)
-        """True if large sums use `ring_allreduce`, which sleeps where the library would spin."""
+        self._own_ring = own_ring and topology.n_nodes > 1
         self._ring_scratch = np.empty(0, np.uint8)
         self._resource = register_for_cleanup(comm, [self], comm.Free)
 
@@ -149,7 +155,8 @@ class MpiCommunicator(CommunicatorBase):
             # may send in turn, although the link between them is full duplex.
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
-                if self._runs_ring and op == "sum" and chunk.nbytes >= RING_FROM_BYTES:
+                is_large = chunk.nbytes >= max(RING_FROM_BYTES, self.size * MIN_BLOCK_BYTES)
+                if self._own_ring and op == "sum" and is_large:
                     self._ring_allreduce(chunk)
                 else:
                     self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
@@ -161,16 +168,16 @@ class MpiCommunicator(CommunicatorBase):
         if self._ring_scratch.size < nbytes:
             self._ring_scratch = np.empty(nbytes, np.uint8)
         scratch = self._ring_scratch[:nbytes].view(chunk_N.dtype)
-        ring_allreduce(chunk_N, scratch, self.rank, self.size, self._pass_along_ring)
+        ring_allreduce(chunk_N, scratch, self.rank, self.size, self._start_ring_transfer)
 
-    def _pass_along_ring(self, outgoing: np.ndarray, incoming: np.ndarray) -> None:
-        """Send to the next rank and receive from the previous one, without counting the bytes."""
+    def _start_ring_transfer(self, outgoing: np.ndarray, incoming: np.ndarray) -> Wait:
+        """Start a send to the next rank and a receive from the previous one; count no bytes."""
         source, dest = (self.rank - 1) % self.size, (self.rank + 1) % self.size
         requests = [
             self._comm.Irecv(_as_mpi_buffer(incoming), source, _RELAY_TAG),
             self._comm.Isend(_as_mpi_buffer(outgoing), dest, _RELAY_TAG),
         ]
-        self._pacer.poll_until(lambda: MPI.Request.Testall(requests))
+        return lambda: self._pacer.poll_until(lambda: MPI.Request.Testall(requests))
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         check_reduce_op_and_dtype(buffer, op)
@@ -259,7 +266,7 @@ class MpiCommunicator(CommunicatorBase):
             return None
         assert isinstance(comm, MPI.Intracomm)
         topology = self.topology.for_rank_subset(members)
-        return MpiCommunicator(comm, topology, self.ledger, self.algorithm)
+        return MpiCommunicator(comm, topology, self.ledger, self.algorithm, self._own_ring)
 
     def window(self, nbytes: int) -> MpiSharedMemoryWindow:
         from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow

@@ -17,6 +17,7 @@ from hpctrain.transport.openmpi_tuning import (
     describe_mpi_allreduce,
     find_mca_param_files,
     find_virtual_bridges,
+    is_ring_over_tcp,
     set_mca_params_in_env,
 )
 
@@ -215,3 +216,13 @@ def test_a_launcher_in_a_folder_that_somebody_else_made_is_refused(tmp_path, mon
         monkeypatch.setattr(os, "geteuid", lambda: 12345)
     with pytest.raises(BackendError, match=r"ompi.node1.1000.* made by another user \(uid \d+\)"):
         openmpi_tuning.check_session_dir_owner(environ)
+
+
+def test_a_fast_fabric_or_a_site_setting_keeps_the_all_reduce_of_the_library(tmp_path):
+    ring = choose_mca_params(OPEN_MPI_5, {}, []).description
+    (tmp_path / "infiniband").mkdir()
+    assert is_ring_over_tcp(ring, tmp_path)
+    for library, environ in ((MPICH, {}), (OPEN_MPI_5, {"OMPI_MCA_coll": "^han"})):
+        assert not is_ring_over_tcp(choose_mca_params(library, environ, []).description, tmp_path)
+    (tmp_path / "infiniband" / "mlx5_0").mkdir()
+    assert not is_ring_over_tcp(ring, tmp_path)

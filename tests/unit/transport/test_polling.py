@@ -45,8 +45,8 @@ def test_polling_is_sparse_and_prompt(wait_s, rounds, simulate_wait):
 def test_equal_transfers_need_few_polls(wait_s, simulate_wait):
     pacer = polling.TransferPacer()
     delay_s, polls = [simulate_wait(pacer.poll_until, wait_s) for _ in range(20)][-1]
-    assert polls <= 10
-    assert delay_s <= wait_s / 7
+    assert polls <= 20
+    assert delay_s <= wait_s / 50
 
 
 def test_one_late_rank_does_not_delay_the_next_transfer(simulate_wait):
