@@ -3,7 +3,7 @@
 `hpctrain.train(config)` trains from a configuration, and `hpctrain.submit(config)` submits that as
 a batch job. For a custom training loop, `attach` exchanges gradients, `reconcile` synchronizes
 replicas periodically, and `track` adds checkpoints and resume to a DDP script. Importing this
-package loads neither torch nor MPI. docs/architecture.md has a map of the packages.
+package loads neither torch nor MPI. docs/development/architecture.md has a map of the packages.
 """
 
 from __future__ import annotations

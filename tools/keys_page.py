@@ -1,4 +1,4 @@
-"""Generates docs/keys.md, the reference of all configuration keys and metrics fields.
+"""Generates docs/reference/configuration-keys.md, the reference of all configuration keys and metrics fields.
 
 python tools/keys_page.py
 """
@@ -13,7 +13,7 @@ from typing import Any
 from hpctrain.config.loader import config_json_schema
 from hpctrain.runs.metrics.metrics_file import FIELDS
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "keys.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs/reference/configuration-keys.md"
 START = """# All keys
 
 Every key of every table with its default. What the tables are for, and which kind to take:

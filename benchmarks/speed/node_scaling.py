@@ -12,7 +12,7 @@ is no model computation. A method with a period is timed for one round, and divi
                the arithmetic, and rather too little of it, because the copies suit the caches.
 
 Neither time includes MPI or TCP. On the break-even link, the bytes that a method saves against
-dense sums take as long as its one rank computes. The script prints the table of docs/scaling.md.
+dense sums take as long as its one rank computes. The script prints the table of docs/benchmarks/scaling.md.
 
     python -m benchmarks.speed.node_scaling [--nodes 4 16 64 256] [--write-page] [--out FILE.json]
 
@@ -67,7 +67,7 @@ RULES: dict[str, Qsparse | Average] = {
     "4-bit SlowMo rounds": Average(every=32, wire_dtype="int4", outer=SlowMo(momentum=0.6)),
 }
 METHODS = [*EXCHANGES, *RULES]
-PAGE = ROOT / "docs" / "scaling.md"
+PAGE = ROOT / "docs/benchmarks/scaling.md"
 _SHIFT, _SPARE = 4099, 1 << 21
 """Each rank and step reads its random numbers from one pool, at offsets `_SHIFT` apart."""
 _switching = threading.local()
@@ -225,7 +225,7 @@ def main() -> None:
     """Measure all methods, check their bytes, and print and store the results."""
     parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
-    parser.add_argument("--write-page", action="store_true", help="update docs/scaling.md")
+    parser.add_argument("--write-page", action="store_true", help="update docs/benchmarks/scaling.md")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)

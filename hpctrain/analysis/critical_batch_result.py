@@ -1,4 +1,4 @@
-"""The request and result of `hpctrain calibrate`, and its calibration.json (docs/calibrate.md)."""
+"""The request and result of `hpctrain calibrate`, and its calibration.json (docs/methods/critical-batch-size.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits on a configuration's size, nesting depth and integer length; see docs/limits.md."""
+"""Limits on a configuration's size, nesting depth and integer length; see docs/reference/input-limits.md."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def check_container_image(ranks: Sequence[Facts]) -> Iterator[Finding]:
     if family and mpi and detect_mpi_family(mpi.library) not in (family, None):
         text = f"the image was made for {family}, and the library in use is {mpi.library}: a bound "
         text += "host MPI of another family does not fit what was compiled in the image"
-        fix = "use the image of the host's MPI family (docs/containers.md)"
+        fix = "use the image of the host's MPI family (docs/guides/apptainer.md)"
         yield Finding("container", "note", text, fix)
 
 

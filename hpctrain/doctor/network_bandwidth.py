@@ -172,7 +172,7 @@ def _diagnose_slow_allreduce(
     if scope == "cross" and fabric and big.bus_bandwidth_mb_s < _TCP_MB_S:
         return "warning", (
             f"there is {fabric}, yet this is no more than TCP gives: use the site's MPI (in a "
-            "container the bind model, docs/containers.md), or name its transport (UCX_TLS, "
+            "container the bind model, docs/guides/apptainer.md), or name its transport (UCX_TLS, "
             "FI_PROVIDER)"
         )
     if scope == "node" and small.seconds > _SLOW_LATENCY_S:

@@ -9,7 +9,7 @@
 
 To add an exchange, subclass `Exchange` (base.py) in a new file here; delayed_allreduce.py is a
 short example. Then add its configuration class to config.py and to the union `ExchangeConfig` at
-the end of that file. docs/add-a-method.md has the details.
+the end of that file. docs/development/add-a-method.md has the details.
 """
 
 from __future__ import annotations

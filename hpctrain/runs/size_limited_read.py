@@ -1,4 +1,4 @@
-"""Reads files that must fit into memory, up to a size limit (docs/limits.md). No torch, no MPI."""
+"""Reads files that must fit into memory, up to a size limit (docs/reference/input-limits.md). No torch, no MPI."""
 
 from __future__ import annotations
 

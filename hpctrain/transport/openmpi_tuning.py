@@ -3,7 +3,7 @@
 Settings that the site has made always take precedence.
 
 For large all-reduces, Open MPI does not select a ring between nodes, and takes up to 2.1 times the
-link's limit (docs/architecture.md). Its `tuned` component reads a rules file at initialization,
+link's limit (docs/development/architecture.md). Its `tuned` component reads a rules file at initialization,
 which selects the ring from `RING_FROM_BYTES` on and leaves smaller sizes to the library. In Open
 MPI 5, the hierarchical component `han` would keep inter-node all-reduces away from `tuned`, so a
 second rules file passes large all-reduces of the whole communicator on to `tuned`. When Open MPI 4

@@ -59,6 +59,6 @@ def test_a_repeated_trial_does_not_hide_the_failed_one():
 
 
 def test_the_page_has_the_tables_of_the_record():
-    page = (ROOT / "docs/studies/faults.md").read_text()
+    page = (ROOT / "docs/benchmarks/fault-injection.md").read_text()
     for table in ddp_faults.format_tables(ddp_faults.read_results(ddp_faults.RESULTS_FILE)):
         assert table in page, "see: python -m benchmarks.faults.ddp_faults tables"

@@ -31,7 +31,7 @@ def test_the_benchmark_trains_what_gpt_sparse_configures():
 
 def test_the_times_are_those_that_the_documented_command_prints():
     assert not any("optimiser" in SYSTEMS[name].tables for name in COLUMNS)
-    page = (ROOT / "docs/benchmarks.md").read_text()
+    page = (ROOT / "docs/benchmarks/slow-networks.md").read_text()
     (command,) = re.findall(
         r"^python (-m benchmarks.convergence.time_to_target compare .*)", page, re.M
     )

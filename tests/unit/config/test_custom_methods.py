@@ -1,4 +1,4 @@
-"""The custom methods of docs/add-a-method.md train and resume; invalid ones are refused."""
+"""The custom methods of docs/development/add-a-method.md train and resume; invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "add-a-method.md").read_text()
+PAGE = (ROOT / "docs/development/add-a-method.md").read_text()
 (VOTE,) = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
 OTHERS = (ROOT / "docs" / "examples" / "methods.py").read_text()
 TREE = {

@@ -1,4 +1,4 @@
-"""Inputs at a limit are read, inputs beyond it are refused, and docs/limits.md states them."""
+"""Inputs at a limit are read, inputs beyond it are refused, and docs/reference/input-limits.md states them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.units import format_memory, parse_duration_s
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "limits.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/input-limits.md"
 LIMITS = {
     "size of a TOML file": format_memory(size_limits.MAX_TOML_BYTES),
     "files in a chain": size_limits.MAX_BASE_FILES,

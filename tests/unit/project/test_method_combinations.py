@@ -1,4 +1,4 @@
-"""The table in docs/exchange.md says what a configuration takes."""
+"""The table in docs/methods/gradient-compression.md says what a configuration takes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from hpctrain.config.run_config import Run
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "exchange.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/methods/gradient-compression.md"
 
 COLUMNS = {
     "`dense`": [{}],

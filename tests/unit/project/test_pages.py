@@ -88,7 +88,7 @@ def test_all_keys_are_those_of_the_code():
 )
 def test_the_architecture_page_lists_every_attribute_that_methods_declare(stating):
     """All that the base class of a method declares beside functions and TOML keys."""
-    page = (ROOT / "docs" / "architecture.md").read_text()
+    page = (ROOT / "docs/development/architecture.md").read_text()
     documented = set()
     for facts, by in re.findall(r"^\| (`[^|]+`) \| (`[^|]+`) \|.*\|.*\|$", page, re.M):
         if f"`{stating.__name__}`" in by:
@@ -103,8 +103,8 @@ def test_the_architecture_page_lists_every_attribute_that_methods_declare(statin
 
 
 def test_quoted_messages_are_those_of_the_code():
-    """The messages that docs/something-went-wrong.md quotes are those that hpctrain prints."""
-    page = (ROOT / "docs" / "something-went-wrong.md").read_text()
+    """The messages that docs/guides/troubleshooting.md quotes are those that hpctrain prints."""
+    page = (ROOT / "docs/guides/troubleshooting.md").read_text()
     code = "".join(path.read_text() for path in (ROOT / "hpctrain").rglob("*.py"))
     code = re.sub(r'"\s+f?"', "", code)  # texts go over several lines
     for message in (
