@@ -83,7 +83,8 @@ class Train(Table):
     """Number of optimizer steps to take."""
     budget: Annotated[str, BeforeValidator(_validate_node_hour_budget)] | None = None
     """Total allocation for all jobs of the run, such as "200 node-hours". The learning rate stays
-    constant, then decays so that the decay ends as the budget runs out (docs/guides/slurm-and-pbs.md).
+    constant, then decays so that the decay ends as the budget runs out
+    (docs/guides/slurm-and-pbs.md).
     """
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """auto uses one GPU per rank if there are GPUs, else the CPU."""

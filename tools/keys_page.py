@@ -1,4 +1,4 @@
-"""Generates docs/reference/configuration-keys.md, the reference of all configuration keys and metrics fields.
+"""Generates docs/reference/configuration-keys.md.
 
 python tools/keys_page.py
 """

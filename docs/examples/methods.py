@@ -1,4 +1,4 @@
-"""A rule for replicas, a batch policy and a regulariser of your own: see docs/development/add-a-method.md."""
+"""A custom sync method, batch size policy and regularizer (docs/development/add-a-method.md)."""
 
 from pydantic import Field
 

@@ -1,4 +1,7 @@
-"""The request and result of `hpctrain calibrate`, and its calibration.json (docs/methods/critical-batch-size.md)."""
+"""The request and result of `hpctrain calibrate`, and its calibration.json.
+
+See docs/methods/critical-batch-size.md.
+"""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ def doctor(
     """Check this machine or job for problems, and suggest fixes.
 
     It prints one line per finding, with its remedy, and exits with 0, or with 69 if a run would
-    fail. Run it alone on a login node, or under a launcher. docs/guides/doctor.md describes the JSON
-    output.
+    fail. Run it alone on a login node, or under a launcher. docs/guides/doctor.md describes the
+    JSON output.
 
     Example: mpirun -n 4 hpctrain doctor
     """

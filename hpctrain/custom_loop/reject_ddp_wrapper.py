@@ -24,7 +24,8 @@ _DDP_ERROR_MESSAGE = (
     "so hpctrain.attach and hpctrain.reconcile would save no communication. Leave that wrapper "
     "out: hpctrain takes its place. To keep it, use hpctrain.track(model, optimizer), which also "
     "takes exchange=... and sync=[...]. Lightning, Accelerate and the Hugging Face Trainer add the "
-    "wrapper themselves: use hpctrain.track or hpctrain's callbacks there (docs/guides/accelerate-lightning-transformers.md)"
+    "wrapper themselves: use hpctrain.track or hpctrain's callbacks there "
+    "(docs/guides/accelerate-lightning-transformers.md)"
 )
 
 

@@ -1,4 +1,4 @@
-"""Format this machine as a row for the table of tested platforms in docs/reference/support-matrix.md."""
+"""Format this machine as a row of the tested platforms in docs/reference/support-matrix.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import time
 
 import hpctrain
 
-INVITATION = "Not on docs/reference/support-matrix.md yet? Send this row, with what you saw, as an issue:"
+INVITATION = (
+    "Not on docs/reference/support-matrix.md yet? Send this row, with what you saw, as an issue:"
+)
 
 
 def format_markdown_table_row(machine: str, gpus: str, launcher: str, ranks: str) -> str:

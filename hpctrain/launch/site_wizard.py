@@ -108,7 +108,7 @@ def autodetect_site_profile(name: str, environment: Mapping[str, str] = os.envir
         keys["modules"] = modules
     lines = [
         f"# Written by hpctrain site new on {date.today()}, from the settings of this login node.",
-        "# Correct it and keep it; its keys are explained in docs/guides/slurm-and-pbs.md.",
+        "# Correct it and keep it; its keys are explained in docs/guides/site-profiles.md.",
         *(f"{key} = {format_toml_value(value)}" for key, value in keys.items()),
     ]
     if family is None and keys.get("mpi") != "mpich":

@@ -40,7 +40,7 @@ class RecordConfig(Table):
     """
     progress: Literal["auto", "bar", "plain", "none"] = "auto"
     """The progress display: a live bar, plain lines, or only the final summary. auto shows the bar
-    on an interactive terminal, else plain lines (docs/guides/checkpointing-and-fault-tolerance.md has the rule).
+    on an interactive terminal, else plain lines (docs/guides/monitoring.md).
     """
     plain_every_s: DurationS = Field(default=5.0, gt=0)
     """Seconds between two plain progress lines."""

@@ -29,7 +29,7 @@ CATEGORIES = (
     "changed",
     "gradients",
 )
-"""The names that `track(ignore_warnings=...)` takes; docs/guides/resuming-scripts.md describes each."""
+"""The names that `track(ignore_warnings=...)` accepts (docs/guides/resuming-scripts.md)."""
 
 
 class ResumeWarnings:

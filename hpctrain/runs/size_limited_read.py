@@ -1,4 +1,7 @@
-"""Reads files that must fit into memory, up to a size limit (docs/reference/input-limits.md). No torch, no MPI."""
+"""Reads files that must fit into memory, up to a size limit. No torch, no MPI.
+
+The limits are listed in docs/reference/input-limits.md.
+"""
 
 from __future__ import annotations
 

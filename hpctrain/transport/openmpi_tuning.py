@@ -3,12 +3,12 @@
 Settings that the site has made always take precedence.
 
 For large all-reduces, Open MPI does not select a ring between nodes, and takes up to 2.1 times the
-link's limit (docs/development/architecture.md). Its `tuned` component reads a rules file at initialization,
-which selects the ring from `RING_FROM_BYTES` on and leaves smaller sizes to the library. In Open
-MPI 5, the hierarchical component `han` would keep inter-node all-reduces away from `tuned`, so a
-second rules file passes large all-reduces of the whole communicator on to `tuned`. When Open MPI 4
-launches an Open MPI 5 program (a container on an older host), `han` hangs in the first inter-node
-collective, so it is disabled there.
+link's limit (docs/development/architecture.md). Its `tuned` component reads a rules file at
+initialization, which selects the ring from `RING_FROM_BYTES` on and leaves smaller sizes to the
+library. In Open MPI 5, the hierarchical component `han` would keep inter-node all-reduces away from
+`tuned`, so a second rules file passes large all-reduces of the whole communicator on to `tuned`.
+When Open MPI 4 launches an Open MPI 5 program (a container on an older host), `han` hangs in the
+first inter-node collective, so it is disabled there.
 
 Bridges created by container engines and virtual machines have the same address on every node. Open
 MPI takes them for routes between nodes and hangs, so they are excluded.

@@ -46,7 +46,7 @@ ADAMW_METHODS = {
 }
 """The methods that are also compared if the optimizer is AdamW."""
 _ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.13}
-"""Steps of a GPT to the same loss, relative to dense training (docs/benchmarks/slow-networks.md)."""
+"""A GPT's steps to the same loss, relative to dense training (docs/benchmarks/slow-networks.md)."""
 _MAX_SPARSELOCO_NODES = 8
 """With more replicas, SparseLoCo ended too far above dense training in the benchmark."""
 _MIN_SPARSELOCO_SAMPLES = 2
@@ -95,7 +95,7 @@ class ScalingForecast:
     relative_steps: float | None = None
     """Steps to the loss of dense training, divided by that training's; None if it is unknown."""
     limit: str = ""
-    """Why the method does not pay at this size (docs/benchmarks/scaling.md); empty if nothing is known."""
+    """Why the method is not worthwhile at this size, if known (docs/benchmarks/scaling.md)."""
 
     @property
     def node_hours(self) -> float:
@@ -162,8 +162,8 @@ def iter_scaling_forecasts(
 def exceeded_limit(name: str, run: Run, nodes: int, batch: int) -> str:
     """Return why a method does not pay at this size, or "" if no limit is known. Local, pure.
 
-    These are the limits of docs/benchmarks/scaling.md that a predicted step time does not show. Those of
-    SparseLoCo also hold if it is the configured method, which is then named "qsparse".
+    These are the limits of docs/benchmarks/scaling.md that a predicted step time does not show.
+    Those of SparseLoCo also hold if it is the configured method, which is then named "qsparse".
     """
     if nodes == 1 and name in ADAMW_METHODS:
         return "it saves bytes only between nodes"

@@ -1,4 +1,4 @@
-"""Reads CSV and LIBSVM files in chunks, up to limits on file and line length (docs/reference/input-limits.md)."""
+"""Reads CSV and LIBSVM files in chunks, within the limits of docs/reference/input-limits.md."""
 
 from __future__ import annotations
 

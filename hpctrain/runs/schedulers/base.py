@@ -1,4 +1,4 @@
-"""The interface that every batch scheduler implements. To add one, see docs/development/add-a-method.md."""
+"""The interface that every batch scheduler implements (docs/development/add-a-method.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The custom methods of docs/development/add-a-method.md train and resume; invalid ones are refused."""
+"""The methods of docs/development/add-a-method.md train and resume; invalid ones are refused."""
 
 from __future__ import annotations
 

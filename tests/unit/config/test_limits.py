@@ -1,4 +1,4 @@
-"""Inputs at a limit are read, inputs beyond it are refused, and docs/reference/input-limits.md states them."""
+"""Inputs at a limit of docs/reference/input-limits.md are read; inputs beyond it are refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/development/architecture.md holds: who imports whom, how long functions are, what a command may load."""
+"""docs/development/architecture.md holds: imports, function lengths, what a command may load."""
 
 from __future__ import annotations
 

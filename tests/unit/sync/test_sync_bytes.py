@@ -1,4 +1,4 @@
-"""The bytes that each sync rule sends between nodes match the table in docs/methods/local-sgd-and-diloco.md."""
+"""Each sync method's bytes between nodes match docs/methods/local-sgd-and-diloco.md."""
 
 from __future__ import annotations
 
