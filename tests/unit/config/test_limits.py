@@ -47,7 +47,7 @@ LIMITS = {
     "size of the file that `batch": format_memory(MAX_PLAN_BYTES),
     "mistakes": size_limits.MAX_LISTED_MISTAKES,
     "size of a CSV": format_memory(chunked_text_reader.MAX_FILE_BYTES),
-    "length of a line in such": format_memory(chunked_text_reader.MAX_LINE_BYTES),
+    "length of a line in a CSV": format_memory(chunked_text_reader.MAX_LINE_BYTES),
     "columns": csv_sniffer.MAX_COLUMNS,
     "characters of a cell": tabular.MAX_CELL_CHARACTERS,
     "categories": categorical_columns.MAX_CATEGORIES,

@@ -453,7 +453,7 @@ def test_a_profile_as_people_save_it(tmp_path):
 
 
 def test_every_key_of_a_profile_is_documented():
-    text = (ROOT / "docs/guides/slurm-and-pbs.md").read_text()
+    text = (ROOT / "docs/guides/site-profiles.md").read_text()
     assert [key for key in Site.model_fields if f"`{key}`" not in text] == []
 
 
