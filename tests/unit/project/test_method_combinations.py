@@ -1,4 +1,4 @@
-"""The table in docs/methods/gradient-compression.md says what a configuration takes."""
+"""The table in docs/reference/support-matrix.md says what a configuration takes."""
 
 from __future__ import annotations
 
@@ -9,37 +9,37 @@ from pydantic import ValidationError
 
 from hpctrain.config.run_config import Run
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/methods/gradient-compression.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/support-matrix.md"
 
 COLUMNS = {
     "`dense`": [{}],
-    "in 4 bits": [{"wire_dtype": "int4"}, {"wire_dtype": "auto"}],
-    "`topk`": [{"kind": "topk"}],
-    "`topk`, gradient": [{"kind": "topk", "gives": "gradient"}],
-    "`powersgd`, `quantise`": [{"kind": "powersgd"}, {"kind": "quantise"}],
+    "4-bit": [{"wire_dtype": "int4"}, {"wire_dtype": "auto"}],
+    "`topk` (update)": [{"kind": "topk"}],
+    "`topk` (gradient)": [{"kind": "topk", "gives": "gradient"}],
+    "`powersgd`, `quantize`": [{"kind": "powersgd"}, {"kind": "quantise"}],
     "`delayed`": [{"kind": "delayed"}],
     "`none`": [{"kind": "none"}],
 }
 GROWS = {"batch_max": 512}
 ADAMW = {"kind": "adamw"}
 ROWS = {
-    "optimisers `sgd` and `adamw`": [{}, {"optimiser": ADAMW}],
-    "others, Muon, `half_life_batch`": [
+    "Optimizers `sgd` and `adamw`": [{}, {"optimiser": ADAMW}],
+    "Other optimizers, Muon, `half_life_batch`": [
         {"optimiser": {"kind": "torch.optim:RMSprop"}},
         {"optimiser": ADAMW | {"group": [{"kind": "muon", "match": ["*"]}]}},
         {"optimiser": ADAMW | {"half_life_batch": 64}},
     ],
-    "`optimiser.sharded`, without `[[sync]]`": [{"optimiser": ADAMW | {"sharded": True}}],
-    "`[[sync]]` rules, with a narrower `scope`": [
+    "`optimizer.sharded`, without `[[sync]]`": [{"optimiser": ADAMW | {"sharded": True}}],
+    '`[[sync]]` methods, with an `exchange.scope` other than `"world"`': [
         {"sync": [{"kind": "average"}]},
         {"sync": [{"kind": "leader", "asynchronous": True}]},
     ],
     '`batch.kind = "divebatch"`, without `[[sync]]`': [{"batch": {"kind": "divebatch"} | GROWS}],
-    "all other batch policies": [
+    "All other batch size policies": [
         {"batch": {"kind": kind} | GROWS} for kind in ("goodput", "adabatch", "normtest", "cosine")
     ],
-    "regulariser `sam`": [{"regulariser": [{"kind": "sam"}]}],
-    "regularisers `spectral`, `wasserstein`, `noise`": [
+    "Regularizer `sam`": [{"regulariser": [{"kind": "sam"}]}],
+    "Regularizers `spectral`, `wasserstein`, `noise`": [
         {"regulariser": [{"kind": "spectral"}]},
         {"regulariser": [{"kind": "wasserstein"}]},
         {"regulariser": [{"kind": "noise", "variance": 1.0}]},
@@ -51,7 +51,7 @@ ROWS = {
 def cells() -> dict[str, dict[str, str]]:
     """By row and column."""
     lines = [line.strip("| ").split(" | ") for line in PAGE.read_text().splitlines()]
-    head = next(i for i, line in enumerate(lines) if line == list(COLUMNS))
+    head = next(i for i, line in enumerate(lines) if line == ["Setting", *COLUMNS])
     table = lines[head + 2 :]
     return {name: dict(zip(COLUMNS, row, strict=True)) for name, *row in table[: len(ROWS) + 1]}
 

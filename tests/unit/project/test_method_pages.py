@@ -1,18 +1,22 @@
-"""Pages on methods: each configuration on them is taken, and the batch policy of one decides."""
+"""The pages in docs/methods: their examples work, and the metrics that they name exist."""
 
 from __future__ import annotations
 
 import re
 import sys
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
-from hpctrain.batch import Seen
+from hpctrain.batch import BatchTable, Seen
 from hpctrain.config.loader import load_config
+from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
+from hpctrain.runs.metrics.metrics_file import FIELDS
 
-DOCS = Path(__file__).resolve().parents[3] / "docs"
+DOCS = Path(__file__).resolve().parents[3] / "docs/methods"
+PAGES = sorted(page.name for page in DOCS.glob("*.md"))
 REST = """
 [data]
 kind = "digits"
@@ -30,9 +34,13 @@ def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (DOCS / page).read_text(), re.S | re.M)
 
 
+def section(page: str, heading: str) -> str:
+    return (DOCS / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
 TABLES = [
     pytest.param(block, id=f"{page}-{number}")
-    for page in ("exchange.md", "sync.md", "batch.md", "regularisers.md")
+    for page in PAGES
     for number, block in enumerate(blocks(page, "toml"))
 ]
 
@@ -44,9 +52,55 @@ def test_a_configuration_on_a_page_is_taken(tables, tmp_path):
     load_config(tmp_path / "my.toml")
 
 
+SCRIPTS = [
+    pytest.param(block, id=f"{page}-{number}")
+    for page in PAGES
+    for number, block in enumerate(blocks(page, "python"))
+    if "hpctrain.track(" in block
+]
+
+
+@pytest.mark.parametrize("code", SCRIPTS)
+def test_track_accepts_the_methods_of_a_script_on_a_page(code):
+    names = ("hpctrain", "torch", "nn", "model", "optimizer", "loader", "loss", "lr")
+    script = {name: MagicMock() for name in names}
+    exec(code, script)
+    given = script["hpctrain"].track.call_args.kwargs
+    methods = {name: given[name] for name in given.keys() & {"exchange", "sync", "groups"}}
+    assert DdpMethods.from_arguments(**methods) or isinstance(given["batch"], BatchTable)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "ring-allreduce-and-horovod.md",
+        "top-k.md",
+        "multi-leader-groups.md",
+        "adaptive-batch-size.md",
+    ],
+)
+def test_the_metrics_to_watch_are_fields_of_the_metrics_log(page):
+    cells = re.findall(r"^\| (`[^|]+`) \|", section(page, "Metrics to watch"), re.M)
+    named = {name for cell in cells for name in re.findall(r"`(\w+)`", cell)}
+    assert named
+    assert named <= {*FIELDS["step"], *FIELDS["eval"]}
+
+
+def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_example(tmp_path):
+    expected = load_config(DOCS.parents[1] / "configs/gpt-sparse.toml").run.sync
+    for page in ("choosing.md", "local-sgd-and-diloco.md"):
+        (tables,) = [block for block in blocks(page, "toml") if "qsparse" in block]
+        (tmp_path / "my.toml").write_text(REST + tables)
+        assert load_config(tmp_path / "my.toml").run.sync == expected
+
+
 def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypatch):
-    (code,) = blocks("batch.md", "python")
-    (table,) = [block for block in blocks("batch.md", "toml") if "my_policies" in block]
+    (code,) = [
+        block for block in blocks("adaptive-batch-size.md", "python") if "my_policies" in block
+    ]
+    (table,) = [
+        block for block in blocks("adaptive-batch-size.md", "toml") if "my_policies" in block
+    ]
     (tmp_path / "my_policies.py").write_text(code)
     (tmp_path / "my.toml").write_text(REST + table)
     monkeypatch.syspath_prepend(tmp_path)
