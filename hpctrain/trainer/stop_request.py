@@ -203,6 +203,8 @@ class StopRequestWatcher:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
+        if threading.current_thread() is not threading.main_thread():
+            return  # the watchdog is ending the process, and only the main thread can set handlers
         for number, handler in self._old_handlers.items():
             # None: a handler that was not installed from Python and cannot be put back from it.
             signal.signal(number, signal.SIG_DFL if handler is None else handler)

@@ -49,7 +49,7 @@ def format_recommendations(results: Sequence[ScalingForecast]) -> Iterator[str]:
     limit = scaling_planner.max_efficient_nodes(results)
     if limit < fastest[-1].nodes:
         reason = "the run takes over twice the node-hours"
-        yield f"more than {limit} nodes waste the allocation: {reason}"
+        yield f"using more than {_format_nodes(limit)} wastes the allocation: {reason}"
     if len({fc.method for fc in results}) > 1:
         yield "all methods are given the same number of steps; some need more for the same loss"
     recommended = scaling_planner.recommended_per_node_count(results)

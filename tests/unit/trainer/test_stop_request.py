@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -246,3 +247,8 @@ def test_a_slow_stat_of_the_stop_file_keeps_no_step_waiting(tmp_path, monkeypatc
 def test_process_start_lies_in_the_past_but_after_boot():
     age_s = time.time() - signals.process_start_time_s()
     assert 0 <= age_s < time.clock_gettime(time.CLOCK_BOOTTIME) + 1
+
+
+def test_the_watchdog_thread_may_close_the_watcher():
+    with StopRequestWatcher() as stop, ThreadPoolExecutor(1) as watchdog:
+        assert watchdog.submit(stop.__exit__).exception() is None
