@@ -56,7 +56,7 @@ def test_the_contract_holds_for_the_examples(kind):
 
 
 def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
-    argv = re.search(r"^    python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
+    argv = re.search(r"^python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
     assert argv is not None
     (tmp_path / "mine.py").write_text(VOTE)
     command = [*argv[1].split(), str(ROOT / argv[2]), *argv[3].split(), f"--keys={argv[4]}"]

@@ -1,4 +1,4 @@
-"""The files of docs/getting-started/quickstart.md do what the page says."""
+"""The files of docs/guides/data-and-models.md do what the page says."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
-PAGE = Path(__file__).parents[3] / "docs/getting-started/quickstart.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/data-and-models.md"
 
 
 @pytest.fixture
