@@ -391,11 +391,11 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
 
 
 def draw(results: Path) -> Figure:
-    """Iterations by batch and by delay beside the laws; hpctrain's rule beside the best step."""
+    """Plot iterations by batch size and by delay, and the cost of the learning rate rules."""
     record = read_results(results / "critical_batch.json")
-    title = "Interpolating least squares: iterations to 1/1000 of the first loss, best step size"
-    figure, (batches, delays, rules) = create_panels(1, 3, (12, 3.8), title)
-    shown = {"blocks": ("M = 31 at every w", BLUE), "gaussian": ("Gaussian rows", BLACK)}
+    title = "Least squares: iterations to 1/1000 of the initial loss, at the best learning rate"
+    figure, (batches, delays, rules) = create_panels(1, 3, (11, 3.8), title)
+    shown = {"blocks": ("blocks (M = 31)", BLUE), "gaussian": ("gaussian", BLACK)}
     for name, (label, color) in shown.items():
         problem = record["problems"][name]
         noise = statistics.fmean(problem["M"]["at_target"])
@@ -413,14 +413,14 @@ def draw(results: Path) -> Figure:
             panel.plot(places, scale * curve, color=color, linewidth=1, label=label)
             panel.axvline(noise, color=color, linewidth=0.8, linestyle=":")
     batches.set_xscale("log", base=2)
-    batches.set_title("lines: 1 + M/B; dotted: B = M", fontsize=10)
-    batches.set_xlabel("batch, no delay")
-    delays.set_title("lines: 1 + M + delay; dotted: delay = M", fontsize=10)
-    delays.set_xlabel("delay, one sample a step")
+    batches.set_title("Solid: 1 + M/B. Dotted: B = M", fontsize=10)
+    batches.set_xlabel("batch size B (no delay)")
+    delays.set_title("Solid: 1 + M + delay. Dotted: delay = M", fontsize=10)
+    delays.set_xlabel("gradient delay in steps (batch size 1)")
     kinds = {
-        "rule": ("hpctrain: the delay counted twice", BLUE),
-        "delay_once": ("counted once", RED),
-        "delay_once_from_theorem": ("once, from 1 / (L (1 + M))", BLACK),
+        "rule": ("delay counted twice (hpctrain)", BLUE),
+        "delay_once": ("delay counted once", RED),
+        "delay_once_from_theorem": ("counted once, theorem's base rate", BLACK),
     }
     rows = [r for r in record["problems"]["blocks"]["rows"] if r["batch"] == 1]
     for key, (label, color) in kinds.items():
@@ -435,15 +435,16 @@ def draw(results: Path) -> Figure:
         panel.set_xscale("symlog", base=2, linthresh=2)
         panel.set_xticks(ticks := [0, 2, 8, 32, 128], map(str, ticks))
         panel.set_xlim(-0.3, 340)
-    rules.set(xlabel="delay, one sample a step", yscale="log", ylim=(0.9, 7.5))
+    rules.set(xlabel="gradient delay in steps (batch size 1)", yscale="log", ylim=(0.9, 7.5))
     rules.set_yticks(ticks := [1, 1.5, 2, 3, 4, 6], map(str, ticks))
     rules.minorticks_off()
-    rules.set_title("[lr] stich over the best step, M = 31; x: diverges", fontsize=10)
+    rules.set_title("Learning rate rules on blocks (x: diverges)", fontsize=10)
+    rules.set_ylabel("iterations relative to the best learning rate")
     for panel in (batches, delays):
-        panel.set_yscale("log")
-    batches.set_ylabel("iterations")
-    for panel in (batches, delays, rules):
+        panel.set(yscale="log", ylabel="iterations")
+    for panel in (batches, delays):
         panel.legend(fontsize=7, frameon=False)
+    rules.legend(fontsize=7, frameon=False, loc="upper left", bbox_to_anchor=(0, 0.92))
     return figure
 
 

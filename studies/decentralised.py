@@ -326,9 +326,9 @@ def intervals(result: list[dict[str, float]]) -> dict[str, Any]:
 
 
 def draw(results: Path) -> Figure:
-    """Accuracy of decentralised SGD less that of exact averaging; the consensus distance."""
+    """Plot the accuracy difference from synchronous SGD, and the consensus distance."""
     record = read_results(results / "decentralised.json")
-    title = f"Decentralised SGD, {record['replicas']} replicas, Fashion-MNIST"
+    title = f"Decentralized SGD, {record['replicas']} replicas, Fashion-MNIST"
     figure, (gaps, distances) = create_panels(1, 2, (10, 4.4), title)
     rows = [
         (f"{name}: {system}", result["minus_csgd"]["accuracy"], system)
@@ -345,15 +345,17 @@ def draw(results: Path) -> Figure:
     gaps.axvline(0, color=RED, linewidth=1)
     gaps.set_xscale("symlog", linthresh=2)
     gaps.set_xticks(ticks := [-50, -10, -2, -1, 0, 1, 2, 10, 50], map(str, ticks))
-    gaps.set_xlabel("accuracy less that of csgd, points; line: 95 % interval")
+    gaps.set_xlabel("accuracy difference in percentage points, with 95 % interval")
+    gaps.set_title("Difference from synchronous SGD (csgd)", fontsize=10)
     for place, (system, result) in enumerate(record["settings"]["large"]["systems"].items()):
         if "distances" in result:
             distances.plot(
                 *np.array(result["distances"]).T, color=f"C{place}", linewidth=1.2, label=system
             )
     distances.set_yscale("log")
-    distances.set_xlabel("steps")
-    distances.set_ylabel("consensus distance, setting large")
+    distances.set_xlabel("step")
+    distances.set_ylabel("RMS distance of the replicas from their average")
+    distances.set_title('Consensus distance in the setting "large"', fontsize=10)
     distances.legend(fontsize=7, frameon=False)
     return figure
 

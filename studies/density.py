@@ -259,7 +259,16 @@ def draw(results: Path) -> Figure:
     """Bits to the middle target by fixed count; a line marks what the tuned count needed."""
     record = read_results(results / "density.json")
     target = str(record["problem"]["targets"][1])
-    title = f"w8a, 4 nodes, gap {target}; dotted: tuned count"
+    title = f"w8a, 4 nodes: bits to a loss gap of {target} (solid: fixed T, dotted: tuned T)"
+    names = {
+        "top": "top-k",
+        "stochastic": "stochastic sparsification",
+        "sign": "signs of the top k",
+        "top + feedback": "top-k with error feedback",
+        "bits": "payload bits only",
+        "bits + 512": "512 more bits per message",
+        "packets": "512-byte packets",
+    }
     figure, panels = create_panels(1, len(record["cases"]), (11, 3.4), title, sharey=True)
     for panel, (name, case) in zip(panels, record["cases"].items(), strict=True):
         for label, color in zip(record["costs"], (GREY, BLUE, RED), strict=True):
@@ -267,14 +276,16 @@ def draw(results: Path) -> Figure:
             pairs = zip(case["counts"], result["cost_of_counts"], strict=True)
             points = np.array([(count, bits) for count, bits in pairs if bits])
             if len(points):
-                panel.plot(*points.T, color=color, linewidth=1.2, label=f"fixed T, {label}")
+                panel.plot(*points.T, color=color, linewidth=1.2, label=names[label])
             if result["tuned_cost"]:
                 panel.axhline(result["tuned_cost"], color=color, linewidth=1, linestyle=":")
         panel.set(xscale="log", yscale="log")
-        panel.set_title(name, fontsize=10)
-        panel.set_xlabel("entries kept per node, of 300")
-    panels[0].set_ylabel("bits to the target")
-    panels[0].legend(fontsize=7, frameon=False)
+        panel.set_title(names[name], fontsize=10)
+        panel.set_xlabel("elements sent per node (T, of 300)")
+    panels[0].set_ylabel("bits sent to reach the target")
+    figure.legend(
+        *panels[-1].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False
+    )
     return figure
 
 

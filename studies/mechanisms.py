@@ -208,9 +208,16 @@ def table(record: Row) -> str:
 def draw(results: Path) -> Figure:
     """Measured B_S against the predicted one."""
     record = read_results(results / "mechanisms.json")
-    title = "Diversity-inducing mechanisms: B_S, predicted and measured"
+    title = (
+        "Gradient diversity B_S with noise, quantization and dropout (line: measured = predicted)"
+    )
     figure, panels = create_panels(1, len(record["stages"]), (11, 3.8), title)
     colors = {"langevin": BLUE, "quantise": BLACK, "dropout": "C2", "one mask": RED}
+    labels = {
+        "langevin": "Langevin noise",
+        "quantise": "quantization",
+        "one mask": "shared dropout mask",
+    }
     for panel, stage in zip(panels, record["stages"], strict=True):
         rows = stage["rows"]
         for mechanism, color in colors.items():
@@ -220,14 +227,17 @@ def draw(results: Path) -> Figure:
                 [row["measured"] for row in result],
                 "x" if mechanism == "one mask" else "o",
                 color=color,
-                label=mechanism,
+                label=labels.get(mechanism, mechanism),
             )
         ends = [min(row["b_s_of_means"] for row in rows), max(row["predicted"] for row in rows)]
         panel.plot(ends, ends, color=GREY, linewidth=0.8)
-        panel.set(xscale="log", yscale="log", xlabel="predicted")
-        panel.set_title(f"after {stage['steps']} steps; without: {stage['b_s']:.1f}", fontsize=10)
+        panel.set(xscale="log", yscale="log", xlabel="predicted B_S")
+        panel.set_title(f"Step {stage['steps']:,} (baseline B_S: {stage['b_s']:.1f})", fontsize=10)
+        panel.set_xticks(ticks := [25, 50, 100, 200], map(str, ticks))
+        panel.set_yticks(ticks, map(str, ticks))
+        panel.minorticks_off()
         panel.legend(fontsize=7, frameon=False)
-    panels[0].set_ylabel("measured")
+    panels[0].set_ylabel("measured B_S")
     return figure
 
 

@@ -230,10 +230,15 @@ def spread(values: list[float]) -> dict[str, float]:
 def draw(results: Path) -> Figure:
     """The measured B_S, and DiveBatch's, over the whole training set's."""
     problems = read_results(results / "noise_scale.json")["problems"]
-    title = "Measured B_S over the whole training set's: median and range of all trials"
-    figure, panels = create_panels(1, len(problems), (12, 3.2), title, sharey=True)
+    title = "Estimates of gradient diversity B_S: median and range (gray: within a factor of 2)"
+    figure, panels = create_panels(2, len(problems) // 2, (10, 6), title, sharey=True)
+    names = {
+        "noisy_logistic": "noisy logistic",
+        "mnist_mlp": "MNIST MLP",
+        "fashion_cnn": "Fashion-MNIST CNN",
+    }
     kinds = {
-        "over_truth": (BLUE, "groups, where resolved"),
+        "over_truth": (BLUE, "hpctrain (resolved runs only)"),
         "divebatch_over_truth": (RED, "DiveBatch"),
     }
     for panel, (name, result) in zip(panels, problems.items(), strict=True):
@@ -249,8 +254,11 @@ def draw(results: Path) -> Figure:
         panel.set_xticks(range(len(ticks)), ticks)
         panel.set_xlim(-0.5, len(ticks) - 0.5)
         panel.set_yscale("log")
-        panel.set_xlabel("step; trials resolved")
-        panel.set_title(f"{name}, B = {result['batch']}", fontsize=10)
+        panel.set_xlabel("step, and share of runs resolved")
+        problem = names.get(name, "a9a logistic")
+        panel.set_title(f"{problem}, batch size {result['batch']:,}", fontsize=10)
+    for panel in panels[:: len(panels) // 2]:
+        panel.set_ylabel("estimate / exact value")
     panels[0].legend(fontsize=7, frameon=False, loc="upper left")
     return figure
 

@@ -269,18 +269,20 @@ def table(record: Summary) -> str:
 
 
 def draw(results: Path) -> Figure:
-    """Replicas with unlike data: who is elected, what they are reconciled by, pull and period."""
+    """Plot accuracy on non-IID data by leader score, synchronization method, pull and period."""
     record = read_results(results / "non_iid.json")
-    title = "Fashion-MNIST, 8 replicas, accuracy of their average (%); dots: seeds"
-    figure, (data, rules, knobs) = create_panels(1, 3, (12, 3.8), title)
+    title = "Fashion-MNIST, 8 replicas: accuracy of the averaged model (small dots: seeds)"
+    figure, (data, rules, knobs) = create_panels(1, 3, (11, 4), title)
     partitions = [p for p in ("iid", "dirichlet") if f"8 replicas, {p}" in record["elections"]]
     for score, color, aside in (("probe", BLUE, -0.08), ("train_loss", RED, 0.08)):
         result = [record["elections"][f"8 replicas, {p}"][score]["accuracy"] for p in partitions]
         places = [place + aside for place in range(len(result))]
         means_of(data, places, result, color=color, linestyle="none", label=score)
-    data.set_xticks(range(len(partitions)), partitions)
+    names = {"iid": "IID", "dirichlet": "Dirichlet(0.1)"}
+    data.set_xticks(range(len(partitions)), [names[p] for p in partitions])
+    data.set_xlabel("data partition")
     data.set_xlim(-0.5, len(partitions) - 0.5)
-    data.set_title("Leader SGD, pull 0.5, every 16", fontsize=10)
+    data.set_title("Leader SGD, pull 0.5, every 16 steps", fontsize=10)
     beside = record["compared"]
     shown = [name for name in beside if len(beside[name]["accuracy"]["seeds"]) > 2]
     shown = [name for name in shown if not name.startswith("averaging")][::-1]
@@ -291,7 +293,8 @@ def draw(results: Path) -> Figure:
         rules.plot(extra["each"], [place] * len(extra["each"]), ".", color=GREY, markersize=4)
     rules.set_yticks(range(len(shown)), shown, fontsize=8)
     rules.axvline(0, color=RED, linewidth=1)
-    rules.set_title("points more than averaging as often, 95 %", fontsize=10)
+    rules.set_title("Difference from model averaging", fontsize=10)
+    rules.set_xlabel("percentage points, with 95 % interval")
     periods = [4, 16, 64]
     lines = {f"probe, pull {pull}": (BLUE, s) for pull, s in ((0.1, ":"), (0.5, "--"), (1.0, "-"))}
     for name, (color, style) in (lines | {"train_loss, pull 0.5": (RED, "--")}).items():
@@ -299,10 +302,12 @@ def draw(results: Path) -> Figure:
         means_of(knobs, periods, result, color=color, linestyle=style, label=name)
     knobs.set_xscale("log", base=2)
     knobs.set_xticks(periods, [str(every) for every in periods])
-    knobs.set_xlabel("steps between elections")
-    knobs.set_title("Leader SGD, Dirichlet 0.1", fontsize=10)
+    knobs.set_xlabel("steps between leader elections")
+    knobs.set_title("Leader SGD, Dirichlet(0.1)", fontsize=10)
+    knobs.set_ylim(top=84)  # room for the legend
     for panel in (data, knobs):
-        panel.legend(fontsize=7, frameon=False)
+        panel.set_ylabel("validation accuracy (%)")
+        panel.legend(fontsize=7, frameon=False, handlelength=4)
     return figure
 
 

@@ -262,26 +262,31 @@ def draw(results: Path) -> Figure:
     records = [
         read_results(results / f"{name}.json") for name in ("plasticity", "plasticity_names")
     ]
-    title = "MNIST, labels permuted before every task, SGD: accuracy while a task is learned (%)"
-    figure, panels = create_panels(1, len(records) + 1, (12, 3.8), title)
+    title = "MNIST with new labels for every task, SGD (thick lines: means, thin lines: seeds)"
+    figure, panels = create_panels(1, len(records) + 1, (11, 4.2), title)
     colors = {"none": RED, "l2": GREY, "spectral": BLUE, "wasserstein": BLACK}
-    titles = ("labels permuted over the images", "names of the digits permuted")
+    titles = ("Labels shuffled across images", "Class names permuted")
     for panel, record, text in zip(panels, records, titles, strict=False):
         for method, chosen in record["optimisers"]["sgd"]["methods"].items():
             values = np.array([run["during"] for run in chosen["runs"]])
             tasks = np.arange(values.shape[1])
             panel.plot(tasks, values.T, color=colors[method], linewidth=0.4, alpha=0.6)
             label = f"{method}, lr {chosen['lr']:g}"
-            label += f", {chosen['strength']:g}" if chosen["strength"] else ""
+            label += f", strength {chosen['strength']:g}" if chosen["strength"] else ""
             panel.plot(tasks, values.mean(0), color=colors[method], linewidth=1.6, label=label)
         panel.set_title(text, fontsize=10)
-        panel.legend(fontsize=7, frameon=False, loc="lower left")
+        panel.set_ylabel("online training accuracy (%)")
+        panel.legend(fontsize=7, frameon=False, loc="upper center", bbox_to_anchor=(0.5, -0.18))
     for method, chosen in records[0]["optimisers"]["sgd"]["methods"].items():
         values = np.array([run["grad_erank"] for run in chosen["runs"]])
-        panels[-1].plot(np.arange(values.shape[1]), values.mean(0), color=colors[method])
-    panels[-1].set_title("grad_erank before a task's first step, as left", fontsize=10)
+        panels[-1].plot(
+            np.arange(values.shape[1]), values.mean(0), color=colors[method], label=method
+        )
+    panels[-1].set_title("Labels shuffled across images", fontsize=10)
+    panels[-1].set_ylabel("effective gradient rank at the start of a task")
+    panels[-1].legend(fontsize=7, frameon=False, loc="upper center", bbox_to_anchor=(0.5, -0.18))
     for panel in panels:
-        panel.set_xlabel("permutations so far")
+        panel.set_xlabel("number of permutations")
     return figure
 
 

@@ -352,7 +352,9 @@ def table(record: dict[str, Any]) -> str:
 def draw(results: Path) -> Figure:
     """B_S by copies against its closed form; efficiency by batch, with the batch expected."""
     record = read_results(results / "replication.json")
-    title = f"{record['n']:,} samples, of which every r are equal"
+    title = (
+        f"{record['n']:,} samples with r copies of each distinct sample (triangles: predicted B80)"
+    )
     figure, (bound, *curves) = create_panels(1, 3, (11, 3.6), title)
     result = [record["closed_form"][str(copies)] for copies in record["copies"]]
     bound.plot(
@@ -364,14 +366,16 @@ def draw(results: Path) -> Figure:
         [entry["deviation"] for entry in result],
         fmt=".",
         color=BLUE,
-        label="measured, deviation of one draw",
+        label="measured, ± standard deviation",
     )
-    bound.set(xscale="log", yscale="log", xlabel="copies r", ylabel="B_S at the start")
+    bound.set(xscale="log", yscale="log", xlabel="copies r", ylabel="B_S at initialization")
+    bound.set_title("Gradient diversity B_S")
     bound.set_xticks(record["copies"], map(str, record["copies"]))
     bound.set_yticks(ticks := [200, 300, 400, 600], map(str, ticks))
     bound.minorticks_off()
     bound.legend(fontsize=7, frameon=False)
-    for panel, name in zip(curves, ("least_squares", "fashion_mlp_finer"), strict=True):
+    titles = {"least_squares": "Least squares", "fashion_mlp_finer": "MLP on Fashion-MNIST"}
+    for panel, name in zip(curves, titles, strict=True):
         case = record[name]
         for place, copies in enumerate(record["copies"]):
             entry, color = case[str(copies)], f"C{place}"
@@ -385,9 +389,8 @@ def draw(results: Path) -> Figure:
             )
             panel.plot([entry["b80_expected"]], [record["enough"]], "v", color=color, markersize=7)
         panel.axhline(record["enough"], color=RED, linewidth=1)
-        panel.set(xscale="log", xlabel="batch", title=name.removesuffix("_finer").replace("_", " "))
+        panel.set(xscale="log", xlabel="batch size", ylabel="sample efficiency", title=titles[name])
         panel.legend(fontsize=7, frameon=False)
-    curves[0].set_ylabel("efficiency; triangle: B80 expected")
     return figure
 
 

@@ -196,21 +196,38 @@ def draw(study: str, results: Path) -> Figure:
         for system in names:
             curves = [run["curve"] for run in runs if run["system"] == system]
             points = [list(map(statistics.mean, zip(*p, strict=True))) for p in zip(*curves)]  # noqa: B905
-            panel.plot([p[0] for p in points], [100 * p[2] for p in points], label=system)
-        panel.set_xlabel("steps")
+            panel.plot(
+                [p[0] for p in points], [100 * p[2] for p in points], label=legend_label(system)
+            )
+        panel.set_xlabel("step")
         panel.legend(frameon=False, fontsize=7, loc="lower right")
-    panels[0].set_ylabel("held-out accuracy, %")
+    panels[0].set_ylabel("validation accuracy (%)")
     panels[0].set_ylim(LOWEST[study], 90)
     return figure
 
 
-LOWEST = {"sparsified": 45, "divebatch": 74, "local": 45, "leader": 68}
+def legend_label(system: str) -> str:
+    """Return the legend's text for a system's key in the stored results."""
+    for key, text in (
+        ("unlike,", "non-IID,"),
+        ("like,", "IID,"),
+        ("no feedback", "no error feedback"),
+        ("lr with it", "scaled learning rate"),
+        ("batch 1", "batch size 1"),
+        ("Leader SGD, every", "Leader SGD, pull 0.1, every"),
+        ("every", "period"),
+    ):
+        system = system.replace(key, text)
+    return system
+
+
+LOWEST = {"sparsified": 40, "divebatch": 74, "local": 45, "leader": 68}
 """Accuracy at the bottom of the figure."""
 TITLES = {
-    "sparsified": "The largest entries of the gradient",
-    "divebatch": "A batch that follows gradient diversity",
-    "local": "Local steps on like and unlike data",
-    "leader": "Pulled to the leader, to a centre, or averaged",
+    "sparsified": "Top-k sparsification by density: MLP (left) and linear model (right)",
+    "divebatch": "DiveBatch, AdaBatch and fixed batch sizes",
+    "local": "Local SGD on IID data (left) and non-IID data (right)",
+    "leader": "Leader SGD, EASGD and model averaging, every 4 steps (left) and 64 steps (right)",
 }
 draw_sparsified = partial(draw, "sparsified")
 draw_divebatch = partial(draw, "divebatch")

@@ -267,34 +267,44 @@ def table(rows: list[dict[str, Any]]) -> str:
 def draw(results: Path) -> Figure:
     """B_S and the critical batch by depth, and one against the other."""
     record = read_results(results / "width_depth.json")
-    title = "Digits, 8,000 parameters: what batch a shape bears; dots: seeds"
+    title = (
+        "Digits, 8,000 parameters: gradient diversity and critical batch size (small dots: seeds)"
+    )
     figure, panels = create_panels(1, 3, (11, 3.6), title)
-    for panel, activation in zip(panels, ("linear", "relu"), strict=False):
+    names = {"linear": "Linear networks", "relu": "ReLU networks"}
+    for panel, activation in zip(panels, names, strict=False):
         shapes = [row for row in record["shapes"] if row["activation"] == activation]
         depths = [row["depth"] for row in shapes]
-        labels = {"b_s": "B_S on the way", "critical": "critical batch", "b50": "B50"}
+        labels = {
+            "b_s": "B_S during training",
+            "critical": "critical batch size",
+            "b50": "B50 (50 % efficiency)",
+        }
         for (key, label), color in zip(labels.items(), (BLUE, RED, GREY), strict=True):
             means = [statistics.fmean(row[key]) for row in shapes]
             panel.plot(depths, means, marker="o", color=color, linewidth=1.2, label=label)
             for depth, row in zip(depths, shapes, strict=True):
                 panel.plot([depth] * len(row[key]), row[key], ".", color=color, alpha=0.4)
-        panel.set(xscale="log", yscale="log", title=activation, xlabel="hidden layers")
+        panel.set(xscale="log", yscale="log", title=names[activation], ylim=(15, 400))
+        panel.set(xlabel="hidden layers (width)", ylabel="samples")
+        panel.set_yticks(ticks := [20, 50, 100, 200], map(str, ticks))
         panel.set_xticks(depths, [f"{row['depth']}\n({row['width']})" for row in shapes])
-        panel.set_xticks([], minor=True)
-        panel.legend(fontsize=7, frameon=False)
+        panel.minorticks_off()
+        panel.legend(fontsize=7, frameon=False, loc="upper left")
     for activation, color in (("linear", BLUE), ("relu", BLACK)):
         shapes = [row for row in record["shapes"] if row["activation"] == activation]
         pairs = [
             (statistics.fmean(row["b_s"]), statistics.fmean(row["critical"])) for row in shapes
         ]
-        panels[2].plot(*np.array(pairs).T, "o", color=color, label=activation)
+        panels[2].plot(*np.array(pairs).T, "o", color=color, label=names[activation])
         for row, pair in zip(shapes, pairs, strict=True):
-            panels[2].annotate(str(row["depth"]), pair, (4, 2), textcoords="offset points")
-    panels[2].set(xscale="log", yscale="log", xlabel="B_S on the way", ylabel="critical batch")
+            offset = {3: (-6, -11), 10: (-5, -11)}.get(row["depth"], (2, 5))  # points lie close
+            panels[2].annotate(str(row["depth"]), pair, offset, textcoords="offset points", size=8)
+    panels[2].set(xlabel="B_S during training", ylabel="critical batch size")
     low, high = panels[2].get_xlim()
-    panels[2].plot([low, high], [low, high], color=RED, linewidth=0.8)
-    panels[2].set_title("number: hidden layers; line: equal", fontsize=10)
-    panels[2].legend(fontsize=7, frameon=False)
+    panels[2].plot([low, high], [low, high], color=RED, linewidth=0.8, label="equal values")
+    panels[2].set_title("Points labeled by number of hidden layers", fontsize=10)
+    panels[2].legend(fontsize=7, frameon=False, loc="lower right")
     return figure
 
 
