@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 FIGURES = {
+    "slow_links": "benchmarks.convergence.peers.slow_links_chart:draw",
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
     "sparse_exchange": "benchmarks.speed.sparse_exchange:draw",
@@ -61,13 +62,18 @@ def save_figure(name: str, file: Path) -> None:
     from matplotlib import pyplot
 
     figure = draw_figure(name)
-    figure.savefig(file, metadata={"Date": None})
+    figure.savefig(file, metadata={"Date": None}, facecolor="white")
     pyplot.close(figure)
 
 
 def read_results(path: Path) -> dict[str, Any]:
     record: dict[str, Any] = json.loads(path.read_text())
     return record
+
+
+def format_rate(rate: str) -> str:
+    """Return a link rate such as "100mbit" as "100 Mbit/s"."""
+    return rate.replace("mbit", " Mbit/s").replace("gbit", " Gbit/s")
 
 
 def create_panels(
@@ -92,22 +98,35 @@ def create_panels(
 
 
 def draw_bars(
-    panel: Axes, rounds_of: Mapping[str, Sequence[float]], text: Callable[[float], str]
+    panel: Axes,
+    rounds_of: Mapping[str, Sequence[float]],
+    text: Callable[[float], str],
+    *,
+    labels: Mapping[str, str],
+    highlight: str = "hpctrain",
 ) -> None:
-    """Draw one horizontal bar per system at the median of its rounds, and each round as a dot."""
+    """Draw one horizontal bar per system at the median of its rounds, and each round as a dot.
+
+    Args:
+        panel: The axes to draw on.
+        rounds_of: The measured values, by the system's name in the results.
+        text: Formats the median that is written next to a bar.
+        labels: The label of each system whose name in the results is not shown as it is.
+        highlight: A bar is blue if its label starts with this text.
+    """
     systems = list(rounds_of)[::-1]
     for row, system in enumerate(systems):
         rounds = rounds_of[system]
-        ours = system.startswith(("hpctrain", "gather", "owner", "exclusive"))
+        ours = labels.get(system, system).startswith(highlight)
         median = statistics.median(rounds)
         panel.barh(row, median, color=BLUE if ours else GREY, height=0.65)
         if len(rounds) > 1:
             panel.plot(rounds, [row] * len(rounds), ".", color=BLACK, markersize=3)
         anchor = (max(rounds), row)
         panel.annotate(text(median), anchor, (4, 0), textcoords="offset points", va="center")
-    panel.set_yticks(range(len(systems)), systems)
+    panel.set_yticks(range(len(systems)), [labels.get(name, name) for name in systems])
     low, high = panel.get_xlim()
-    panel.set_xlim(low, high * (1.5 if panel.get_xscale() == "log" else 1.1))
+    panel.set_xlim(low, high * (1.8 if panel.get_xscale() == "log" else 1.15))
 
 
 def main() -> None:

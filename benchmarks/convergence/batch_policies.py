@@ -80,9 +80,17 @@ def final_stage(args: argparse.Namespace, log: Log, task: str) -> None:
 
 def draw(results: Path) -> Figure:
     """Plot each task's time to the target by fixed batch size and policy, and the batch sizes."""
+    from matplotlib.ticker import LogLocator
+
     tasks = read_results(results / "batch_policies.json")["tasks"]
-    title = "Time to a common loss, 4 nodes x 1 rank at 1 Gbit/s (dotted: misses it)"
-    figure, panels = create_panels(2, len(tasks), (3.1 * len(tasks), 5.6), title)
+    title = "Batch size policies: 4 nodes, 1 Gbit/s links (dotted: misses the target on some seed)"
+    task_titles = {
+        "convex": "Noisy logistic regression",
+        "nonconvex": "MLP on synthetic data",
+        "fashion": "CNN on Fashion-MNIST",
+        "a9a": "Logistic regression on a9a",
+    }
+    figure, panels = create_panels(2, len(tasks), (2.5 * len(tasks), 5.6), title)
     kinds = {"AdaBatch": "C1", "DiveBatch": "C2", "AdaptDL": "C4", "goodput": BLUE}
     for column, (task, result) in enumerate(tasks.items()):
         above, below = panels[column], panels[len(tasks) + column]
@@ -92,7 +100,12 @@ def draw(results: Path) -> Figure:
             if m["family"] == "fixed" and all(m["reached"])
         }
         above.plot(
-            list(swept), [m["mean_s"] for m in swept.values()], "o-", color=BLACK, markersize=3
+            list(swept),
+            [m["mean_s"] for m in swept.values()],
+            "o-",
+            color=BLACK,
+            markersize=3,
+            label="fixed batch size",
         )
         for family, color in kinds.items():
             members = [m for m in result["methods"].values() if m["family"] == family]
@@ -107,13 +120,19 @@ def draw(results: Path) -> Figure:
             below.step(samples, sizes, where="post", color=color, label=family)
         above.set_xscale("log", base=2)
         above.set_yscale("log")
-        above.set_xlabel("fixed batch")
-        above.set_title(task)
+        above.set_xlabel("fixed batch size")
+        above.xaxis.set_major_formatter("{x:,.0f}")
+        above.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        above.yaxis.set_major_formatter("{x:g}")
+        above.yaxis.set_minor_formatter("")
+        above.set_title(task_titles[task], fontsize=10)
         below.set_yscale("log", base=2)
-        below.set_xlabel("thousands of samples")
-    panels[0].set_ylabel("seconds to the target")
-    panels[len(tasks)].set_ylabel("batch, seed 0")
-    panels[0].legend(fontsize=7, frameon=False)
+        below.yaxis.set_major_formatter("{x:,.0f}")
+        below.set_xlabel("samples (thousands)")
+    panels[0].set_ylabel("time to the target loss (s)")
+    panels[len(tasks)].set_ylabel("global batch size (seed 0)")
+    handles, names = panels[0].get_legend_handles_labels()
+    figure.legend(handles, names, loc="outside lower center", ncols=len(names), frameon=False)
     return figure
 
 

@@ -44,7 +44,7 @@ from benchmarks.convergence.ablation.cases import (
 from benchmarks.convergence.ablation.count import count_bytes, count_steps
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.virtual_cluster import start_cluster
-from benchmarks.figures import BLUE, RED, create_panels, draw_bars, read_results
+from benchmarks.figures import BLUE, RED, create_panels, draw_bars, format_rate, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -104,31 +104,44 @@ def draw(results: Path) -> Figure:
     record = read_results(results / "flagship.json")
     variants = record["variants"]
     curves = {name: result for name, result in variants.items() if result.get("curves")}
-    title = "configs/flagship.toml, and each of its axes switched off"
+    title = "Ablation of configs/flagship.toml on Fashion-MNIST"
+    labels = {
+        FLAGSHIP: "flagship.toml",
+        "every rank for itself": "top-k per rank, not per node",
+        "dense instead of top-k": "no top-k",
+        "the start batch, fixed": "fixed batch size 64",
+        "the best fixed batch": "fixed batch size 256",
+        "all off": "dense baseline",
+    }
     count = 2 if curves else 1
-    figure, panels = create_panels(1, count, (5.5 * count, 2.8), title)
+    figure, panels = create_panels(count, 1, (8, 3.0 * count), title)
     panels[0].set_xscale("log")
     panels[0].set_xlim(0.1, 100.0)
     sent = {name: [result["bytes_per_node"]["4 x 2"] / 1e6] for name, result in variants.items()}
-    draw_bars(panels[0], sent, "{:.2f}".format)
-    panels[0].set_xlabel("MB that a node sends per step, 4 nodes x 2 ranks")
+    draw_bars(panels[0], sent, "{:.2f}".format, labels=labels, highlight=FLAGSHIP)
+    panels[0].xaxis.set_major_formatter("{x:g}")
+    panels[0].set_xlabel("MB sent per node and step, on 4 nodes with 2 ranks each (log scale)")
     for index, (name, result) in enumerate(curves.items()):
         for seed, curve in enumerate(result["curves"]):
             panels[1].plot(
                 *zip(*curve, strict=True),
-                color=BLUE if index == 0 else f"C{index}",
+                color=(BLUE, "C1", "C2", "C4", "C9", "C7")[index],
                 linewidth=1.6 if index == 0 else 0.9,
-                label=name if seed == 0 else None,
+                label=labels.get(name, name) if seed == 0 else None,
             )
     if curves:
         target = Target.parse(record["target"]).value
-        panels[1].axhline(target, color=RED, linewidth=0.8)
+        panels[1].axhline(target, color=RED, linewidth=0.8, label="target")
         panels[1].set(xscale="log", ylim=(target - 0.1, target + 0.02))
+        panels[1].xaxis.set_major_formatter("{x:,.0f}")
+        panels[1].yaxis.set_major_formatter("{x:.0%}")
+        rate, uplink = (format_rate(record["network"][key]) for key in ("rate", "uplink"))
         panels[1].set_xlabel(
-            f"seconds, links of {record['network']['rate']}, {record['network']['uplink']} between"
+            "training time in seconds, on 4 nodes with 1 rank each (log scale)\n"
+            f"{rate} links, {uplink} between the switches; one line per seed"
         )
-        panels[1].set_ylabel("held-out accuracy")
-        panels[1].legend(fontsize=7, frameon=False)
+        panels[1].set_ylabel("validation accuracy")
+        panels[1].legend(fontsize=8, frameon=False, loc="center right", bbox_to_anchor=(-0.1, 0.5))
     return figure
 
 

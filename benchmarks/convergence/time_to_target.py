@@ -37,12 +37,12 @@ import argparse
 import dataclasses
 import json
 import math
+import re
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from benchmarks.convergence.peers import plan_commands, report
 from benchmarks.convergence.peers.job import Job
@@ -50,7 +50,7 @@ from benchmarks.convergence.peers.log import Log
 from benchmarks.convergence.peers.run_and_log import cluster_options, run_once
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS
-from benchmarks.figures import BLUE, RED, create_panels, read_results
+from benchmarks.figures import BLACK, BLUE, RED, create_panels, format_rate, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -116,7 +116,13 @@ def iter_jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
                     yield Job(args.task, system, lr, seed, ranks, per_node, args.steps)
 
 
-def draw(results: Path, record: str = "time_to_target.json") -> Figure:
+def chart_label(system: str) -> str:
+    """Return the legend's text for a system's name in the results."""
+    label = re.sub(r"every (\d+)", r"every \1 steps", system).replace(" %", "%")
+    return label.replace("PowerSGD-", "PowerSGD, rank ").replace(", dense below 1024", "")
+
+
+def draw(results: Path, record: str = "time_to_target.json", subject: str = "Top-k") -> Figure:
     """Plot the target metric against seconds and against MB sent per node, one line per seed."""
     groups, drawn = [], []
     for group in read_results(results / record)["groups"]:
@@ -125,19 +131,19 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
         if group["rate"] and shown:
             groups.append(group)
             drawn.append(shown)
-    title = "Whole trainings: steps of the unshaped run x the shaped step"
-    figure, panels = create_panels(len(groups), 2, (10, 3.6 * len(groups)), title, sharey="row")
+    title = f"{subject} and baselines (dashed) with SGD: one line per seed, target in red"
+    task_titles = {
+        "fashion": "CNN on Fashion-MNIST",
+        "gpt": "GPT",
+        "cifar": "ResNet-20 on CIFAR-10",
+    }
+    figure, panels = create_panels(len(groups), 2, (10, 2.5 * len(groups)), title, sharey="row")
     peers = dict.fromkeys(
         name for g in groups for name in g["systems"] if not name.startswith("hpctrain")
     )
-    colors = {name: f"C{1 + index % 9}" for index, name in enumerate(peers)}
-    times: dict[str, float] = {}
-    for shown in drawn:
-        for name in shown.keys() - peers.keys():
-            times[name] = min(times.get(name, np.inf), shown[name].get("time_s", np.inf))
-    fastest_first = sorted(times, key=lambda name: (times[name], name))
-    lines = ("-", "--", ":", "-.", (0, (6, 1)), (0, (1, 3)), (0, (4, 1, 1, 1, 1, 1)))
-    styles = dict(zip(fastest_first, lines, strict=False))
+    colors = dict(zip(peers, cycle(("C1", "C2", "C7", "C4", "C5", "C6", "C8", "C9"))))
+    ours = dict.fromkeys(name for shown in drawn for name in shown if name not in peers)
+    colors |= dict(zip(ours, cycle((BLUE, BLACK, "#6a1b9a", "#00897b", "#8d6e00", "#d81b9a"))))
     for number, (group, shown) in enumerate(zip(groups, drawn, strict=True)):
         row = panels[2 * number : 2 * number + 2]
         target = Target.parse(group["target"])
@@ -148,29 +154,34 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
                     panel.plot(
                         [point[0] * scale for point in curve],
                         [point[target.column] for point in curve],
-                        color=colors.get(name, BLUE),
-                        linewidth=0.9 if name in peers else 1.6,
-                        linestyle=styles.get(name, "-"),
-                        label=name if seed == 0 else None,
+                        color=colors[name],
+                        linewidth=1.1,
+                        linestyle="--" if name in peers else "-",
+                        label=chart_label(name) if seed == 0 else None,
                     )
-        for panel, label in zip(row, ("seconds", "MB sent per node"), strict=True):
+        for panel, label in zip(
+            row, ("computed training time (s)", "MB sent per node"), strict=True
+        ):
             panel.set_xscale("log")
             panel.set_xlabel(label)
+            panel.xaxis.set_major_formatter("{x:,g}")
+            panel.xaxis.set_minor_formatter("")
         if any("time_s" in result for result in shown.values()):
             for panel in row:
                 panel.axhline(target.value, color=RED, linewidth=0.8)
             # Zoom in on the last tenth of the way to the target.
             ends = (-0.06, 0.02) if target.measure == "accuracy" else (-0.17, 0.5)
             row[0].set_ylim(target.value + ends[0], target.value + ends[1])
-        row[0].set_ylabel(f"held-out {target.measure}")
-        row[0].set_title(f"{group['task']}, {group['place']}, {group['rate']}")
-        row[1].legend(fontsize=7, frameon=False, loc="lower right")
+        row[0].set_ylabel(f"validation {target.measure}")
+        place = f"{group['place']}, {format_rate(group['rate'])}"
+        row[0].set_title(f"{task_titles[group['task']]}\n{place}", loc="left", fontsize=10)
+        row[1].legend(fontsize=8, frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
     return figure
 
 
 def draw_replicas(results: Path) -> Figure:
     """Plot the time to target of the local SGD methods."""
-    return draw(results, "replicas.json")
+    return draw(results, "replicas.json", "Local SGD methods")
 
 
 def main() -> None:

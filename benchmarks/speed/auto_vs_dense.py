@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import BLUE, RED, create_panels, read_results
+from benchmarks.figures import BLUE, RED, create_panels, format_rate, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import build_exchange, make_parser, parse_result, write_results
 
@@ -151,17 +151,21 @@ def draw(results: Path) -> Figure:
     paths = sorted(results.glob("never_slower_*.json"))
     cells = [cell for path in paths for cell in read_results(path)["results"]]
     cells.sort(key=lambda cell: (["one host", "1gbit", "100mbit"].index(cell["rate"]), cell["n"]))
-    title = 'exchange.kind = "auto" over the faster dense exchange, 2 ranks'
+    title = 'exchange.kind = "auto" compared with the faster dense backend: SGD, 2 ranks'
     figure, (panel,) = create_panels(1, 1, (7, 0.3 * len(cells) + 1.4), title)
     panel.set_xscale("log")
     panel.set_xlim(0.01, 1.5)
     for place, cell in enumerate(cells[::-1]):
         panel.plot([cell["ratio"], cell["upper_95"]], [place] * 2, color=BLUE)
         panel.plot(cell["ratio"], place, "o", color=BLUE, markersize=4)
-    names = [f"{cell['rate']}, {cell['n']:,} entries" for cell in cells[::-1]]
+    names = [f"{format_rate(cell['rate'])}, {cell['n']:,} parameters" for cell in cells[::-1]]
     panel.set_yticks(range(len(cells)), names)
-    panel.axvline(1.05, color=RED, linewidth=1)
-    panel.set_xlabel("ratio of step times (dot) and its upper 95 % bound (end of the line)")
+    panel.axvline(1, color=RED, linewidth=1)
+    panel.xaxis.set_major_formatter("{x:g}")
+    panel.set_xlabel(
+        "step time relative to dense all-reduce (log scale; red line: equal)\n"
+        "A line to the right of a dot ends at the upper 95% confidence bound."
+    )
     return figure
 
 

@@ -12,7 +12,8 @@ is no model computation. A method with a period is timed for one round, and divi
                the arithmetic, and rather too little of it, because the copies suit the caches.
 
 Neither time includes MPI or TCP. On the break-even link, the bytes that a method saves against
-dense sums take as long as its one rank computes. The script prints the table of docs/benchmarks/scaling.md.
+dense sums take as long as its one rank computes. The script prints the table of
+docs/benchmarks/scaling.md.
 
     python -m benchmarks.speed.node_scaling [--nodes 4 16 64 256] [--write-page] [--out FILE.json]
 
@@ -67,6 +68,14 @@ RULES: dict[str, Qsparse | Average] = {
     "4-bit SlowMo rounds": Average(every=32, wire_dtype="int4", outer=SlowMo(momentum=0.6)),
 }
 METHODS = [*EXCHANGES, *RULES]
+LABELS = {
+    "dense": "Dense all-reduce",
+    "4-bit gradients": "4-bit gradients",
+    "top-k 1 %": "Top-k, 1%",
+    "sparse rounds": "SparseLoCo",
+    "4-bit SlowMo rounds": "4-bit SlowMo",
+}
+"""The page's row label for each method's name in the results."""
 PAGE = ROOT / "docs/benchmarks/scaling.md"
 _SHIFT, _SPARE = 4099, 1 << 21
 """Each rank and step reads its random numbers from one pool, at offsets `_SHIFT` apart."""
@@ -204,20 +213,22 @@ def measure(method: str, nodes: int, pool: Tensor) -> dict[str, float]:
 def format_table(results: dict[str, dict[int, dict[str, float]]], nodes: list[int]) -> str:
     """Return the Markdown table of the page."""
     parts: dict[str, Callable[[dict[str, float]], float]] = {
-        "bytes per parameter, 4.2 million parameters": lambda r: r["formula_bytes_large"] / LARGE,
-        "processor time in ms, 4.2 million parameters": lambda r: r["one_rank_ms"],
-        "processor time in ms, 0.26 million parameters": lambda r: r["threads_ms"],
-        "break-even link in Gbit/s": lambda r: r["break_even_gbit"],
+        "Bytes sent per parameter, 4.2 million parameters": lambda r: (
+            r["formula_bytes_large"] / LARGE
+        ),
+        "CPU time in ms, 4.2 million parameters": lambda r: r["one_rank_ms"],
+        "CPU time in ms, 0.26 million parameters": lambda r: r["threads_ms"],
+        "Break-even link rate in Gbit/s": lambda r: r["break_even_gbit"],
     }
-    lines = ["| per node and step |" + "".join(f" {count} nodes |" for count in nodes)]
+    lines = ["| Cost per node and step |" + "".join(f" {count} nodes |" for count in nodes)]
     lines.append("|---" * (len(nodes) + 1) + "|")
     for title, value in parts.items():
         lines.append(f"| **{title}** |" + " |" * len(nodes))
         for method, rows in results.items():
-            if method == "dense" and title.startswith("break-even"):
+            if method == "dense" and title.startswith("Break-even"):
                 continue
             cells = (f" {float(f'{value(rows[count]):.2g}'):g} |" for count in nodes)
-            lines.append(f"| {method} |" + "".join(cells))
+            lines.append(f"| {LABELS[method]} |" + "".join(cells))
     return "\n".join(lines) + "\n"
 
 
@@ -225,7 +236,9 @@ def main() -> None:
     """Measure all methods, check their bytes, and print and store the results."""
     parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
-    parser.add_argument("--write-page", action="store_true", help="update docs/benchmarks/scaling.md")
+    parser.add_argument(
+        "--write-page", action="store_true", help="update docs/benchmarks/scaling.md"
+    )
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -248,7 +261,7 @@ def main() -> None:
     if wrong:
         raise SystemExit(f"the counted bytes differ from the formula: {', '.join(wrong)}")
     if args.write_page:
-        PAGE.write_text(re.sub(r"\| per node and step \|(.+\n)+", table, PAGE.read_text()))
+        PAGE.write_text(re.sub(r"\| Cost per node and step \|(.+\n)+", table, PAGE.read_text()))
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.figures import create_panels, draw_bars, read_results
+from benchmarks.figures import create_panels, draw_bars, format_rate, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import (
     build_exchange,
@@ -153,17 +153,26 @@ def draw(results: Path) -> Figure:
     """Plot the time of one exchange at two link rates."""
     rates = ("1gbit", "100mbit")
     records = [read_results(results / f"sparse_exchange_{rate}.json") for rate in rates]
-    title = "Accumulate, exchange and apply: 4 nodes x 1 rank, 1e7 parameters, 1 % per node"
-    figure, panels = create_panels(1, len(records), (10, 3.0), title)
+    title = "One gradient exchange and update: 4 nodes, 10 million parameters, top-k density 1%"
+    labels = {
+        "dense, horovod": "dense all-reduce, Horovod",
+        "dense, mpi": "dense all-reduce, MPI",
+        "gather": "top-k, gather",
+        "owner": "top-k, owner",
+        "exclusive": "top-k, exclusive",
+        "exclusive, pairs of 8 bytes": "top-k, exclusive, 8-byte pairs",
+    }
+    figure, panels = create_panels(1, len(records), (9, 3.0), title, sharey=True)
     for panel, record in zip(panels, records, strict=True):
         panel.set_xscale("log")
         panel.set_xlim(10.0, 10_000.0)
         rounds = {
             name: [1e3 * run["seconds"] for run in runs] for name, runs in record["runs"].items()
         }
-        draw_bars(panel, rounds, "{:.0f}".format)
-        panel.set_xlabel("ms")
-        panel.set_title(f"{record['rate']} links", fontsize=10)
+        draw_bars(panel, rounds, "{:,.0f}".format, labels=labels, highlight="top-k")
+        panel.set_xlabel("time in ms (log scale)")
+        panel.xaxis.set_major_formatter("{x:,.0f}")
+        panel.set_title(f"{format_rate(record['rate'])} links", fontsize=10)
     return figure
 
 

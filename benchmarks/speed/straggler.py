@@ -122,14 +122,20 @@ def summarize_log(path: Path) -> dict[str, float]:
 def draw(results: Path) -> Figure:
     """Plot the step rate that the other ranks keep with a straggler, and their extra waiting."""
     record = read_results(results / "straggler.json")
-    title = f"One of 4 ranks computes {record['factor']:g} times longer; the others:"
+    title = f"Effect on the other ranks when one of 4 ranks is {record['factor']:g} times slower"
+    labels = {
+        "synchronous, dense": "dense all-reduce",
+        "Leader SGD, total steps": 'Leader SGD, unit = "total_steps"',
+    }
+    axis_labels = {
+        "kept": "step rate relative to a run without a straggler",
+        "waits": "added share of time outside the model",
+    }
     figure, panels = create_panels(1, 2, (9, 2.6), title, sharey=True)
-    for panel, key, label in zip(
-        panels, ("kept", "waits"), ("steps per second kept", "more of the time outside the model"),
-        strict=True,
-    ):  # fmt: skip
+    for panel, (key, label) in zip(panels, axis_labels.items(), strict=True):
         rounds = {name: result[key] for name, result in record["systems"].items()}
-        draw_bars(panel, rounds, "{:.1%}".format)
+        draw_bars(panel, rounds, "{:.1%}".format, labels=labels, highlight="")
+        panel.xaxis.set_major_formatter("{x:.0%}")
         panel.set_xlabel(label)
     return figure
 

@@ -135,7 +135,8 @@ def count_exact_selections(steps: int) -> dict[str, int]:
 def draw(results: Path) -> Figure:
     """Plot the time of accumulation and selection relative to an in-place addition."""
     seconds = read_results(results / "selection.json")["seconds"]
-    title = "Accumulate and select: time over an in-place r += g, one core"
+    title = "Error feedback and top-k selection on one CPU core (shorter is better)"
+    labels = {"DGC sample, torch": "sampled threshold (DGC)"}
     figure, panels = create_panels(2, len(seconds) // 2, (10, 4.6), title, sharex=True, sharey=True)
     columns = len(seconds) // 2
     for place, (case, timings) in enumerate(seconds.items()):
@@ -146,8 +147,10 @@ def draw(results: Path) -> Figure:
         panel.set_xlim(1.0, 120.0)
         floor = timings["r += g"]
         peers = {name: [s / floor] for name, s in timings.items() if name != "r += g"}
-        draw_bars(panel, peers, "{:.1f}".format)
-        panel.set_title(f"{n:.3g} entries, {density:.1%} kept", fontsize=10)
+        draw_bars(panel, peers, "{:.1f}".format, labels=labels)
+        panel.set_title(f"{n / 1e6:g} million elements, top {density:.1%}", fontsize=10)
+        panel.xaxis.set_major_formatter("{x:g}")
+    figure.supxlabel("time relative to one in-place vector addition (log scale)", fontsize=9)
     return figure
 
 

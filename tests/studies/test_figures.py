@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -14,9 +15,16 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.parametrize("name", FIGURES)
-def test_a_figure_is_drawn_from_its_records_and_shown(name, tmp_path):
+def test_a_figure_is_drawn_from_its_records_and_embedded(name, tmp_path):
     save_figure(name, tmp_path / "figure.svg")
     assert "<svg" in (tmp_path / "figure.svg").read_text()
     assert (ROOT / "docs" / "figures" / f"{name}.svg").exists()
     pages = [page.read_text() for page in (ROOT / "docs").rglob("*.md")]
-    assert any(f"figures/{name}.svg)" in page for page in pages)
+    embedded = rf"!\[[^\]]+\]\([./]*figures/{name}\.svg\)"
+    assert any(re.search(embedded, page) for page in pages)
+
+
+@pytest.mark.parametrize("name", FIGURES)
+def test_a_figure_has_a_white_background_for_dark_pages(name):
+    svg = (ROOT / "docs" / "figures" / f"{name}.svg").read_text()
+    assert re.search(r'<g id="patch_1">\s*<path d="[^"]*" style="fill: #ffffff"/>', svg)

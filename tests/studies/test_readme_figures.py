@@ -1,14 +1,19 @@
-"""The README's slow-network table matches the stored results, with one optimizer throughout."""
+"""The tables and the chart on slow networks match the stored results, all with one optimizer."""
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks.convergence.peers.job import Job
+from benchmarks.convergence.peers.slow_links_chart import LABELS, RATES, times_to_loss
 from benchmarks.convergence.peers.tasks import SYSTEMS
+from benchmarks.speed import node_scaling
 from hpctrain.config.loader import load_config, load_config_from_dict
 from tests.cluster.cluster import ROOT
 
@@ -19,6 +24,7 @@ COLUMNS = (
     "DDP float16, buckets of 1 MiB",
     "DDP PowerSGD-4, dense for 200 steps",
 )
+PAGE = ROOT / "docs/benchmarks/slow-networks.md"
 
 
 def test_the_benchmark_trains_what_gpt_sparse_configures():
@@ -29,19 +35,38 @@ def test_the_benchmark_trains_what_gpt_sparse_configures():
         assert getattr(measured, section) == getattr(example, section)
 
 
-def test_the_times_are_those_that_the_documented_command_prints():
-    assert not any("optimiser" in SYSTEMS[name].tables for name in COLUMNS)
-    page = (ROOT / "docs/benchmarks/slow-networks.md").read_text()
+@pytest.fixture(scope="module")
+def times():
+    """Each system's times by link, as the documented command prints them."""
+    page = PAGE.read_text()
     (command,) = re.findall(
-        r"^python (-m benchmarks.convergence.time_to_target compare .*)", page, re.M
+        r"^python (-m benchmarks.convergence.time_to_target compare .*gpt-small .*)", page, re.M
     )
     printed = subprocess.check_output([sys.executable, *shlex.split(command)], cwd=ROOT, text=True)
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines()]
-    times = {row[0]: [cell.split(" s")[0] for cell in row[6::2]] for row in rows if row}
-    readme = (ROOT / "README.md").read_text()
+    return {row[0]: [cell.split(" s")[0] for cell in row[6::2]] for row in rows if row}
+
+
+def test_the_times_are_those_that_the_documented_command_prints(times):
+    assert not any("optimiser" in SYSTEMS[name].tables for name in (*COLUMNS, *LABELS))
+    page, readme = PAGE.read_text(), (ROOT / "README.md").read_text()
     for link, rate in enumerate((27, 270, 670)):
         cells = [times[name][link] for name in COLUMNS]
         ours, _, *baselines = (float(cell.replace(",", "")) for cell in cells)
         row = f"| {rate} Mbit/s | {' s | '.join(cells)} s | {min(baselines) / ours:.1f}"
         assert row in readme
         assert all(f"| {cell} s (" in page for cell in cells)
+
+
+def test_the_chart_shows_the_times_that_the_documented_command_prints(times):
+    printed = [times[name][link] for link in range(len(RATES)) for name in reversed(LABELS)]
+    computed = times_to_loss(ROOT / "benchmarks/results")
+    assert [f"{computed[r][name]:,.0f}" for r in RATES for name in reversed(LABELS)] == printed
+    chart = (ROOT / "docs/figures/slow_links.svg").read_text()
+    assert re.findall(r">([\d,]+) s</text>", chart) == printed
+
+
+def test_the_scaling_table_is_that_of_the_stored_results():
+    stored = json.loads((ROOT / "benchmarks/results/node_scaling.json").read_text())["methods"]
+    results = {name: {int(n): row for n, row in rows.items()} for name, rows in stored.items()}
+    assert node_scaling.format_table(results, node_scaling.NODES) in node_scaling.PAGE.read_text()
