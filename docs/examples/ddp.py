@@ -1,6 +1,6 @@
-"""The script of README.md: a classifier trained with DDP on CPUs, with checkpoint and resume.
+"""Train a classifier with DDP on CPUs, with checkpoints and automatic resume.
 
-The data are generated, so the script needs no download and no further package.
+The script generates its data, so it needs no download and no additional package.
 
     mpirun -n 2 hpctrain run --ddp ddp.py
 """

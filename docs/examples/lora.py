@@ -1,4 +1,4 @@
-"""LoRA with peft: a frozen network, and low-rank additions to its layers that are trained."""
+"""LoRA with peft: freeze a network, and train low-rank adapters for its layers."""
 
 import peft
 import torch

@@ -1,4 +1,7 @@
-"""A custom sync method, batch size policy and regularizer (docs/development/add-a-method.md)."""
+"""Examples of a custom synchronization method, batch size policy and regularizer.
+
+See docs/development/add-a-method.md.
+"""
 
 from pydantic import Field
 
@@ -11,7 +14,7 @@ from hpctrain.sync.rule import PeriodicRule
 
 
 class Halfway(RuleTable):
-    """Every replica goes part of the way to the average."""
+    """Move each replica's parameters part of the way toward the average of all replicas."""
 
     part: float = Field(default=0.5, gt=0, le=1)
 
@@ -25,7 +28,7 @@ class HalfwayRule(PeriodicRule):
         self._part = table.part
 
     def meet(self, at, vector_N):
-        """Change the vector in place; the replicas talk by `self.members`."""
+        """Update the parameter vector in place. Replicas communicate through `self.members`."""
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
         vector_N.lerp_(mean_N, self._part)
@@ -33,7 +36,7 @@ class HalfwayRule(PeriodicRule):
 
 
 class Doubling(AdaptiveTable):
-    """Twice the batch every so many epochs, within batch_min and batch_max."""
+    """Double the batch size every `epochs` epochs, within `batch_min` and `batch_max`."""
 
     epochs: float = Field(default=5, gt=0)
 
@@ -53,11 +56,11 @@ class DoublingPolicy:
         return State()
 
     def load_state(self, state):
-        """Nothing is remembered."""
+        """Do nothing, because this policy has no state to restore."""
 
 
 class Lasso(RegulariserTable):
-    """Moves all parameters to zero, by the same amount."""
+    """L1 regularization: push every parameter toward zero with the same strength."""
 
     strength: float = Field(default=1e-4, gt=0)
 

@@ -1,4 +1,4 @@
-"""Fine-tuning a transformer: the head first, then everything, with a step size for each."""
+"""Fine-tune a transformer: first the head, then also the body with a lower learning rate."""
 
 import torch
 from sklearn.datasets import load_digits

@@ -1,4 +1,4 @@
-"""A generative adversarial network: two models, two optimisers, three backward passes a step."""
+"""Train a GAN with two models, two optimizers and three backward passes per step."""
 
 import torch
 from torch import nn
@@ -22,7 +22,7 @@ of_generator = torch.optim.Adam(generator.parameters(), lr=2e-3, betas=(0.5, 0.9
 of_critic = torch.optim.Adam(critic.parameters(), lr=2e-3, betas=(0.5, 0.999))
 sync = hpctrain.attach(generator, of_generator), hpctrain.attach(critic, of_critic)  # +
 loader = hpctrain.share(loader)  # +
-sync[0].track(loader=loader)  # + saves and goes on
+sync[0].track(loader=loader)  # + saves checkpoints and resumes
 says = nn.BCEWithLogitsLoss()
 
 for _epoch in sync[0].epochs(4):  # was: range(4)

@@ -1,4 +1,4 @@
-"""Image classification: a small network with batch normalisation, on handwritten digits."""
+"""Classify handwritten digits with a small convolutional network and batch normalization."""
 
 import torch
 from sklearn.datasets import load_digits
@@ -24,7 +24,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_dec
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=4)
 sync = hpctrain.attach(model, optimizer, sync_batchnorm=True)  # +
 loader = hpctrain.share(loader)  # +
-sync.track(loader=loader, schedule=schedule)  # + saves and goes on
+sync.track(loader=loader, schedule=schedule)  # + saves checkpoints and resumes
 
 for _epoch in sync.epochs(4):  # was: range(4)
     for inputs, targets in loader:

@@ -1,4 +1,4 @@
-"""A recurrent language model, letter by letter, on the names of Python's own modules."""
+"""Train a character-level LSTM language model on the names of Python's standard modules."""
 
 import sys
 
@@ -23,7 +23,7 @@ class Model(nn.Module):
         self.embed = nn.Embedding(len(letters), 24)
         self.rnn = nn.LSTM(24, 24, batch_first=True)
         self.head = nn.Linear(24, len(letters), bias=False)
-        self.head.weight = self.embed.weight  # tied
+        self.head.weight = self.embed.weight  # weight tying
 
     def forward(self, codes):
         return self.head(self.rnn(self.embed(codes))[0])
@@ -33,7 +33,7 @@ model = Model()
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 sync = hpctrain.attach(model, optimizer)  # +
 loader = hpctrain.share(loader)  # +
-sync.track(loader=loader)  # + saves and goes on
+sync.track(loader=loader)  # + saves checkpoints and resumes
 
 for _epoch in sync.epochs(4):  # was: range(4)
     for inputs, targets in loader:

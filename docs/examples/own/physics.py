@@ -1,4 +1,4 @@
-"""A physics-informed network: u'' = -sin(x) with u(0) = u(pi) = 0."""
+"""Train a physics-informed neural network to solve u'' = -sin(x) with u(0) = u(pi) = 0."""
 
 import math
 
@@ -16,7 +16,7 @@ model = nn.Sequential(nn.Linear(1, 24), nn.Tanh(), nn.Linear(24, 24), nn.Tanh(),
 optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
 sync = hpctrain.attach(model, optimizer)  # +
 loader = hpctrain.share(loader)  # +
-sync.track(loader=loader)  # + saves and goes on
+sync.track(loader=loader)  # + saves checkpoints and resumes
 
 for _epoch in sync.epochs(4):  # was: range(4)
     for (x,) in loader:
