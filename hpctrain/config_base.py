@@ -76,7 +76,9 @@ class Train(Table):
     """The [train] section: run length, device, numeric precision and model compilation."""
 
     epochs: float | None = Field(default=None, gt=0)
-    """Number of epochs to train; fractions are allowed. Or give samples, steps or a budget."""
+    """Number of epochs to train; fractions are allowed. Alternatively, set `samples`, `steps` or
+    `budget`.
+    """
     samples: int | None = Field(default=None, ge=1)
     """Number of training samples to process, over all ranks."""
     steps: int | None = Field(default=None, ge=1)
@@ -87,24 +89,29 @@ class Train(Table):
     (docs/guides/slurm-and-pbs.md).
     """
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto uses one GPU per rank if there are GPUs, else the CPU."""
+    """The device to train on. "auto" uses one GPU per rank if there are GPUs, and the CPU
+    otherwise.
+    """
     share_gpus: bool = False
-    """Let ranks share a GPU if a node has fewer GPUs than ranks. Slower; meant for testing."""
+    """Let ranks share a GPU if a node has fewer GPUs than ranks. Sharing is slower and is meant for
+    testing.
+    """
     dtype: Literal["float32", "float64"] = "float32"
     """Data type of parameters, gradients and optimizer state."""
     precision: Literal["float32", "tf32", "bfloat16"] = "float32"
     """Mixed precision for float32 parameters on a GPU. tf32 rounds the inputs of matrix products to
     10 bits; bfloat16 runs forward and backward in bfloat16 where that is safe, and the rest in
-    tf32. Both are several times faster. A CPU gains from bfloat16 if it has hardware support.
+    tf32. A CPU benefits from bfloat16 only if it has hardware support for that format.
     """
     compile: bool = False
     """Compile each layer of the model with torch.compile; the first steps take longer."""
     recompute: bool = False
     """Activation checkpointing: keep only each layer's input and recompute the rest in the backward
-    pass. Takes a third more time, and much less memory for deep models.
+    pass. Recomputing costs one more forward pass, and saves much memory in deep models.
     """
     deterministic: bool = False
-    """Use only deterministic kernels. Slower, but needed on a GPU for a bitwise identical resume.
+    """Use only deterministic kernels. These kernels are slower, but a GPU needs them for a bitwise
+    identical resume.
     """
     average: float = Field(default=0.0, ge=0, lt=1)
     """Maximum decay of an exponential moving average (EMA) of the weights, such as 0.999; 0 = off.
@@ -148,14 +155,16 @@ class Evaluate(Table):
     """
 
     every_epochs: float = Field(default=1.0, ge=0)
-    """Evaluate every this many epochs; 0 = only by steps and at the end."""
+    """Evaluate every this many epochs; with 0, evaluation runs only at `every_steps` and at the end
+    of the run.
+    """
     every_steps: int | None = Field(default=None, ge=1)
     """Also evaluate every this many steps."""
     batch: int = Field(default=250, ge=1)
-    """Samples per forward pass and rank."""
+    """Number of validation samples per forward pass on each rank."""
     replicas: Literal["never", "end", "always"] = "end"
-    """Selects when each replica is evaluated in addition to their average ([[sync]] rules). Every
-    replica processes the whole validation set.
+    """With a [[sync]] section, when to evaluate each replica separately, in addition to the
+    averaged model. Every replica processes the whole validation set.
     """
     metrics: str = Field(default="", pattern=f"{IMPORT_PATH_RE}|^$")
     """A custom metrics function, as "package.module:function". It receives all outputs and targets
@@ -183,9 +192,11 @@ class WatchdogConfig(Table):
     heartbeat_s: DurationS = Field(default=5.0, gt=0)
     """Interval at which each rank reports its progress to rank 0."""
     warn_s: DurationS = Field(default=60.0, gt=0)
-    """Name the waiting and the missing ranks once the run has hung for this long."""
+    """When the run has hung for this many seconds, print a warning that names the waiting ranks and
+    the missing ranks.
+    """
     abort_s: DurationS = Field(default=1800.0, ge=0)
-    """Abort all ranks (exit code 70) once the run has hung for this long; 0 = never."""
+    """Abort all ranks (exit code 70) when the run has hung for this many seconds; 0 = never."""
 
     @model_validator(mode="after")
     def _check_timeout_order(self) -> WatchdogConfig:

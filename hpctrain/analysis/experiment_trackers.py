@@ -197,7 +197,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     Raises:
         UsageError: The folder has no metrics.jsonl.
         DataError: published.json is corrupt.
-        NewerFormat: A newer hpctrain wrote it.
+        NewerFormatError: A newer hpctrain wrote it.
         BackendError: The tracker rejects the upload or does not respond.
         WriteError: published.json cannot be written.
     """

@@ -29,7 +29,7 @@ class BatchTable(KindConfig):
     """Base class of the `[batch]` configuration sections, with the keys of all policies."""
 
     batch_global: int = Field(default=128, ge=1)
-    """Initial global batch size: samples per step over all ranks. The last step of an epoch takes
+    """Initial global batch size: samples per step over all ranks. The last step of an epoch uses
     the remaining samples.
     """
     micro_batch: int | None = Field(default=None, ge=1)
@@ -39,15 +39,16 @@ class BatchTable(KindConfig):
     batch is one micro-batch; with an adaptive policy the limit is the initial local batch size.
     """
     measure: Literal["auto", "on", "off"] = "auto"
-    """Controls measuring the gradient noise. "auto": measure if it costs no extra message or pass,
-    or if the policy needs it; measure less often if that takes over 1 % of the time. "on": always
-    measure and never skip steps to save time, so that decisions based only on noise are the same in
-    every run.
+    """When to measure the gradient noise. "auto" measures if the policy needs the noise, or if
+    measuring needs no extra communication and no extra backward pass. "auto" also measures less
+    often if measuring takes more than 1 % of the time. "on" always measures and never skips steps
+    to save time, so that decisions based only on noise are the same in every run.
     """
     # Not in the repr, whose hash tells a resumed run whether its settings have changed.
     metric: Literal["euclidean", "optimizer"] = Field(default="euclidean", repr=False)
     """The norm in which the gradient noise is measured. "optimizer" divides each element of the
-    gradient by Adam's denominator first, and a matrix of Muon by a scale from its momentum.
+    gradient by Adam's denominator first, and divides the gradient of a matrix that Muon updates by
+    a scale derived from its momentum.
     """
     check_every: int = Field(default=10, ge=1)
     """Number of steps between two batch size decisions that use measurements."""
@@ -334,11 +335,12 @@ class DiveBatch(AdaptiveTable):
     """Target batch size as a fraction of n * Delta, the dataset size times the gradient diversity.
     """
     resize_every: int = Field(default=20, ge=1)
-    """Number of epochs between two batch size changes; diversity is measured in the last of them.
+    """Number of epochs between two batch size changes; the gradient diversity is measured in the
+    last epoch before each change.
     """
     estimator: Literal["epoch", "oracle"] = "epoch"
-    """Measure the diversity during the epoch (biased), or over the full training set at its end
-    (exact).
+    """"epoch" estimates the gradient diversity during the epoch, which is biased. "oracle" computes
+    the exact value over the full training set at the end of the epoch.
     """
     rescale_lr: bool = False
     """Scale the learning rate in proportion to the batch size; requires [lr] kind = "none"."""
@@ -386,7 +388,9 @@ class NormTest(AdaptiveTable):
     eta: float = Field(default=0.5, gt=0.0, lt=1.0)
     """Maximum ratio of the noise in a step's gradient to that gradient's norm."""
     variant: Literal["average", "ddp"] = "average"
-    """Use running averages, or only the last step's per-rank and per-micro-batch gradients."""
+    """The input of the norm test. "average" uses running averages over steps. "ddp" uses only the
+    per-rank and per-micro-batch gradients of the last step.
+    """
     may_shrink: bool = False
     """Also reduce the batch size when the test allows a smaller one."""
 
@@ -430,23 +434,24 @@ class Cosine(AdaptiveTable):
 
 
 class Goodput(AdaptiveTable):
-    """Configuration of the goodput-maximizing batch size policy: [batch] kind = "goodput"."""
+    """Configuration of a batch size that maximizes goodput (Pollux): [batch] kind = "goodput"."""
 
     kind: Literal["goodput"] = "goodput"
     """Choose the batch size with the most training progress per second (goodput)."""
     check_every: int = Field(default=5, ge=1)
     """Number of steps between two batch size decisions."""
     efficiency_floor: float = Field(default=0.1, gt=0.0, lt=1.0)
-    """Minimum statistical efficiency: progress per sample relative to batch size 1. 0.5 is the
-    critical batch size, at which training needs twice the minimum number of samples.
+    """Minimum statistical efficiency: progress per sample relative to batch size 1. An efficiency
+    of 0.5 corresponds to the critical batch size, at which training needs twice the minimum number
+    of samples.
     """
     min_gain: float = Field(default=0.05, ge=0.0)
     """Relative gain in goodput that a change of the batch size must exceed."""
     cool_down_steps: int = Field(default=5, ge=0)
     """Number of steps after a change during which the batch size is not changed again."""
     noise_scale_factor: float = Field(default=1.0, gt=0.0)
-    """Ratio of the critical batch size to the measured noise scale, as `hpctrain calibrate` finds
-    it.
+    """Ratio of the critical batch size to the measured noise scale, as measured by `hpctrain
+    calibrate`.
     """
 
     @property

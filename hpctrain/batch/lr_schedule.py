@@ -105,19 +105,21 @@ class LrConfig(Table):
     base: float = Field(gt=0.0)
     """Peak learning rate, at a batch size of `reference_batch`."""
     reference_batch: int | None = Field(default=None, ge=1)
-    """Batch size for which `base` was tuned: batch_global, or with [[sync]] one replica's part of
-    it. Required by all kinds but "none".
+    """Batch size for which `base` was tuned: a global batch size, or the batch size of one replica
+    if the run has a [[sync]] section. Required for every `kind` except "none".
     """
     critical_batch: float | None = Field(default=None, gt=0.0)
-    """Critical batch size (and delay) for kind = "stich", beyond which a larger one gains nothing.
+    """Critical batch size (and delay) for kind = "stich", beyond which a larger batch gives no
+    further speedup.
     """
     schedule: (
         Literal["constant", "cosine", "onecycle", "wsd", "step"]
         | Annotated[str, Field(pattern=IMPORT_PATH_RE)]
     ) = "constant"
-    """Learning rate decay after warm-up: none, along a cosine, only at the end of the run, or at
-    `milestones`. Or a custom function as "package.module:function", which receives the completed
-    and the total epochs and returns a factor.
+    """Learning rate schedule after the warm-up. "constant" has no decay, "cosine" decays along a
+    cosine, "onecycle" rises and then decays along a cosine, "wsd" decays only at the end of the
+    run, and "step" decays at `milestones`. A custom schedule is given as "package.module:function".
+    The function receives the completed and the total epochs and returns a factor.
     """
     warmup_epochs: float = Field(default=0.0, ge=0.0)
     """Length of the linear learning rate warm-up, in epochs."""

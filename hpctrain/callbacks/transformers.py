@@ -60,8 +60,24 @@ def track(
 ) -> str | None:
     """Add checkpointing, graceful stop, resume and metrics to a Hugging Face Trainer. Collective.
 
-    Call it before `trainer.train`; see help(hpctrain.track) for the other arguments. `batch` is
-    refused, because the Trainer fixes its number of steps at the start.
+    Call this function before `trainer.train`. The keyword arguments have the same meaning as in
+    `hpctrain.track`.
+
+    Args:
+        trainer: The `transformers.Trainer`.
+        exchange: A gradient exchange method from `hpctrain.exchange`, in place of DDP's all-reduce.
+        sync: Synchronization methods from `hpctrain.sync`, innermost scope first.
+        groups: The groups of ranks for methods with `scope="group"`.
+        diversity: Whether to measure and log the gradient diversity, and in which metric.
+        batch: Must be None. A batch size policy is not supported, because the Trainer fixes the
+            number of steps when training starts.
+        out: The run folder. `hpctrain run --out` and `hpctrain submit` override this argument.
+        every: Time between two checkpoints, such as 600 (seconds) or "10m".
+        keep: Number of checkpoints to keep.
+        walltime: Checkpoint and stop before this much time has passed, such as "4h".
+        abort_s: Abort all ranks with exit code 71 after this long without a step.
+        ignore_warnings: Categories of resume warnings to suppress, or True for all.
+        comm: The hpctrain communicator of the participating ranks. The default is all ranks.
 
     Returns:
         The value to pass as `trainer.train(resume_from_checkpoint=...)`.

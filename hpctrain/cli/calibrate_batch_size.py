@@ -15,26 +15,37 @@ from hpctrain.launch.submit_options import MAX_COUNT
 def calibrate(
     checkpoint: Checkpoint,
     most: Annotated[
-        int, typer.Option(metavar="16", max=MAX_COUNT, help="Largest multiple of the run's batch.")
+        int,
+        typer.Option(
+            metavar="16", max=MAX_COUNT, help="Largest multiple of the run's batch size to test."
+        ),
     ] = 16,
     samples: Annotated[
         int | None,
-        typer.Option(help="Samples per trial. Default: half an epoch, at least 8 largest batches."),
+        typer.Option(
+            help="Samples per trial. Default: half an epoch, but at least 8 batches of the "
+            "largest size."
+        ),
     ] = None,
     lr: Annotated[
         Literal["linear", "sqrt", "adascale", "none"] | None,
         typer.Option(help="Learning rate scaling rule. Default: linear for sgd, sqrt for adamw."),
     ] = None,
     tolerance: Annotated[
-        str, typer.Option(metavar="0.01|1%", help="How much higher a larger batch's loss may be.")
+        str,
+        typer.Option(
+            metavar="0.01|1%",
+            help="Allowed increase of the loss at a larger batch size, absolute or in percent.",
+        ),
     ] = "0.01",
     set_: SetOption = None,
 ) -> None:
     """Find the critical batch size of a run.
 
-    Starting from a checkpoint, it trains on the same samples with 1, 2, 4, ... times the run's
-    batch size. The critical batch size is the largest whose loss stays within the tolerance. It
-    writes calibration.json into the run folder and changes nothing else there.
+    Starting from a checkpoint, the command trains on the same samples with 1, 2, 4, ... times the
+    run's batch size. The critical batch size is the largest batch size whose loss stays within the
+    tolerance. The command writes calibration.json into the run folder and changes nothing else
+    there.
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """

@@ -26,8 +26,8 @@ def check(
 ) -> None:
     """Validate a configuration without MPI or a GPU.
 
-    It also warns if the data files are missing on this machine, and parses tabular data files of up
-    to 32 MiB.
+    The command also warns if the data files are missing on this machine, and parses tabular data
+    files of up to 32 MiB.
     """
     from hpctrain.config.loader import load_config
 

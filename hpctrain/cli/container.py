@@ -28,7 +28,10 @@ class MpiFamily(str, Enum):
 _contents = partial(typer.Option, rich_help_panel="Image contents")
 _launch = partial(typer.Option, rich_help_panel="Launching ranks")
 Program = Annotated[
-    str | None, typer.Option(metavar="PATH", help="apptainer or singularity. Default: on PATH.")
+    str | None,
+    typer.Option(
+        metavar="PATH", help="The apptainer or singularity executable. Default: found on PATH."
+    ),
 ]
 Bind = Annotated[
     list[str] | None, typer.Option(metavar="SRC[:DST[:OPTS]]", help="Bind mount; repeatable.")
@@ -48,9 +51,15 @@ def build(
     mpi: Annotated[
         MpiFamily, _contents(help="MPI family; must match the host's launcher.")
     ] = MpiFamily.openmpi,
-    cuda: Annotated[bool, _contents("--cuda", help="For NVIDIA GPUs: Horovod with NCCL.")] = False,
+    cuda: Annotated[
+        bool,
+        _contents("--cuda", help="Build an image for NVIDIA GPUs, in which Horovod uses NCCL."),
+    ] = False,
     requirements: Annotated[
-        Path | None, _contents(metavar="FILE", help="A pip requirements file of more packages.")
+        Path | None,
+        _contents(
+            metavar="FILE", help="A pip requirements file with additional packages to install."
+        ),
     ] = None,
     build_arg: Annotated[
         list[str] | None, _contents(metavar="NAME=VALUE", help="Argument of the definition file.")
@@ -95,7 +104,9 @@ def run(
     image: Image,
     arguments: Annotated[
         list[str] | None,
-        typer.Argument(metavar="-- ARGUMENTS", help="Arguments of hpctrain: -- train my.toml ..."),
+        typer.Argument(
+            metavar="-- ARGUMENTS", help="Arguments for hpctrain, such as `-- train my.toml`."
+        ),
     ] = None,
     ranks: Annotated[int | None, _launch(min=1, help="Number of ranks to start.")] = None,
     launcher: Annotated[

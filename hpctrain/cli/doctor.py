@@ -12,18 +12,25 @@ from hpctrain.cli.console_output import make_rich_console, print_escaped, unmute
 
 
 def doctor(
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Parent of run folders.")] = Path("runs"),
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", help="The folder that will contain the run folders.")
+    ] = Path("runs"),
     json_: Json = False,
     mpi: Annotated[
-        bool, typer.Option("--mpi", help="Start MPI under an unknown launcher.")
+        bool, typer.Option("--mpi", help="Initialize MPI even if the launcher is not recognized.")
     ] = False,
-    limit: Annotated[str, typer.Option(metavar="2m", help="Timeout; then exit with 69.")] = "2m",
+    limit: Annotated[
+        str,
+        typer.Option(
+            metavar="2m", help="Time limit for the checks, after which the exit code is 69."
+        ),
+    ] = "2m",
 ) -> None:
     """Check this machine or job for problems, and suggest fixes.
 
-    It prints one line per finding, with its remedy, and exits with 0, or with 69 if a run would
-    fail. Run it alone on a login node, or under a launcher. docs/guides/doctor.md describes the
-    JSON output.
+    The command prints one line per finding, with a suggested fix. The exit code is 69 if a run
+    would fail, and 0 otherwise. Run the command as a single process on a login node, or under an
+    MPI launcher. docs/guides/doctor.md describes the JSON output.
 
     Example: mpirun -n 4 hpctrain doctor
     """

@@ -17,10 +17,17 @@ from hpctrain.units import format_bytes
 def data(
     name: Annotated[
         str | None,
-        typer.Argument(metavar="NAME", help="A data set or an example. Default: list data sets."),
+        typer.Argument(
+            metavar="NAME",
+            help="Name of a data set or of an example. Without NAME, the data sets are listed.",
+        ),
     ] = None,
     root: Annotated[
-        str, typer.Option(metavar="DIR", help="Data folder. Default: $HPCTRAIN_DATA, else ./")
+        str,
+        typer.Option(
+            metavar="DIR",
+            help="Data folder. Default: $HPCTRAIN_DATA, or else the working directory.",
+        ),
     ] = "",
     mirror: Annotated[
         str | None,
@@ -33,8 +40,8 @@ def data(
 ) -> None:
     """Download the data set of an example.
 
-    Run it on a login node. Every file is verified by its checksum, and one that is already there
-    is not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
+    Run this command on a login node. Every file is verified by its checksum. Files that already
+    exist are not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
     """
     from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
     from hpctrain.data.download import download, find_verified_download, resolve_download_url

@@ -15,7 +15,11 @@ from hpctrain.launch.submit_options import MAX_COUNT
 def diversity(
     config: Annotated[
         Path | None,
-        typer.Argument(metavar="CONFIG.toml", help="Default: the run's, else the built-in one."),
+        typer.Argument(
+            metavar="CONFIG.toml",
+            help="Configuration file. Default: the configuration of --checkpoint, or else the "
+            "built-in digits run.",
+        ),
     ] = None,
     checkpoint: Annotated[
         Path | None,
@@ -30,18 +34,24 @@ def diversity(
     erank: Annotated[
         int,
         typer.Option(
-            metavar="N", min=0, max=MAX_COUNT, help="Gradients for the effective rank; 0: skip it."
+            metavar="N",
+            min=0,
+            max=MAX_COUNT,
+            help="Number of gradients from which the effective rank is computed; 0 skips it.",
         ),
     ] = 256,
-    layers: Annotated[bool, typer.Option("--layers", help="Add a row per parameter.")] = False,
+    layers: Annotated[
+        bool, typer.Option("--layers", help="Also print a row for each parameter tensor.")
+    ] = False,
     json_: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Also write all results there.")
+        Path | None,
+        typer.Option("--json", metavar="FILE", help="Also write all results to this JSON file."),
     ] = None,
 ) -> None:
     """Measure gradient diversity (noise scale) on the training set.
 
-    It computes per-sample gradients, which costs as much as several epochs; the ranks share the
-    work. Nothing is trained.
+    The command computes per-sample gradients, which costs as much as several epochs of training.
+    The ranks share the work. The model is not updated.
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """

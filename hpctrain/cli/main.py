@@ -110,19 +110,23 @@ def train(
         str,
         typer.Option(
             metavar="auto|DIR|never",
-            help="auto: resume the newest unfinished run (or --out), else start a new one; DIR: "
-            "resume that run; never: start a new run.",
+            help="With auto, resume the newest unfinished run (or the run in --out), and start a "
+            "new run if there is none. With DIR, resume the run in that folder. With "
+            "never, start a new run.",
         ),
     ] = "never",
     walltime: Walltime = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Build everything, run one batch, write no files.")
+        bool,
+        typer.Option(
+            "--dry-run", help="Set up the run and process one batch, without writing any files."
+        ),
     ] = False,
 ) -> None:
     """Train the model that a configuration file describes.
 
-    Start it under an MPI launcher. A run that is resumed without CONFIG.toml uses the configuration
-    it was started with.
+    Start this command under an MPI launcher. A run that is resumed without CONFIG.toml uses the
+    configuration it was started with.
 
     Example: mpirun -n 4 hpctrain train my.toml --out runs/a
     """
@@ -151,7 +155,7 @@ def status(
 ) -> None:
     """Show the state of a run, or list all runs.
 
-    Without RUN it lists the runs in runs/, the newest first.
+    Without RUN, the command lists the runs in runs/, newest first.
     """
     from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
@@ -164,7 +168,7 @@ def status(
 def stop(run: RunArgument) -> None:
     """Make a run write a checkpoint and exit.
 
-    The run exits with code 75. This works from any machine that can see the run folder.
+    The run exits with code 75. The command works from any machine that can see the run folder.
     """
     from hpctrain.launch import job_monitor
 
@@ -189,8 +193,8 @@ def export(
         Path | None,
         typer.Argument(
             metavar="FILE",
-            help="Default: model.safetensors in the run folder. For a Hugging Face model also a "
-            "folder, which from_pretrained then loads.",
+            help="Output file. For a Hugging Face model you can instead name a folder, which "
+            "from_pretrained then loads. Default: model.safetensors in the run folder.",
         ),
     ] = None,
 ) -> None:

@@ -27,11 +27,18 @@ def plan(
     ranks_per_node: Annotated[
         int | None,
         _cluster(
-            min=1, max=MAX_PLANNED_RANKS, help="Ranks per node. Default: as many as run here."
+            min=1,
+            max=MAX_PLANNED_RANKS,
+            help="Ranks per node. Default: the number of ranks running on this node.",
         ),
     ] = None,
     link: Annotated[
-        str, _cluster(metavar="25gbit,2us", help="Inter-node bandwidth, and latency if not TCP's.")
+        str,
+        _cluster(
+            metavar="25gbit,2us",
+            help="Bandwidth between nodes, optionally followed by the latency. The default "
+            "latency is that of TCP.",
+        ),
     ] = "",
     network: Annotated[
         Path | None, _cluster(metavar="FILE", help="Output of `doctor --json` on two nodes.")
@@ -47,10 +54,10 @@ def plan(
 ) -> None:
     """Forecast step time, traffic and node-hours for more nodes.
 
-    It compares four communication methods. One process trains for a few steps as if it were one of
-    many. If it is started on all ranks of a node, it measures them side by side; on two nodes it
-    also measures the network. With --noise it allows for the extra samples that larger batches
-    need.
+    The command compares four communication methods. A single process trains for a few steps while
+    simulating the other ranks. If you launch the command on all ranks of a node, it measures the
+    ranks while they run concurrently. If you launch it on two nodes, it also measures the network.
+    With --noise, the forecast includes the extra samples that larger batches need.
 
     Example: mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit
     """

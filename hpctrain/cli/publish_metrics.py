@@ -16,16 +16,23 @@ def publish(
     run: RunArgument,
     to: Annotated[str, typer.Option(metavar="mlflow|wandb", help="The experiment tracker.")],
     project: Annotated[str, typer.Option(help="MLflow experiment or W&B project.")] = "hpctrain",
-    url: Annotated[str, typer.Option(help="Server URL. Default: from its variables.")] = "",
+    url: Annotated[
+        str, typer.Option(help="Server URL. Default: from the tracker's environment variables.")
+    ] = "",
     every: Annotated[
         float,
-        typer.Option(min=0, max=MAX_INTERVAL_S, help="Repeat at this interval in s; 0: only once."),
+        typer.Option(
+            min=0,
+            max=MAX_INTERVAL_S,
+            help="Repeat the upload at this interval in seconds; 0 uploads once.",
+        ),
     ] = 0.0,
 ) -> None:
     """Upload a run's metrics to MLflow or Weights & Biases.
 
-    Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
-    the new metrics. With --every it does so until the run ends.
+    Run this command on a login node. The training job itself never contacts the tracker. Repeating
+    the command uploads only the new metrics. With --every, the command keeps uploading until the
+    run ends.
     """
     from hpctrain.analysis import experiment_trackers as trackers
     from hpctrain.errors import UsageError

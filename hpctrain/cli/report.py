@@ -19,27 +19,35 @@ def report(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A page (.html) or rows (.csv, .json). Default: report.html in the first run.",
+            help="Output file: a page (.html) or rows of metrics (.csv, .json). Default: "
+            "report.html in the first run folder.",
         ),
     ] = None,
     page: Annotated[bool, typer.Option("--page/--no-page", help="Write the HTML page.")] = True,
-    json: Annotated[bool, typer.Option("--json", help="Print only the rows, as JSON.")] = False,
+    json: Annotated[
+        bool, typer.Option("--json", help="Print only the rows of metrics, as JSON.")
+    ] = False,
     each: Annotated[
-        str, typer.Option(metavar="evaluation|step", help="One CSV or JSON row for each.")
+        str,
+        typer.Option(
+            metavar="evaluation|step",
+            help="Write one CSV or JSON row per evaluation or per logged step.",
+        ),
     ] = "evaluation",
     by: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="Compare at the best value of this metric that all runs reached; -NAME if lower "
-            "is better. It is also charted first. Default: evaluate.keep_best, accuracy or loss.",
+            help="Compare the runs at the best value of this metric that all of them reached. "
+            "Write -NAME if lower is better. The metric is also charted first. Default: "
+            "evaluate.keep_best, accuracy or loss.",
         ),
     ] = "",
 ) -> None:
     """Compare runs in a table and an HTML page with charts.
 
-    The runs may still be in progress. The page is self-contained and needs no network. --json and
-    --out FILE.csv give the rows of hpctrain.read instead.
+    The runs may still be in progress. The page is self-contained and needs no network. With --json
+    or `--out FILE.csv`, the output is the rows of metrics that `hpctrain.read` returns.
     """
     import sys
 

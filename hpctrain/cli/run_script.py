@@ -17,11 +17,14 @@ from hpctrain.errors import UsageError
 def run(
     program: Annotated[
         list[str] | None,
-        typer.Argument(metavar="PROGRAM", help="Command line; a .py file is run by this Python."),
+        typer.Argument(
+            metavar="PROGRAM",
+            help="The script and its arguments. A .py file runs in hpctrain's Python interpreter.",
+        ),
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Run folder to create or resume. Default: the one given to track()."),
+        typer.Option(help="Run folder to create or resume. Default: the folder given to track()."),
     ] = None,
     walltime: Walltime = None,
     ddp: Annotated[
@@ -33,11 +36,11 @@ def run(
         ),
     ] = False,
 ) -> None:
-    """Run your own training script, also one with DDP or FSDP.
+    """Run an existing training script, including DDP or FSDP.
 
     --out and --walltime apply to scripts that call hpctrain.track, or the track method of the
-    handle that hpctrain.attach or hpctrain.reconcile returns. Without options it is the same as
-    `python train.py`.
+    handle that hpctrain.attach or hpctrain.reconcile returns. Without options, `hpctrain run
+    train.py` is equivalent to `python train.py`.
 
     Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """

@@ -34,8 +34,11 @@ def list_site_profiles() -> None:
 
 @app.command(cls=SectionedHelpCommand)
 def new(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="A short name, for --site NAME.")],
-    try_: Annotated[bool, _trial("--try", help="Submit a one-minute `hpctrain doctor`.")] = False,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="A short name, for `--site NAME`.")],
+    try_: Annotated[
+        bool,
+        _trial("--try", help="Test the profile by submitting a one-minute `hpctrain doctor` job."),
+    ] = False,
     nodes: Annotated[int, _trial(min=1, help="Number of nodes.")] = 2,
     gpus_per_node: Annotated[str, _trial(metavar="[KIND:]N", help="GPUs per node.")] = "0",
     queue: Annotated[str | None, _trial("--queue", "--partition", help="Queue to use.")] = None,
@@ -44,7 +47,8 @@ def new(
     """Create a site profile for this cluster from its login node.
 
     First load the modules that your environment needs: the profile records them. An existing
-    profile is not overwritten; --try then only tests it, for example after you have edited it.
+    profile is never overwritten. Use --try to test an existing profile, for example after you have
+    edited it.
     """
     from hpctrain.launch.site_wizard import autodetect_site_profile
 

@@ -18,17 +18,23 @@ def submit(
     context: typer.Context,
     config: ConfigArgument = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Only print the script; sbatch --test-only checks it.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Print the job script without submitting it. Under SLURM, `sbatch --test-only` "
+            "also checks the script.",
+        ),
     ] = False,
     **options: Any,
 ) -> None:
     """Write a SLURM or PBS job script and submit it.
 
-    The script is kept in runs/NAME.job. The job writes a checkpoint before its time limit and is
-    requeued, for up to --max-attempts. Options that are not given come from the site profile.
+    The job script is saved in the folder runs/NAME.job. The job writes a checkpoint before its time
+    limit and is requeued, until the run is complete or --max-attempts is reached. Options that are
+    not given come from the site profile.
 
-    To submit a script that calls hpctrain.track or sync.track, omit CONFIG.toml and put its command
-    line after --.
+    To submit a script that calls hpctrain.track or the track method of a handle, omit CONFIG.toml
+    and put the script's command line after `--`.
 
     Example: hpctrain submit --scheduler slurm --nodes 4 -- python train.py
     """

@@ -30,8 +30,8 @@ def sweep(
 ) -> None:
     """Run a grid search, one run after another, and compare them.
 
-    If it is stopped, the same command resumes it. `hpctrain submit --grid` runs the grid as a job
-    array instead.
+    To resume a sweep that was stopped, run the same command again. `hpctrain submit --grid` runs
+    the grid as a job array instead.
     """
     import shlex
 

@@ -26,7 +26,11 @@ def verify(
     ] = 2,
     steps: Annotated[int, typer.Option(min=2, max=MAX_COUNT, help="Optimizer steps to run.")] = 4,
     again: Annotated[
-        str, typer.Option(metavar="ARGS", help='Arguments that make it resume: "--resume last.pt".')
+        str,
+        typer.Option(
+            metavar="ARGS",
+            help="Arguments that make the script resume, such as `--resume last.pt`.",
+        ),
     ] = "",
     json_: Json = False,
     limit: Annotated[
@@ -35,11 +39,11 @@ def verify(
 ) -> None:
     """Check that a script computes the same on N ranks as on one.
 
-    It starts the ranks itself, and reports the first thing that differs from a single process. For
-    a script that calls track, it also reports the first difference after a stop and a resume. The
-    last two steps (of two: the last one) are in a second epoch.
+    The command starts the ranks itself, and reports the first difference from a single-process run.
+    If the script calls `track`, the command also reports the first difference after a stop and a
+    resume. The last two steps run in a second epoch (only the last step with `--steps 2`).
 
-    The exit code is 0, 65 if something differs, or 69 if the script cannot be traced.
+    The exit code is 0 if the runs agree, 65 if they differ, or 69 if the script cannot be traced.
 
     Example: hpctrain verify -- python train.py --lr 0.1
     """

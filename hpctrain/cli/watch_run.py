@@ -20,7 +20,7 @@ def watch(
 ) -> None:
     """Follow a run's progress live, from a login node.
 
-    It also works while the job is pending. Ctrl-C ends only the display, not the run.
+    The command also works while the job is pending. Ctrl-C ends only the display, not the run.
     """
     import shutil
     import sys

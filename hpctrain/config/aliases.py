@@ -61,4 +61,5 @@ def add_aliases_to_schema(schema: dict[str, Any]) -> None:
     for (name, old), (new, values) in RENAMED_KEYS.items():
         keys = definitions[properties[name]["$ref"].rpartition("/")[2]]["properties"]
         allowed = [*values, *(value for value in keys[new]["enum"] if value not in values.values())]
-        keys[old] = {"enum": allowed, "deprecated": True, "description": f"Now `{new}`."}
+        description = f"Deprecated name of `{new}`."
+        keys[old] = {"enum": allowed, "deprecated": True, "description": description}

@@ -210,7 +210,10 @@ def config_json_schema() -> dict[str, Any]:
     """
     schema = Run.model_json_schema()
     add_field_descriptions(schema, Run)
-    base = {"type": "string", "description": "Another file whose values this one starts from."}
+    base = {
+        "type": "string",
+        "description": "Path of another configuration file whose values this file inherits.",
+    }
     schema["properties"] = {"base": base, **schema["properties"]}
     schema.pop("required", None)
     add_aliases_to_schema(schema)

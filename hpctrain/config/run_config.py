@@ -36,9 +36,11 @@ class Run(Table):
     """The configuration of one training run, with one field per TOML section."""
 
     name: Annotated[str, AfterValidator(_validate_run_name)] = "run"
-    """Names the run folder; by default the file's stem. A blank becomes "-". A name beyond ASCII or
-    64 characters keeps its Latin letters and gains a hash: "Müller" becomes "Muller-HASH", a
-    Cyrillic or Chinese name "run-HASH". `--out` takes any name as it is."""
+    """Name of the run folder. The default is the name of the configuration file without its
+    extension. Spaces become "-". If the name has non-ASCII characters or more than 64 characters,
+    its Latin letters are kept and a hash is appended: "Müller" becomes "Muller-HASH", a Cyrillic or
+    Chinese name "run-HASH". A name given with `--out` is used unchanged.
+    """
     seed: int = Field(default=0, ge=0, lt=2**32)
     """Seed of the initial parameters, sample order, augmentation and dropout."""
     data: DataConfig

@@ -57,24 +57,25 @@ def attach(
     number of backward passes before each update; see `GradSyncHandle.backward` and
     `GradSyncHandle.step` for ranks with fewer samples.
 
-    Ranks that were seeded identically are reseeded until the last model's `join`. They then draw
-    different dropout masks and noise, but still the same permutations; see
-    `hpctrain.custom_loop.rng`.
+    If all ranks were seeded identically, each rank gets its own seed until `join` has been called
+    for all models. The ranks then generate different dropout masks and noise, but still the same
+    random permutations.
 
     Args:
         model: Any module whose trainable parameters share one dtype and device. A model that
             torch's `fully_shard` shards within a node is averaged between the nodes.
-        optimizer: Any torch optimizer over those parameters, or a list of optimizers that the loop
-            steps one after the other. Pass None if the loop updates the parameters manually; it
-            must then keep inf and NaN out of them itself.
+        optimizer: Any torch optimizer of the model's parameters, or a list of optimizers that the
+            loop steps one after the other. Pass None if the loop updates the parameters manually.
+            The loop must then check for inf and NaN gradients itself.
         exchange: The gradient exchange: a configuration from `hpctrain.exchange` that yields
             gradients, such as `Dense()` or `Topk()`. The default is `Dense()`, over MPI for a model
-            on the CPU, where that is faster than Horovod. `Auto()` picks the fastest exchange on
-            this system among those with which this optimizer needs no additional steps.
-        comm: The communicator. Default: all ranks that the launcher started.
-        loss: "mean", or "sum" if the loss is a sum over the samples, as a VAE's often is. Gradients
-            are then summed over ranks, including those of terms that do not depend on samples. All
-            attached models must use the same value.
+            on the CPU, because MPI is faster than Horovod there. `Auto()` picks the fastest method
+            on this system among the methods that do not slow the convergence of this optimizer.
+        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
+            the launcher started.
+        loss: "mean", or "sum" if the loss is a sum over the samples, as in many VAEs. With "sum",
+            gradients are summed over ranks, including the gradients of loss terms that do not
+            depend on samples. All attached models must use the same value.
         sync_batchnorm: Compute batch normalization statistics over the samples of all ranks, as a
             single process would. Every rank then needs samples in every step.
         scaler: The loop's `torch.amp.GradScaler`. Only needed with an exchange that keeps an
@@ -84,7 +85,8 @@ def attach(
             "30m". By default there is no limit as long as a rank's process is alive.
 
     Returns:
-        The handle for weighted backward passes, collectives, checkpointing and `join`.
+        A `GradSyncHandle`, which provides weighted backward passes, collectives, checkpointing and
+        `join`.
 
     Raises:
         UsageError: The optimizer holds parameters that the model does not have.
@@ -153,14 +155,16 @@ def share(
     process, even if the last batch is smaller.
 
     Args:
-        loader: A `DataLoader` as for a single process, identical on all ranks. It may have worker
-            processes and any sampler except a `DistributedSampler`.
+        loader: A `DataLoader` as for a single process, identical on all ranks. The loader may have
+            worker processes and any sampler except a `DistributedSampler`.
         per_rank: Treat the loader's batch size as the per-rank batch size, not the global one.
-        comm: The communicator. Default: all ranks that the launcher started.
+        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
+            the launcher started.
 
     Returns:
-        An iterable of this rank's part of every batch. Other attributes, such as `dataset`, are
-        those of `loader`.
+        An iterable of this rank's part of every batch. Attributes such as `dataset` are forwarded
+        to `loader`. The attribute `first_batch` is the index of the first batch that a loop
+        receives, which is 0 except in a resumed epoch.
 
     Raises:
         UsageError: The loader's batches cannot be split. The message says what to change.

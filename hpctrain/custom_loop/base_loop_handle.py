@@ -40,13 +40,14 @@ log = logging.getLogger(__name__)
 
 
 class LoopHandle:
-    """Base class of the objects through which a user's own training loop calls hpctrain.
+    """The object through which a training loop calls hpctrain.
 
-    `hpctrain.attach`, `hpctrain.reconcile` and `hpctrain.track` each return one.
+    `hpctrain.track` returns a `LoopHandle`. `hpctrain.attach` and `hpctrain.reconcile` return
+    subclasses of `LoopHandle`, which have all of its methods.
 
-    A handle belongs to one model. It offers collectives (`mean`, `sum`, `broadcast`), checkpointing
-    and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base class, which
-    `hpctrain.track` returns, leaves gradient synchronization to the script.
+    A handle belongs to one model, and offers collectives (`mean`, `sum`, `broadcast`),
+    checkpointing and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base
+    class, which `hpctrain.track` returns, leaves gradient synchronization to the script.
 
     The training ends with `join`, at the end of a `with` block over the handle, or when the script
     exits.
@@ -145,15 +146,16 @@ class LoopHandle:
         """Return the mean of a value over all ranks, weighted by `samples`. Collective.
 
         Args:
-            value: A number, a NumPy array or a tensor, of the same shape on all ranks. It may also
-                be a module, such as an EMA copy: its floating-point state is averaged in place.
+            value: A number, a NumPy array or a tensor, of the same shape on all ranks. The value
+                may also be a module, such as an EMA copy of the model, whose floating-point state
+                is then averaged in place.
             samples: This rank's weight, usually the number of samples that `value` is a mean over.
 
         Returns:
             The mean as a float, an array or a tensor, matching `value`; or the module itself.
 
         Raises:
-            UsageError: The value has another type.
+            UsageError: The type of `value` is not supported.
         """
         self._sync_ranks_at(SyncPoint.COLLECTIVE)
         if not isinstance(value, nn.Module):
@@ -174,7 +176,7 @@ class LoopHandle:
             The sum as a float, an array or a tensor, matching `value`.
 
         Raises:
-            UsageError: The value has another type.
+            UsageError: The type of `value` is not supported.
         """
         self._sync_ranks_at(SyncPoint.COLLECTIVE)
         return collectives.allreduce_sum(self._comm, value)
@@ -219,20 +221,20 @@ class LoopHandle:
         first. The arguments are those of `hpctrain.track`.
 
         Args:
-            out: The run folder, unless `hpctrain run` or `hpctrain submit` names one.
+            out: The run folder. `hpctrain run --out` and `hpctrain submit` override this argument.
             every: Time between two checkpoints, such as 600 (seconds) or "10m".
             keep: Number of checkpoints to keep.
             walltime: Checkpoint and stop before this much time has passed, such as "4h".
             abort_s: Abort all ranks with exit code 71 after this long without a step.
             ignore_warnings: Categories of resume warnings to suppress, or True for all.
-            batch: A batch size policy; the loop then needs `update_due`.
-            lr_scaling: How the learning rate follows that batch size.
-            diversity: Measure and log the gradient diversity, in this metric.
-            **objects: Further state to checkpoint, under any names: the loader, schedulers, ...
+            batch: A batch size policy. The loop must then call `update_due`.
+            lr_scaling: How the learning rate is scaled when the batch size changes.
+            diversity: Whether to measure and log the gradient diversity, and in which metric.
+            **objects: Additional objects to checkpoint, such as `loader=loader`.
 
         Raises:
             UsageError: An object cannot be saved, another job holds the run folder, `track` was
-                called before, or `batch` or `diversity` does not fit the script.
+                called before, or the script does not support `batch` or `diversity`.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop import method_arguments
@@ -277,17 +279,18 @@ class LoopHandle:
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
         """Log metrics of the current training step, such as the loss, to the metrics file.
 
-        The commands `hpctrain status`, `watch` and `report` show them. Local.
+        The commands `hpctrain status`, `watch` and `report` show the logged metrics. Local.
 
-        Any rank may call it any number of times, also during validation: it neither communicates
-        nor waits. A metric that is logged at every step is averaged over the steps of one row of
-        metrics.jsonl; any other metric appears at its own step. No row spans two epochs.
+        Any rank may call `record` any number of times, also during validation, because the call
+        neither communicates nor waits. A metric that is logged at every step is averaged over the
+        steps of one row of metrics.jsonl; any other metric appears at its own step. No row spans
+        two epochs.
 
         Args:
             samples: The weight of these values in the mean.
             **values: Numbers or one-element tensors, under any names. `loss` and `accuracy` (a
-                fraction) have dedicated columns. Beyond 10,000 names, or 500 characters in a name,
-                a value is dropped with a warning.
+                fraction) have dedicated columns. At most 10,000 names of up to 500 characters each
+                are logged. Other values are dropped with a warning.
 
         Raises:
             UsageError: `track` has not been called, or a value is not a number.
@@ -310,10 +313,10 @@ class LoopHandle:
             manager.measurement.record_loss(loss)
 
     def update_due(self) -> bool:
-        """Return True if the optimizer must step now. Call it once after each `backward()`.
+        """Return True if the optimizer must step now. Call once after each `backward()`.
 
         With `batch=`, an update accumulates as many batches as the policy has chosen, and only the
-        last of them communicates. Without it the result is always True. Collective.
+        last of them communicates. Without `batch=`, the result is always True. Collective.
 
         Raises:
             UsageError: The last backward pass ran inside the script's own `no_sync`.
@@ -325,8 +328,8 @@ class LoopHandle:
     def average(self) -> Iterator[None]:
         """Replace the model by the average of all replicas inside a `with` block. Collective.
 
-        Use it around a validation or an export. Without rules all ranks have the same model, and
-        the block changes nothing.
+        Use this context manager around a validation or an export. Without a synchronization method,
+        all ranks have the same model, and the block changes nothing.
         """
         yield
 
@@ -339,8 +342,12 @@ class LoopHandle:
     def epochs(self, count: int) -> Iterator[int]:
         """Yield the epoch numbers below `count` that are not finished yet. Collective.
 
-        Use it in place of `range(count)`. After a resume it starts at the interrupted epoch, and
-        for a finished run it yields nothing. Without `track` it equals `range(count)`.
+        Use `epochs(count)` in place of `range(count)`. After a resume, the iterator starts at the
+        interrupted epoch. For a finished run, the iterator yields nothing. Without `track`,
+        `epochs(count)` is equivalent to `range(count)`.
+
+        Args:
+            count: The total number of epochs of the run.
         """
         manager = self._context.resume_manager
         yield from manager.resumable_range(count, stops=False) if manager else range(count)
@@ -348,9 +355,12 @@ class LoopHandle:
     def steps(self, count: int) -> Iterator[int]:
         """Yield the step numbers below `count` that are not finished yet. Collective.
 
-        Use it in place of `range(count)` in a loop without a tracked loader: checkpoints and stops
-        happen between two iterations. A batch that was prefetched in an earlier iteration is lost
-        on resume, so fetch each batch in the iteration that uses it.
+        Use `steps(count)` in place of `range(count)` in a loop without a tracked loader:
+        checkpoints and stops happen between two iterations. A batch that was prefetched in an
+        earlier iteration is lost on resume, so fetch each batch in the iteration that uses it.
+
+        Args:
+            count: The total number of steps of the run.
         """
         manager = self._context.resume_manager
         if manager is None:
@@ -365,9 +375,9 @@ class LoopHandle:
     def join(self) -> None:
         """End the training: write the final checkpoint and equalize the ranks' models. Collective.
 
-        A rank with fewer batches than the others may call it early, and waits for them. The
-        checkpoint is written only after `track`, when the last open handle is joined. Further calls
-        do nothing.
+        A rank with fewer batches than the others may call `join` early, and then waits for the
+        other ranks. If `track` was called, the final checkpoint is written when the last open
+        handle is joined. Further calls do nothing.
 
         Raises:
             NonFinite: The model or the optimizer contains inf or NaN, or a GPU skipped the last

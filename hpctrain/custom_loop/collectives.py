@@ -62,7 +62,7 @@ def allreduce_sum(comm: Communicator, value: Any) -> Any:
     """Return the sum over ranks of a tensor, a NumPy array or a number (as a float). Collective.
 
     Raises:
-        UsageError: The value has another type.
+        UsageError: The type of `value` is not supported.
     """
     local, restore_type = _to_tensor_with_inverse(value)
     return restore_type(allreduce_tensor(comm, local))
@@ -72,7 +72,7 @@ def allreduce_mean(comm: Communicator, value: Any, samples: float) -> Any:
     """Return the mean over ranks of a tensor, array or number, weighted by `samples`. Collective.
 
     Raises:
-        UsageError: The value has another type.
+        UsageError: The type of `value` is not supported.
     """
     local, restore_type = _to_tensor_with_inverse(value)
     weight = torch.tensor(float(samples), dtype=torch.float64, device="cpu")

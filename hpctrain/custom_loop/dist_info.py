@@ -73,7 +73,7 @@ def node_mesh() -> DeviceMesh:
 
     Raises:
         UsageError: torch.distributed is already initialized.
-        BackendError: Some ranks find a GPU for themselves, and others do not.
+        BackendError: Some ranks have their own GPU, and other ranks do not.
     """
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
@@ -105,7 +105,7 @@ def device() -> torch.device:
     Returns the CPU device if there are no GPUs.
 
     Raises:
-        BackendError: On all ranks, if one of them finds no GPU for itself.
+        BackendError: A rank has no GPU of its own. The error is raised on all ranks.
     """
     from hpctrain.trainer.device_setup import choose_device
 

@@ -50,29 +50,32 @@ def reconcile(
 ) -> LocalSgdHandle:
     """Train replicas independently and synchronize them periodically, as in local SGD. Collective.
 
-    The call broadcasts rank 0's parameters and buffers. The rules run inside `optimizer.step()`, so
-    every rank must make the same number of steps. `join` leaves the average of all replicas in the
-    model.
+    The call broadcasts rank 0's parameters and buffers. The synchronization methods run inside
+    `optimizer.step()`, so every rank must make the same number of steps. `join` leaves the average
+    of all replicas in the model.
 
     Args:
         model: Any module whose trainable parameters share one dtype and device.
-        optimizer: Any torch optimizer over those parameters; its state stays local to each rank.
-            With a list, the loop must step each optimizer once, in order, and the replicas
-            synchronize after the last.
+        optimizer: Any torch optimizer of the model's parameters. The optimizer state stays local to
+            each rank. With a list of optimizers, the loop must step each optimizer once, in order,
+            and the replicas synchronize after the last optimizer.
         *rules: Synchronization methods from `hpctrain.sync`, such as `Average(every=8)` or
-            `Leader(every=8)`, innermost scope first; one by one, or as a list.
-        groups: The groups for rules with scope "group", as in `topology.groups`: "nodes:2",
-            "switch", "size:4" or lists of ranks. By default each node is a group.
-        comm: The communicator. Default: all ranks that the launcher started.
+            `Leader(every=8)`, innermost scope first. Pass them as separate arguments or as one
+            list.
+        groups: The groups of ranks for methods with `scope="group"`, as in `topology.groups`:
+            "nodes:2", "switch", "size:4" or lists of ranks. By default each node is a group.
+        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
+            the launcher started.
         abort_s: Abort all ranks with exit code 71 after this long without a step, such as 1800 or
             "30m". By default there is no limit as long as a rank's process is alive.
 
     Returns:
-        The handle for evaluating the average model, collectives, checkpointing and `join`.
+        A `LocalSgdHandle`, which provides the averaged model, collectives, checkpointing and
+        `join`.
 
     Raises:
-        UsageError: A rule uses an option that only `hpctrain train` supports, or the optimizer does
-            not belong to the model.
+        UsageError: A method uses an option that only `hpctrain train` supports, or the optimizer
+            does not belong to the model.
     """
     limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
     comm, optimizer = finish_previous_training(comm), multi_optimizer.as_single_optimizer(optimizer)
@@ -94,12 +97,11 @@ def reconcile(
 
 
 class LocalSgdHandle(LoopHandle, CheckpointedModel):
-    """Periodically synchronizes independently trained model replicas, as in local SGD.
+    """Handle returned by `reconcile`, for replicas that synchronize periodically (local SGD).
 
-    `hpctrain.reconcile` returns it. The synchronization methods ("rules") run in hooks of
-    `optimizer.step()`. A replica is one rank, or one node if the model is sharded within nodes. The
-    handle is also the `CheckpointedModel` of this rank's replica, so checkpoints include the rules'
-    state.
+    The synchronization methods ("rules") run in hooks of `optimizer.step()`. A replica is one rank,
+    or one node if the model is sharded within nodes. Checkpoints include the state of the
+    synchronization methods. See `LoopHandle` for collectives, checkpointing and `join`.
     """
 
     def __init__(
@@ -193,9 +195,9 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
     def observe(self, loss: Tensor | float, samples: int = 1) -> None:
         """Report this step's training loss, so that replicas can be ranked by their loss.
 
-        The `Leader` synchronization method uses it to elect the leading replica. Call it before
-        `optimizer.step()`. Collective over the ranks of a node if the model is sharded within
-        nodes, otherwise local.
+        The `Leader` synchronization method uses this loss to elect the leader. Call `observe`
+        before `optimizer.step()`. If the model is sharded within nodes, all ranks of a node must
+        call `observe` together.
 
         Args:
             loss: The mean loss over this rank's samples.
@@ -209,7 +211,7 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
     def average(self) -> Iterator[None]:
         """Temporarily replace the model by the average of all replicas. Collective.
 
-        Use `with sync.average():` around validation or an export. The replica's own values are
+        Use `with handle.average():` around validation or an export. The replica's own values are
         restored at the end of the block.
         """
         self.watchdog.mark_progress(self._sync.step, "sync.average()")

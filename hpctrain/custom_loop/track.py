@@ -62,51 +62,60 @@ def track(
 ) -> LoopHandle:
     """Add checkpoints, resume and hpctrain's methods to a script's training loop. Collective.
 
-    If the run folder has a checkpoint, the call restores it. The loop iterates over its `loader` as
-    before, and a resumed run continues with the next sample. Worker processes are seeded for each
-    batch, so random transforms draw other numbers than without `track`; see `ResumableLoader`.
+    If the run folder has a checkpoint, the call restores it. The training loop iterates over its
+    data loader as before, and a resumed run continues with the next sample. Data loader workers are
+    seeded for each batch, so random transforms generate different random numbers than they do
+    without `track`.
 
     Args:
         model: The model as the script trains it: plain, in DistributedDataParallel, or sharded by
             `fully_shard`. A model that was passed to `attach` or `reconcile` keeps its handle.
-        optimizer: The optimizer of its parameters, or a list of optimizers.
-        exchange: Replaces DDP's all-reduce by an exchange from `hpctrain.exchange`, such as
-            `Dense(wire_dtype="int4")`.
-        sync: Rules from `hpctrain.sync`, innermost scope first, such as `[Average(every=8)]`.
-            Gradients are then summed only inside each node, unless `exchange` has another scope,
-            and the nodes synchronize their parameters in the rules' rounds.
-        groups: The groups that scope "group" refers to, as in `topology.groups`: "nodes:2",
-            "switch", "size:4" or lists of ranks. By default each node is a group.
-        batch: A policy from `hpctrain.batch`, such as `Goodput(batch_max=2048)`. It chooses how
-            many of the loader's batches an update accumulates; the loop asks `update_due()`.
-        lr_scaling: How the learning rate follows that batch size: "none", "linear", "sqrt" or
-            "adascale". The default is "sqrt". For SGD it is "adascale" if the policy measures the
-            gradient noise, and otherwise "linear".
-        diversity: True measures and logs the gradient diversity, and the batch size that would
-            train fastest. "optimizer" measures in the metric of Adam or Muon.
-        out: The run folder, unless `hpctrain run` or `hpctrain submit` names one. Default: the
-            newest unfinished runs/SCRIPT-NNN, or a new one. A run in that folder is resumed. A
-            relative path starts at the directory in which the script was started.
+        optimizer: The optimizer of the model's parameters, or a list of optimizers.
+        exchange: A gradient exchange method from `hpctrain.exchange`, such as
+            `Dense(wire_dtype="int4")`, which replaces DDP's all-reduce.
+        sync: Synchronization methods from `hpctrain.sync`, innermost scope first, such as
+            `[Average(every=8)]`. Gradients are then summed only inside each node, unless `exchange`
+            has another scope, and the nodes synchronize their parameters periodically.
+        groups: The groups of ranks for methods with `scope="group"`, as in `topology.groups`:
+            "nodes:2", "switch", "size:4" or lists of ranks. By default each node is a group.
+        batch: A batch size policy from `hpctrain.batch`, such as `Goodput(batch_max=2048)`. The
+            policy chooses how many of the loader's batches are accumulated for each update. The
+            loop must call `optimizer.step()` only when the handle's `update_due()` returns True.
+        lr_scaling: How the learning rate is scaled when the `batch` policy changes the batch size:
+            "none", "linear", "sqrt" or "adascale". For SGD, the default is "adascale" if the policy
+            uses the gradient noise, and "linear" otherwise. For all other optimizers, the default
+            is "sqrt".
+        diversity: If True or "euclidean", measure and log the gradient diversity and the batch size
+            that would train fastest. With "optimizer", the gradients are first scaled by the
+            preconditioner of Adam or Muon.
+        out: The run folder. If the folder already contains a run, that run is resumed. A run folder
+            set by `hpctrain run --out` or `hpctrain submit` overrides this argument. The default is
+            the newest unfinished `runs/SCRIPT-NNN`, or else a new folder. A relative path is
+            resolved against the directory in which the script was started.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
         walltime: Checkpoint and stop before this much time has passed since the process started,
-            such as "4h". SLURM's time limit is detected without it.
+            such as "4h". hpctrain detects the time limit of a SLURM job without this argument.
         abort_s: Abort all ranks with exit code 71 after this long without a step, such as "30m". By
             default there is no limit as long as a rank's process is alive, unless the script has
             set a timeout for its process group.
         ignore_warnings: Categories of resume warnings to suppress, such as ["scheduler"] if the
-            script restores its scheduler itself; True suppresses all.
-        comm: The communicator. Default: all ranks that the launcher started.
-        **objects: Further state to checkpoint, under any names: the loader, schedulers, a
+            script restores its scheduler itself. True suppresses all resume warnings. The
+            categories are listed in docs/guides/resuming-scripts.md.
+        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
+            the launcher started.
+        **objects: Additional objects to checkpoint, under names of your choice, such as
+            `loader=loader, scheduler=scheduler`. Supported objects are data loaders, schedulers, a
             GradScaler, other modules and optimizers, a DDP hook's state, random generators,
             dictionaries, dataclasses, and anything with `state_dict()` and `load_state_dict()`.
 
     Returns:
-        The handle for resumable loops (`epochs`, `steps`), metrics (`record`) and collectives.
+        A `LoopHandle`, which provides resumable loops (`epochs`, `steps`), metrics (`record`) and
+        collectives.
 
     Raises:
         UsageError: An object cannot be saved, another job holds the run folder, several ranks were
-            started without a process group, or a method does not fit the script.
+            started without a process group, or the script does not support a requested method.
     """
     arguments = separate_saved_objects(objects, exchange=exchange, sync=sync, groups=groups)
     methods = DdpMethods.from_arguments(**arguments)

@@ -34,17 +34,23 @@ class Source(Table):
     """
 
     root: str = ""
-    """Base folder for relative paths. By default they are searched in $HPCTRAIN_DATA, then in the
-    working directory.
+    """Base folder for relative paths. By default, relative paths are searched in $HPCTRAIN_DATA,
+    then in the working directory.
     """
     partition: Partition = "iid"
-    """iid: one global shuffle; shard, dirichlet: each rank keeps a fixed subset of the samples."""
+    """How the samples are divided among the ranks. "iid" shuffles the whole dataset. With "shard"
+    or "dirichlet", each rank keeps a fixed subset of the samples.
+    """
     alpha: float | None = Field(default=None, gt=0)
-    """Concentration of partition = "dirichlet": small = few classes per rank, large = even."""
+    """Concentration parameter of partition = "dirichlet". A small value gives each rank few
+    classes, and a large value gives an even mix of classes.
+    """
     prefetch: int = Field(default=1, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none."""
     limit_train: int | None = Field(default=None, ge=1)
-    """Use only the first N training samples, for short runs; `images` keeps some of each class."""
+    """Use only the first N training samples, for short runs. With kind = "images", some samples of
+    each class are kept.
+    """
     limit_test: int | None = Field(default=None, ge=1)
     """Use only the first N validation samples."""
 
@@ -143,7 +149,8 @@ class Images(Source):
     mean: list[float] = []
     """Mean of each channel on the scale 0 to 1; by default that of the training images."""
     std: list[Annotated[float, Field(gt=0)]] = []
-    """Standard deviation of each channel on the scale 0 to 1; the default is chosen like `mean`'s.
+    """Standard deviation of each channel on the scale 0 to 1; the default comes from the same
+    source as the default of `mean`.
     """
 
     @model_validator(mode="after")
@@ -165,7 +172,7 @@ class OnDisk(Source):
     stage: str = ""
     """Node-local folder, such as "$TMPDIR", to which the files are copied before training.
     Up-to-date files are not copied again, and files removed from the source are deleted from the
-    copy. Only you can open the copy's folder.
+    copy. The copy is readable only by your user.
     """
 
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
@@ -185,32 +192,35 @@ class ItemSource(Source):
 
     kind: str
     workers: int = Field(default=0, ge=0, le=256)
-    """Number of data-loading processes per rank, each reading one batch at a time; 0: the rank
-    reads. With workers, the global RNGs are seeded for each item from the seed, epoch and item
-    index.
+    """Number of data-loading processes per rank, each reading one batch at a time. With 0, the
+    rank's main process reads the data. With workers, the global RNGs are seeded for each item from
+    the seed, epoch and item index.
     """
     prefetch: int = Field(default=0, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none. Keep 0 if items use the
-    global RNGs: a thread would make them irreproducible. With workers, at least two per worker.
+    global RNGs: a background thread would make the items irreproducible. With workers, at least two
+    batches per worker are prefetched.
     """
     collate: Annotated[str, Field(pattern=IMPORT_PATH_RE)] | None = None
     """Function that turns a list of items into a batch, like a DataLoader's `collate_fn`, for
     example to pad sequences. By default items are stacked.
     """
     task: Task | None = None
-    """By default: regression for float targets; classification for single integers and for label
-    maps; language for rows of integers; own if items are not pairs of tensors, in which case the
-    model computes its own loss. Classification also accepts float labels such as 1.0, and one-hot
-    rows. The loss is the cross-entropy in nats (per token for language). For regression it is half
-    the sum of squared errors of a sample, and evaluations also report `rmse`.
+    """The learning task, which determines the loss. The default is "regression" for float targets,
+    "classification" for single integers and label maps, and "language" for rows of integers. If the
+    items are not pairs of tensors, the default is "own", which means that the model computes its
+    own loss. Classification also accepts float labels such as 1.0, and one-hot rows. The loss is
+    the cross-entropy in nats (per token for language). For regression, the loss is half the sum of
+    squared errors of a sample, and evaluations also report `rmse`.
     """
     ignore_index: int | None = None
     """A class or token that the loss ignores, such as -100 for padding. The loss is averaged over
     the remaining targets of all ranks.
     """
     n_outputs: int | None = Field(default=None, ge=1)
-    """Number of classes, vocabulary size or target length. By default from the dataset's `classes`,
-    else the largest label in its `targets` plus 1; for regression, the length of a target.
+    """Number of classes, vocabulary size or target length. The default comes from the dataset's
+    `classes`, or else is the largest label in the dataset's `targets` plus 1. For regression, the
+    default is the length of a target.
     """
     test_fraction: float = Field(default=0.2, gt=0, lt=1)
     """Fraction held out for validation if the function returns one dataset; the split is the same
@@ -321,8 +331,9 @@ class ImageFolder(OnDisk, Images):
     mean: list[float] = []
     """Mean of each channel on the scale 0 to 1; `mean` and `std` default to ImageNet's."""
     workers: int | None = Field(default=None, ge=0, le=256)
-    """Number of image-decoding processes per rank, each reading one batch at a time; 0: the rank
-    reads. Default: 2; on a GPU, one per spare core of the rank, up to 16.
+    """Number of image-decoding processes per rank, each reading one batch at a time. With 0, the
+    rank's main process reads the data. Default: 2; on a GPU, one per spare core of the rank, up to
+    16.
     """
     every_folder: bool = False
     """Treat every folder as a class and include hidden image files, as hpctrain 0.1.0 did. Runs
@@ -400,13 +411,16 @@ class NamedColumns(Source):
     leave_out: list[str] = []
     """Columns to exclude from the features."""
     drop_empty: bool = False
-    """Drop rows with empty cells; false: such rows are an error."""
+    """Drop rows with empty cells. If false, such rows are an error."""
     task: Literal["classification", "regression"] | None = None
-    """By default classification if the target holds text or up to 20 distinct integers."""
+    """The learning task. The default is "classification" if the target column holds text or up to
+    20 distinct integers.
+    """
     options: dict[str, Any] = {}
     """Arguments of pandas.read_csv or pandas.read_parquet, such as { decimal = "," }."""
     standardise: bool = True
-    """Standardize columns by their mean and standard deviation; false: use the raw values."""
+    """Standardize columns by their mean and standard deviation. If false, the raw values are used.
+    """
     mean: list[float] = []
     """Mean of each input; by default that of the training rows."""
     std: list[Annotated[float, Field(gt=0)]] = []
@@ -456,8 +470,10 @@ class Text(OnDisk):
     `test`.
     """
     tokens: Literal["byte", "char", "tokenizer"] = "byte"
-    """byte: 256 tokens; char: the distinct characters of the training file (UTF-8), sorted;
-    tokenizer: the vocabulary of `tokenizer` (the default if that key is set)."""
+    """The vocabulary. "byte" has 256 tokens. "char" has the sorted distinct characters of the
+    training file (UTF-8). "tokenizer" uses the vocabulary of the key `tokenizer`, and is the
+    default if that key is set.
+    """
     tokenizer: Annotated[str, Field(min_length=1)] | None = None
     """A Hugging Face tokenizer, as the name or folder that AutoTokenizer.from_pretrained takes."""
     context: int = Field(default=64, ge=1)
@@ -513,7 +529,9 @@ class Libsvm(Source):
     without `test`.
     """
     task: Literal["classification", "regression"] | None = None
-    """By default classification, if the labels are integers or repeat."""
+    """The learning task. The default is "classification" if the labels are integers or contain
+    repeated values.
+    """
     n_features: int | None = Field(default=None, ge=1)
     """Number of features; by default the highest index in the files."""
     first_index: Literal[0, 1] = 1
@@ -536,7 +554,7 @@ class Libsvm(Source):
 
 
 class Synthetic(Source):
-    """[data] kind = "synthetic": random inputs labelled by a random teacher model.
+    """[data] kind = "synthetic": random inputs labeled by a random teacher model.
 
     No file is read. `DataSets.truth` holds the teacher's parameters.
     """

@@ -108,16 +108,16 @@ class Scoped(ExchangeSettings):
     """
 
     scope: Annotated[_Scope | _SizeScope, BeforeValidator(_validate_scope)] = "world"
-    """The ranks over which gradients are summed: all, those under one switch, a group of
-    [topology], a node, a NUMA domain, or "size:N" for N consecutive ranks. With a scope narrower
-    than world, [[sync]] methods synchronize the replicas.
+    """The ranks over which gradients are summed: "world" (all ranks), "switch", "group" (see
+    [topology]), "node", "numa", or "size:N" (N consecutive ranks). With a scope narrower than
+    "world", [[sync]] methods synchronize the replicas.
     """
 
 
 class ExchangeTable(Scoped):
     """Base class for the settings of a method that sums gradients across ranks: [exchange].
 
-    Subclass it to add a method of your own. Most built-in methods derive from it too.
+    Subclass it to add a custom method. Most built-in methods derive from it too.
     """
 
     gives: ClassVar[Literal["gradient", "update"]] = "gradient"
@@ -130,9 +130,10 @@ class Dense(ExchangeTable):
     kind: Literal["dense"] = "dense"
     """All-reduce the full gradient over all ranks at every step."""
     dense_backend: Literal["auto", "horovod", "mpi", "nccl"] = "auto"
-    """The all-reduce backend: Horovod's background thread, mpi4py, or NCCL between GPUs. auto uses
-    NCCL if every rank has its own GPU, else Horovod if it is installed and the scope is all ranks,
-    else MPI. If selected explicitly, Horovod works with every scope.
+    """The all-reduce backend: Horovod's background thread, mpi4py, or NCCL between GPUs. "auto"
+    uses NCCL if every rank has its own GPU. Otherwise, "auto" uses Horovod if Horovod is installed
+    and the scope is "world", and MPI in all other cases. If selected explicitly, Horovod works with
+    every scope.
     """
     wire_dtype: Literal["native", "float32", "float16", "bfloat16", "int4", "auto"] = "native"
     """Number format on the network; native is the gradient's dtype (float32, or float64 with
@@ -141,9 +142,9 @@ class Dense(ExchangeTable):
     by measured step time.
     """
     bucket_mib: float | None = None
-    """Maximum bucket size in MiB. Small buckets start earlier; large ones use the network better,
-    up to what a link accepts at once (over TCP, 2 MiB times the number of ranks). Default: 4, and
-    25 between GPUs.
+    """Maximum bucket size in MiB. The all-reduce of a small bucket starts earlier. Large buckets
+    use the network better, up to the amount of data that a link can buffer (over TCP, 2 MiB times
+    the number of ranks). Default: 4, and 25 between GPUs.
     """
 
     @property
@@ -223,7 +224,9 @@ class Tuned(Table):
     """
 
     cost: Literal["seconds", "bits", "packets"] = "seconds"
-    """The cost that descent is weighed against: measured step time, bits, or network packets."""
+    """The cost that the expected loss decrease is weighed against: measured step time, bits, or
+    network packets.
+    """
     lowest: float = Field(default=1e-4, gt=0.0, le=1.0)
     """Minimum density."""
     highest: float = Field(default=0.1, gt=0.0, le=1.0)
@@ -264,31 +267,35 @@ class TopkSettings(Scoped):
     """Fraction of each bucket's elements that each node sends per step."""
     warmup_steps: int = Field(default=0, ge=0)
     """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per
-    stage. A stage that would send as many bytes as a dense all-reduce runs dense.
+    stage. A stage that would send at least as many bytes as a dense all-reduce uses the dense
+    all-reduce.
     """
     tune: Tuned | None = None
-    """Tune the density at every step for the most descent per cost, starting from `density`."""
+    """Tune the density at every step to maximize the expected loss decrease per unit of cost,
+    starting from `density`. The keys are listed under [exchange.tune].
+    """
     algorithm: Literal["auto", "gather", "exclusive", "owner"] = "auto"
-    """The sparse collective: all-gather every node's elements (gather); sum the values at indices
-    that one node selects (exclusive); or reduce-scatter elements to their owners and all-gather the
-    sums (owner). auto: gather for two nodes or without feedback, else owner.
+    """The sparse collective. "gather" all-gathers the selected elements of every node. "exclusive"
+    sums the values at indices that are each selected by a single node. "owner" reduce-scatters the
+    elements to the nodes that own their indices, and then all-gathers the sums. "auto" uses
+    "gather" for two nodes or without error feedback, and "owner" otherwise.
     """
     index: Literal["uint32", "block16"] = "block16"
-    """Encoding of the indices: 4 or 2 bytes each."""
+    """Encoding of the indices: "block16" uses 2 bytes per index, and "uint32" uses 4 bytes."""
     values: Literal["float32", "float16", "bfloat16", "sign"] = "float16"
     """Encoding of the values; the rounding error stays in the residual."""
     gives: Literal["update", "gradient"] = "update"
-    """update: each node applies [optimiser] (sgd or adamw) and its clipping before selection, and
-    the result is subtracted from the parameters. gradient: the selected gradient elements are
-    passed to any optimizer.
+    """The quantity that is sparsified. With "update", each node applies its optimizer (sgd or
+    adamw) and gradient clipping before the top-k selection, and the result is subtracted from the
+    parameters. With "gradient", the selected gradient elements are passed to any optimizer.
     """
     feedback: bool = True
-    """Keep unsent elements in a residual for later steps (error feedback). With the algorithm
-    "owner", owners always keep what they do not forward.
+    """Keep unsent elements in a residual for later steps (error feedback). With algorithm =
+    "owner", a node always keeps the summed elements that it does not forward.
     """
     masking: bool = True
-    """Zero the momentum of sent elements, as in Deep Gradient Compression. This applies with gives
-    = "update" and sgd with momentum. Densely all-reduced elements keep their momentum.
+    """Zero the momentum of sent elements, as in Deep Gradient Compression. Masking applies with
+    gives = "update" and sgd with momentum. Densely all-reduced elements keep their momentum.
     """
     hierarchy: bool = True
     """Sum the gradients within each node before selection. If false, and always on GPUs, every rank
@@ -301,12 +308,16 @@ class TopkSettings(Scoped):
     xi_every: int = Field(default=0, ge=0)
     """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
-    """The implementation of top-k selection on CPUs. Both give the same result, and numba takes
-    about half the time. "auto" uses numba from 262,144 elements, and warns if it cannot."""
+    """The implementation of top-k selection on CPUs. Both implementations give the same result, and
+    "numba" is faster. "auto" uses numba for 262,144 or more elements, and warns if numba is
+    unavailable.
+    """
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""
     bucket_mib: float = Field(default=16.0, gt=0.0)
-    """Maximum bucket size in MiB. Small buckets start earlier; large ones need fewer messages."""
+    """Maximum bucket size in MiB. Small buckets are sent earlier, and large buckets need fewer
+    messages.
+    """
 
     @model_validator(mode="after")
     def _check_key_combinations(self) -> TopkSettings:
@@ -519,7 +530,9 @@ class PowerSgd(ExchangeTable):
     start_step: int = Field(default=10, ge=0)
     """Number of steps with a dense all-reduce before compression begins."""
     min_compression_rate: float = Field(default=2.0, gt=0.0)
-    """Matrices whose factors are not smaller by more than this factor stay dense."""
+    """A matrix is sent uncompressed unless its low-rank factors are smaller than the matrix by more
+    than this ratio.
+    """
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
@@ -541,15 +554,17 @@ class Quantise(ExchangeTable):
     kind: Literal["quantise"] = "quantise"
     """All-gather quantized gradients from all ranks and sum them, with error feedback."""
     scheme: Literal["sign", "qsgd"] = "sign"
-    """sign: signs times the mean magnitude. qsgd: stochastic rounding to levels between zero and
-    the largest magnitude.
+    """The quantization scheme. "sign" sends the signs of the elements and their mean magnitude.
+    "qsgd" rounds each element stochastically to levels between zero and the largest magnitude.
     """
     bits: Literal[1, 2, 4, 8] = 1
     """Bits per element: 1 with scheme "sign"; 2, 4 or 8 with "qsgd"."""
     chunk: int = Field(default=512, ge=32, multiple_of=32)
     """Number of elements that share one 4-byte scale."""
     feedback: bool = True
-    """Keep the rounding error for later steps (error feedback); otherwise it is lost."""
+    """Keep the rounding error for later steps (error feedback). If false, the rounding error is
+    discarded.
+    """
 
     @model_validator(mode="after")
     def _check_bits_match_scheme(self) -> Quantise:
@@ -573,7 +588,7 @@ class Quantise(ExchangeTable):
 
 
 class Delayed(ExchangeTable):
-    """Configuration of an all-reduce that is applied steps later: [exchange] kind = "delayed"."""
+    """Configuration of an all-reduce with a delayed result: [exchange] kind = "delayed"."""
 
     kind: Literal["delayed"] = "delayed"
     """Apply an earlier step's summed gradient, so that no rank waits for the current all-reduce."""

@@ -32,16 +32,19 @@ _NON_LOG_SUFFIXES = (".sh", ".toml", ".failures")
 class SubmittedJob:
     """A handle to query, wait for or stop a training job that was submitted to SLURM or PBS.
 
-    It also covers the follow-up jobs that resume the same training run.
+    The handle also covers the follow-up jobs that resume the same training run.
     """
 
     id: str
     """The job id that the scheduler assigned."""
     script: Path
+    """The path of the generated job script."""
     folder: Path
     """The run folder."""
     name: str
+    """The job name, which follow-up jobs share."""
     scheduler: str
+    """The batch system: "slurm" or "pbs"."""
     _status_at_submit: RunStatus | None = field(default=None, repr=False)
     """Contents of status.json at submission, which belong to an earlier job."""
     cluster: str = ""
@@ -49,10 +52,13 @@ class SubmittedJob:
 
     @property
     def state(self) -> JobState:
-        """The job's current state, queried on every access; "failed" if it ended without a result.
+        """The job's current state, which is queried from the scheduler on every access.
+
+        The state is "waiting", "running", "complete", "stopped", or "failed" if the job ended
+        without a result.
 
         Raises:
-            BackendError: the scheduler does not answer.
+            BackendError: The scheduler does not answer.
         """
         # Query by name, which follow-up jobs share. Query first: the job may end in between.
         queue_state = SCHEDULERS[self.scheduler].get_job_state(self.name, self.cluster)
@@ -67,8 +73,11 @@ class SubmittedJob:
     def wait(self, every_s: float = 10.0) -> JobState:
         """Block until the job and its follow-up jobs have left the queue; return the state.
 
+        Args:
+            every_s: Seconds between two queries of the scheduler.
+
         Raises:
-            BackendError: the scheduler has not answered for 5 minutes.
+            BackendError: The scheduler has not answered for 5 minutes.
         """
         unresponsive_s = 0.0
         while True:
@@ -84,7 +93,7 @@ class SubmittedJob:
 
     @property
     def results(self) -> dict[str, float]:
-        """The last validation metrics: `loss`, and `accuracy` or `rmse`; {} before the first."""
+        """The last validation metrics (`loss`, `accuracy`, `rmse`); empty before an evaluation."""
         return status_text.read_last_evaluation(self.folder)
 
     @property
@@ -112,19 +121,19 @@ def submit(
 ) -> SubmittedJob:
     """Submit a training run to SLURM or PBS, like `hpctrain submit`.
 
-    Call it on a login node, from a single process. It warns if the data are missing, if the
-    configuration does not match the resources, and if a job of the same name is already in the
-    queue, as happens when a notebook cell is run twice.
+    Call this function on a login node, from a single process. The function warns if the data are
+    missing, if the configuration does not match the resources, and if a job of the same name is
+    already in the queue, as happens when a notebook cell is run twice.
 
     Args:
         config: A TOML file, a dictionary of configuration sections, or None for the built-in run.
         command: A training script to run instead of a configuration, as ["python", "train.py"].
-        options: The command-line options, with _ for -: scheduler="slurm", nodes=4, time="4h",
-            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `at_least` is an alias of
-            `min_nodes`.
+        **options: The options of `hpctrain submit`, with underscores in place of hyphens, such as
+            `scheduler="slurm", nodes=4, time="4h", gpus_per_node=4, set=["lr.base=0.1"]`.
+            `at_least` is an alias of `min_nodes`.
 
     Raises:
-        HpctrainError: With the command line's message; `error.exit_code` is its exit code.
+        HpctrainError: Any error that the command would report. `exit_code` holds the exit code.
     """
     options = _validate_submit_kwargs(submit_options.resolve_option_aliases(options))
     if isinstance(command, str):

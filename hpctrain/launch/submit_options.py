@@ -86,23 +86,27 @@ class JobResourceOptions:
         bool, CliOption("Request whole nodes, or share them with other jobs.", aliases="--shared")
     ] = False
     spare: Annotated[
-        int, _count_option("SLURM: number of spare nodes. One replaces a failed node in a minute.")
+        int,
+        _count_option(
+            "SLURM: number of spare nodes to allocate. A spare node replaces a failed node "
+            "within a minute."
+        ),
     ] = 0
     min_nodes: Annotated[
         int,
         _count_option(
-            "SLURM: after node failures, continue on as few as this many nodes.",
+            "SLURM: minimum number of nodes on which the job continues after node failures.",
             aliases="--at-least",
         ),
     ] = 0
     at_once: Annotated[
-        int, _count_option("Limit on the array tasks that run at once; 0: no limit.")
+        int, _count_option("Maximum number of array tasks that run at once; 0 means no limit.")
     ] = 0
     max_attempts: Annotated[
-        int, CliOption("Limit on the attempts of a run, the first included.", minimum=1)
+        int, CliOption("Maximum number of attempts, including the first.", minimum=1)
     ] = 20
     max_failures: Annotated[
-        int, _count_option("Limit on retries after a lost rank or node without a new checkpoint.")
+        int, _count_option("Maximum retries after a lost rank or node without a new checkpoint.")
     ] = 2
 
     def validate_option_values(self) -> None:
@@ -147,13 +151,14 @@ class SubmitRequest:
     job_options: Mapping[str, Any] = field(default_factory=dict)
     """The fields of `JobResourceOptions` that the user gave, by name."""
     scheduler: Annotated[
-        str | None, CliOption("Batch system. Default: the site's.", "slurm|pbs")
+        str | None, CliOption("Batch system. Default: from the site profile.", "slurm|pbs")
     ] = None
     site: Annotated[
         str | None, CliOption("Site profile. Default: generic-SCHEDULER.", "NAME|FILE.toml")
     ] = None
     launcher: Annotated[
-        str | None, CliOption("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
+        str | None,
+        CliOption("MPI launcher. Default: from the site profile.", "srun|mpirun|mpiexec"),
     ] = None
     set: Annotated[
         Sequence[str], CliOption("Override a configuration value; repeatable.", "table.key=value")
@@ -162,11 +167,15 @@ class SubmitRequest:
     name: Annotated[
         str | None, CliOption("Job name. Default: from --out or the configuration.", aliases="-J")
     ] = None
-    seeds: Annotated[str, CliOption("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
+    seeds: Annotated[
+        str, CliOption("Submit one run per seed, each in the folder OUT-seed-N.", "1,2,5-7")
+    ] = ""
     grid: Annotated[
         Sequence[str],
         CliOption(
-            "One run per combination, in OUT-KEY-VALUE; repeatable.", "table.key=value,value"
+            "Submit one run per combination of values, each in the folder OUT-KEY-VALUE; "
+            "repeatable.",
+            "table.key=value,value",
         ),
     ] = ()
     ranks_per_node: Annotated[
@@ -178,7 +187,9 @@ class SubmitRequest:
     time: Annotated[
         str, CliOption("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", aliases="-t")
     ] = "1h"
-    mem: Annotated[str | None, CliOption("Memory per node; 0: all (SLURM).", "64G")] = None
+    mem: Annotated[
+        str | None, CliOption("Memory per node. Under SLURM, 0 requests all memory.", "64G")
+    ] = None
     container: Annotated[str, CliOption("Run hpctrain inside this image.", "IMAGE.sif")] = ""
     env: Annotated[
         Sequence[str], CliOption("Environment variable for all ranks; repeatable.", "NAME=VALUE")
@@ -198,7 +209,8 @@ class SubmitRequest:
     signal_lead: Annotated[
         str,
         CliOption(
-            "SLURM: checkpoint this long before the limit. Default: 5m, at most 1/6 of --time.",
+            "SLURM: write a checkpoint this long before the time limit. Default: 5m, at "
+            "most 1/6 of --time.",
             metavar="5m",
         ),
     ] = ""

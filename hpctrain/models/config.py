@@ -163,7 +163,7 @@ class Cnn(ModelTable):
 
 
 class Resnet20(ModelTable):
-    """[model] kind = "resnet20": 20 layers, for images of about 32x32 pixels."""
+    """[model] kind = "resnet20": a ResNet with 20 layers, for images of about 32x32 pixels."""
 
     kind: Literal["resnet20"] = "resnet20"
     """Selects ResNet-20."""
@@ -193,7 +193,7 @@ class Resnet20(ModelTable):
 
 
 class Gpt(ModelTable):
-    """[model] kind = "gpt": decoder-only transformer; the data give context and vocabulary."""
+    """[model] kind = "gpt": a decoder-only transformer, sized for the data's vocabulary."""
 
     kind: Literal["gpt"] = "gpt"
     """Selects the GPT-style language model."""

@@ -33,11 +33,11 @@ class OptimiserTable(Table):
     """Base class of the [optimiser] configurations, with the keys that all of them share."""
 
     clip_norm: float | None = Field(default=None, gt=0.0)
-    """Clip the gradient of all parameters together to this Euclidean norm."""
+    """Gradient clipping: the maximum Euclidean norm of the gradient of all parameters together."""
     sharded: bool = False
-    """Shard the optimizer state over the ranks (ZeRO stage 1): each updates its shard of the
-    parameters, which are then all-gathered. This sends as many bytes as without sharding, or 1.5
-    times as many if exchange.wire_dtype halves the gradients.
+    """Shard the optimizer state over the ranks (ZeRO stage 1): each rank updates its shard of the
+    parameters, and the shards are then all-gathered. Sharding sends as many bytes as without
+    sharding, or 1.5 times as many if exchange.wire_dtype halves the gradients.
     """
 
     @property
@@ -94,8 +94,8 @@ class Sgd(OptimiserTable):
     weight_decay: float = Field(default=0.0, ge=0.0)
     """L2 penalty: weight_decay/2 * ||w||² is added to the loss (but not to the reported loss)."""
     half_life_batch: int | None = Field(default=None, ge=1)
-    """The reference batch size for `momentum`; at other batch sizes it is raised to the power batch
-    / half_life_batch. If unset, `momentum` applies per update at any batch size.
+    """The reference batch size for `momentum`. At other batch sizes, `momentum` is raised to the
+    power batch / half_life_batch. If unset, `momentum` applies per update at any batch size.
     """
 
     @model_validator(mode="after")
@@ -123,7 +123,7 @@ class Group(Table):
 
 
 class MuonGroup(Group):
-    """Configuration of a parameter group that the Muon optimizer updates; see `muon.py`.
+    """Configuration of a parameter group that the Muon optimizer updates.
 
     It is meant for the weight matrices of hidden layers.
     """
@@ -171,7 +171,7 @@ class ClassGroup(Group):
 
 
 class SameGroup(Group):
-    """Configuration of a parameter group that uses the main optimizer with other arguments."""
+    """Configuration of a group that uses the main `torch.optim` class with other arguments."""
 
     kind: Literal["same"] = "same"
     """Use the optimizer of the [optimiser] section."""
@@ -203,12 +203,12 @@ class AdamW(OptimiserTable):
     betas: list[_Beta] = Field(default=[0.9, 0.999], min_length=2, max_length=2)
     """Per-step decay of the moving averages of the gradient and of its square."""
     eps: float = Field(default=1e-8, gt=0.0)
-    """Added to the square root of the second moment."""
+    """Constant that is added to the square root of the second moment, for numerical stability."""
     weight_decay: float = Field(default=0.01, ge=0.0)
     """Decoupled weight decay of matrices, convolution kernels and embeddings."""
     half_life_batch: int | None = Field(default=None, ge=1)
-    """The reference batch size for `betas[1]`; at other batch sizes it is raised to the power batch
-    / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
+    """The reference batch size for `betas[1]`. At other batch sizes, `betas[1]` is raised to the
+    power batch / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
     """
     group: list[Annotated[MuonGroup | ClassGroup, TaggedConfigUnion("optimiser.group")]] = []
     """Parameter groups that use another optimizer."""

@@ -81,8 +81,8 @@ class Spectral(RegulariserTable):
     strength: float = Field(default=1e-3, gt=0.0)
     """Weight of the spectral penalty in the loss."""
     power: int = Field(default=2, ge=1)
-    """Exponent k of the singular value; a larger k makes the penalty steeper above one and flatter
-    near zero.
+    """Exponent k of the singular value; a larger k makes the penalty steeper for singular values
+    above 1 and flatter near 0.
     """
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:

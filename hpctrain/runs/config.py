@@ -21,8 +21,8 @@ class CheckpointConfig(Table):
     at_end: bool = True
     """Write a checkpoint when training is complete. A run that stops early always writes one."""
     keep: int = Field(default=2, ge=1)
-    """Number of checkpoints to keep. Older ones are deleted after a new one is complete, or before
-    the run's final checkpoint if the disk is full.
+    """Number of checkpoints to keep. Older checkpoints are deleted after a new checkpoint is
+    complete, or before the run's final checkpoint if the disk is full.
     """
     on_error: Literal["continue", "stop"] = "continue"
     """Action when a checkpoint cannot be written (full disk): keep training ("continue") or exit
@@ -35,12 +35,13 @@ class RecordConfig(Table):
     """The [record] section: logging to metrics.jsonl and TensorBoard, and the progress display."""
 
     every_steps: int = Field(default=10, ge=1)
-    """Log a line to metrics.jsonl every this many steps, and for the first and last step. Replicas
-    of [[sync]] all-reduce their metrics every 16 steps, so they log no more often than that.
+    """Log a line to metrics.jsonl every this many steps, and for the first and last step. With a
+    [[sync]] section, the replicas all-reduce their metrics every 16 steps, so lines are at least 16
+    steps apart.
     """
     progress: Literal["auto", "bar", "plain", "none"] = "auto"
-    """The progress display: a live bar, plain lines, or only the final summary. auto shows the bar
-    on an interactive terminal, else plain lines (docs/guides/monitoring.md).
+    """The progress display: a live bar, plain lines, or only the final summary. "auto" shows the
+    bar on an interactive terminal, and plain lines otherwise (docs/guides/monitoring.md).
     """
     plain_every_s: DurationS = Field(default=5.0, gt=0)
     """Seconds between two plain progress lines."""

@@ -30,7 +30,7 @@ its NUMA domain; cross: those with the same local index on the other nodes.
 
 
 class RuleTable(KindConfig):
-    """Base class of the `[[sync]]` configuration sections, with the keys that all rules share."""
+    """Base class of the `[[sync]]` configuration sections, with the keys that all methods share."""
 
     scope: Scope = "world"
     """The set of replicas that synchronize with each other."""
@@ -42,7 +42,7 @@ class RuleTable(KindConfig):
     """
     unit: Unit = "steps"
     """Unit of `every`: each rank's own steps, the mean number of steps over all ranks, or seconds.
-    With the last two, ranks take different numbers of steps per round.
+    With "total_steps" or "seconds", ranks take different numbers of steps per round.
     """
     buffers: BufferPolicy = "mix"
     """Treatment of floating-point buffers (batch-norm statistics): synchronize them like the
@@ -160,7 +160,8 @@ class Average(RuleTable):
     kind: Literal["average"] = "average"
     """Average the replicas' parameters periodically (local SGD)."""
     pull: float = Field(default=1.0, gt=0.0, le=1.0)
-    """Fraction of the way that each replica moves towards the average; 1 replaces its parameters.
+    """Fraction of the distance that each replica moves toward the average. With 1, the average
+    replaces the replica's parameters.
     """
     weights: Literal["equal", "inverse_gradient_norm"] = "equal"
     """Weighting of the replicas in the average: equal, or by inverse gradient norm (GRAWA)."""
@@ -215,13 +216,13 @@ class Average(RuleTable):
 
 
 class Leader(RuleTable):
-    """Configuration of Leader SGD (pull towards the best replica): [[sync]] kind = "leader"."""
+    """Configuration of Leader SGD (pull toward the best replica): [[sync]] kind = "leader"."""
 
     kind: Literal["leader"] = "leader"
     """Elect the replica with the lowest loss and pull the others towards it (Leader SGD)."""
     pull: float = Field(default=0.1, gt=0.0, le=1.0)
-    """Fraction of the way that the other replicas move towards the leader in a round (lambda in the
-    paper).
+    """Fraction of the distance that the other replicas move toward the leader in a round (lambda in
+    the Leader SGD paper).
     """
     pull_follows_lr: bool = False
     """Scale the pull by lr / lr.base when that is below 1, so that it decays with the learning
@@ -233,10 +234,12 @@ class Leader(RuleTable):
     asynchronous: bool = False
     """Never block: send scores and parameters as messages, and use them when they arrive."""
     expires: int = Field(default=4, ge=1)
-    """Number of periods after which a received score is ignored (with asynchronous = true)."""
+    """Number of periods after which a score received from another replica is ignored (with
+    asynchronous = true).
+    """
     score: Literal["train_loss", "probe"] = "train_loss"
-    """Loss that the election compares: each replica's training loss, or its loss on a shared probe
-    batch.
+    """The loss by which the leader is elected: each replica's training loss, or its loss on a
+    shared probe batch.
     """
     window: int = Field(default=10, ge=1)
     """Number of steps that the training loss is averaged over."""
@@ -303,11 +306,12 @@ class Elastic(RuleTable):
     every: int = Field(default=10, ge=1)
     """Number of steps between two synchronization rounds."""
     beta: float = Field(default=0.9, gt=0.0, le=1.0)
-    """Fraction of the way that the centre variable moves towards the replicas' average; each of M
-    replicas moves beta / M towards the centre. Above 1 the centre would oscillate.
+    """Fraction of the distance that the center variable moves toward the average of the replicas.
+    Each of M replicas moves the fraction beta / M toward the center. With a value above 1, the
+    center would oscillate.
     """
     asynchronous: bool = False
-    """Never block: shard the centre variable over the replicas, which fetch and update it by
+    """Never block: shard the center variable over the replicas, which fetch and update it by
     messages.
     """
 
@@ -353,7 +357,7 @@ class Gossip(RuleTable):
     every: int = Field(default=1, ge=1)
     """Number of steps between two gossip rounds."""
     graph: Graph = "one_peer"
-    """Communication graph that defines each replica's neighbours."""
+    """Communication graph that defines each replica's neighbors."""
     matrix: list[list[float]] | None = None
     """Custom doubly stochastic mixing matrix, with one row per replica; replaces `graph`."""
     order: Literal["before", "after"] = "before"
@@ -406,7 +410,9 @@ class FedAware(RuleTable):
     lr: float = Field(default=1.0, gt=0.0)
     """Outer learning rate: scales the step that each round takes."""
     form: Literal["direction", "projection"] = "direction"
-    """Step along the common direction d, or by the projection of the average update onto d."""
+    """"direction" steps along the common descent direction of the replicas. "projection" steps by
+    the projection of the average update onto that direction.
+    """
     length: Literal["mean", "unit"] = "mean"
     """Scale of the step with form = "direction": the mean norm of the replicas' updates, or 1."""
 
@@ -418,7 +424,7 @@ class FedAware(RuleTable):
 
 
 class Qsparse(RuleTable):
-    """Configuration of Qsparse-local-SGD (top-k sparsified updates): [[sync]] kind = "qsparse"."""
+    """Configuration of Qsparse-local-SGD and SparseLoCo (top-k): [[sync]] kind = "qsparse"."""
 
     kind: Literal["qsparse"] = "qsparse"
     """Exchange only the top-k elements of each replica's parameter change (Qsparse-local-SGD)."""
@@ -435,15 +441,18 @@ class Qsparse(RuleTable):
     element (SparseLoCo).
     """
     residual_decay: float = Field(default=1.0, gt=0.0, le=1.0)
-    """Factor on the error-feedback residual in every round; below 1 it forgets stale updates."""
+    """Factor on the error-feedback residual in every round; a value below 1 makes stale updates
+    fade.
+    """
     outer_lr: float | None = Field(default=None, gt=0.0)
-    """Outer learning rate: the factor on the combined update. By default it is set in every round
-    from the decay and from how much the replicas' messages overlap, so that it suits any number of
-    replicas. That gives 1 if `mean_over` and `residual_decay` have their defaults.
+    """Outer learning rate: the factor on the combined update. By default, hpctrain computes the
+    factor in every round from `residual_decay` and from the overlap of the replicas' messages, so
+    that it suits any number of replicas. The computed factor is 1 if `mean_over` and
+    `residual_decay` have their defaults.
     """
     clip_to_median: bool = False
     """Scale down each replica's message to the median norm of all messages of the round, so that a
-    replica with a spike cannot move the model further than a typical one.
+    replica with a spike cannot move the model further than a typical replica can.
     """
 
     @property

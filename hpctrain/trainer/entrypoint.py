@@ -43,12 +43,15 @@ class TrainingResult:
     """The result of `hpctrain.train`, identical on all ranks."""
 
     complete: bool
+    """True if the training finished, and False if it stopped early."""
     stopped_because: str | None
     """The reason for an early stop, such as a signal; None if the run is complete."""
     folder: Path | None
     """The run folder; None after a dry run."""
     step: int
+    """The number of optimizer steps completed."""
     samples: int
+    """The number of training samples processed by all ranks."""
     results: dict[str, float]
     """The metrics of the last evaluation: loss, and accuracy or rmse if the task has one."""
 
@@ -63,7 +66,7 @@ def train(
 ) -> TrainingResult:
     """Train from a configuration, as the command `hpctrain train` does. Collective.
 
-    Call it on every rank that the launcher started.
+    Call this function on every rank that the launcher started.
 
     Args:
         config: A TOML file, a dictionary of sections, or None for the built-in digits run. A

@@ -50,7 +50,7 @@ def read(
 
     Raises:
         UsageError: There is no such run; the message lists nearby runs.
-        NewerFormat: A newer hpctrain wrote one of the runs.
+        NewerFormatError: A newer hpctrain wrote one of the runs.
     """
     each = parse_row_granularity(each)
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs

@@ -164,7 +164,7 @@ def load_run_history(run: Path) -> RunHistory:
 
     Raises:
         UsageError: The folder has no metrics.jsonl; the message lists nearby runs.
-        NewerFormat: A newer hpctrain wrote it.
+        NewerFormatError: A newer hpctrain wrote it.
     """
     path = run / "metrics.jsonl"
     if not path.is_file():

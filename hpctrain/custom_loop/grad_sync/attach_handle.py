@@ -32,10 +32,10 @@ _MAX_CHECK_INTERVAL = 1024
 class GradSyncHandle(LoopHandle):
     """Handle returned by `attach`, for a model whose gradients are averaged in `backward()`.
 
-    A loop can keep calling `loss.backward()` and `optimizer.step()`. The methods here cover what
-    goes beyond that: ranks with unequal or no samples (`backward`, `step`), gradient accumulation
-    (`accumulate`), manually assigned gradients (`average_gradients`) and contrastive losses
-    (`gather`). See `LoopHandle` for collectives, checkpointing and `join`.
+    A loop can keep calling `loss.backward()` and `optimizer.step()`. The methods of this handle
+    cover special cases: ranks with unequal or no samples (`backward`, `step`), gradient
+    accumulation (`accumulate`), manually assigned gradients (`average_gradients`) and contrastive
+    losses (`gather`). See `LoopHandle` for collectives, checkpointing and `join`.
     """
 
     def __init__(
@@ -63,9 +63,9 @@ class GradSyncHandle(LoopHandle):
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
 
-        Use it in place of `loss.backward()` if ranks may have different numbers of samples or
-        tokens. Every `.grad` is then the mean over all samples since the last update, not the mean
-        of the ranks' means.
+        Use this method in place of `loss.backward()` if ranks may have different numbers of samples
+        or tokens. Every `.grad` is then the mean over all samples since the last update, not the
+        mean of the ranks' means.
 
         Args:
             loss: The mean loss over this rank's samples, or None if it has none.
@@ -110,7 +110,7 @@ class GradSyncHandle(LoopHandle):
     def average_gradients(self) -> None:
         """Average gradients that the loop assigned to `.grad` without `backward()`. Collective.
 
-        Call it before `optimizer.step()`, for example after `torch.autograd.grad`.
+        Call this method before `optimizer.step()`, for example after `torch.autograd.grad`.
         """
         if (factor := self._coordinator.grad_scale) != 1.0:
             for parameter in self._reducer.user_model.parameters():
@@ -122,9 +122,9 @@ class GradSyncHandle(LoopHandle):
     def step(self, closure: Callable[[], Any] | None = None) -> None:
         """Run `optimizer.step()` on the averaged gradients, then clear them. Collective.
 
-        A rank without samples may call it without a preceding backward pass: it contributes zero
-        gradients to the others' passes. If every rank has a loss in every step, a plain
-        `optimizer.step()` works too.
+        A rank without samples may call `step` without a preceding backward pass. That rank
+        contributes zero gradients to the backward passes of the other ranks. If every rank has a
+        loss in every step, a plain `optimizer.step()` works too.
 
         Args:
             closure: Recomputes the loss and the gradients, for optimizers such as LBFGS.
@@ -156,14 +156,16 @@ class GradSyncHandle(LoopHandle):
     def gather(self, rows: torch.Tensor) -> torch.Tensor:
         """Concatenate a tensor of all ranks along dimension 0, differentiably. Collective.
 
-        For losses that compare the samples of a batch with each other. The loss of all rows, taken
-        on every rank, gives the gradients that one process has of the whole batch.
+        Use this method for losses that compare the samples of a batch with each other, such as
+        contrastive losses. If every rank computes the loss over all gathered rows, the gradients
+        equal those of a single process with the whole batch.
 
         Args:
-            rows: (this rank's samples, ...); ranks may have different numbers of them, or none.
+            rows: A tensor with one row per sample of this rank. Ranks may have different numbers of
+                rows, including zero.
 
         Returns:
-            (samples of all ranks, ...), the same on all ranks.
+            A tensor with the rows of all ranks, which is identical on all ranks.
         """
         from hpctrain.custom_loop.all_gather import all_gather_rows
 

@@ -18,86 +18,134 @@ from hpctrain.runs.metrics.jsonl import EVAL_METRICS, JsonlWriter, Line
 LineKind = Literal["step", "eval", "checkpoint", "note", "totals"]
 
 _COMMON_FIELDS = {
-    "kind": ("", "step, eval, checkpoint, note or totals"),
+    "kind": ("", "the type of the line: `step`, `eval`, `checkpoint`, `note` or `totals`"),
     "time_s": ("s", "Unix time at which the line was written"),
-    "attempt": ("", "the launch of the run that wrote it, from 1"),
+    "attempt": ("", "the attempt (launch) of the run that wrote this line, counted from 1"),
     "step": ("steps", "optimizer steps completed"),
     "samples": ("samples", "training samples processed by all ranks"),
-    "epoch": ("epochs", "epochs completed, with fraction"),
-    "format": ("", "format version of this line, from 1; absent in the first release"),
+    "epoch": ("epochs", "epochs completed, including the fraction of the current epoch"),
+    "format": ("", "format version of this line, from 1; absent in files of release 0.1.0"),
 }
-_PER_STEP = "mean per step since the previous step line"
+_PER_STEP = "averaged over the steps since the previous `step` line"
+_PER_RANK = "averaged over ranks and over the steps since the previous `step` line"
 FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
     "step": {
         **_COMMON_FIELDS,
         "loss": (
             "",
-            "mean training loss of this step's global batch, before its update; with "
-            "[[sync]] over the last 16 or more steps, each replica at its own parameters",
+            "mean training loss of this step's global batch, before the update. With "
+            "[[sync]], the mean covers the last 16 or more steps, and each replica computes "
+            "the loss with its own parameters",
         ),
         "accuracy": ("", "fraction of this step's global batch that was classified correctly"),
         "lr": ("", "learning rate of this step"),
-        "batch_global": ("samples", "samples of this step over all ranks"),
-        "passes": ("", "micro-batches of rank 0 in this step"),
-        "step_s": ("s", f"duration, {_PER_STEP}"),
-        "compute_s": ("s", f"forward, backward and update, mean over ranks, {_PER_STEP}"),
-        "exchange_s": ("s", f"waiting for the exchange, mean over ranks, {_PER_STEP}"),
-        "sync_s": ("s", f"synchronizing parameters ([[sync]]), mean over ranks, {_PER_STEP}"),
-        "input_s": ("s", f"waiting for data, mean over ranks, {_PER_STEP}"),
-        "bytes_sent_intra": ("bytes", f"sent inside nodes, sum over ranks, {_PER_STEP}"),
-        "bytes_sent_inter": ("bytes", f"sent between nodes, sum over ranks, {_PER_STEP}"),
-        "bytes_source": ("", "counted, formula or link: where the byte counts come from"),
+        "batch_global": ("samples", "global batch size of this step"),
+        "passes": ("", "number of micro-batches that rank 0 accumulated in this step"),
+        "step_s": ("s", f"duration of a step, {_PER_STEP}"),
+        "compute_s": ("s", f"time in the forward pass, backward pass and update, {_PER_RANK}"),
+        "exchange_s": ("s", f"time spent waiting for the gradient exchange, {_PER_RANK}"),
+        "sync_s": ("s", f"time spent synchronizing parameters ([[sync]]), {_PER_RANK}"),
+        "input_s": ("s", f"time spent waiting for data, {_PER_RANK}"),
+        "bytes_sent_intra": ("bytes", f"bytes that all ranks sent within nodes, {_PER_STEP}"),
+        "bytes_sent_inter": ("bytes", f"bytes that all ranks sent between nodes, {_PER_STEP}"),
+        "bytes_source": (
+            "",
+            "origin of the byte counts: `counted` at each send call, computed by the "
+            "`formula` of the library's algorithm, or read from the network interface "
+            "(`link`)",
+        ),
         "density": ("", "fraction of the gradient's elements that each node (or rank) sent"),
-        "residual_norm": ("", "Euclidean norm of all residuals before this step, every 10 steps"),
-        "xi": ("", "xi in assumption 1 of Alistarh et al. 2018, on the measured steps"),
-        "retry_share": ("", "share of the time spent trying the slower form (exchange auto)"),
-        "bytes_formula": ("bytes", "sent by a node per step, by the exchange's formula"),
+        "residual_norm": (
+            "",
+            "Euclidean norm of all error-feedback residuals before this step, measured "
+            "every 10 steps",
+        ),
+        "xi": (
+            "",
+            "the constant xi in assumption 1 of Alistarh et al. 2018 (top-k convergence), "
+            "measured every `exchange.xi_every` steps",
+        ),
+        "retry_share": (
+            "",
+            'fraction of the time that the "auto" exchange spent on timing the slower mode again',
+        ),
+        "bytes_formula": (
+            "bytes",
+            "bytes that one node sends per step, according to the formula of the exchange method",
+        ),
         "horovod_allreduces": ("", "all-reduces that Horovod completed on rank 0 in this step"),
         "sync": ("", "metrics of each [[sync]] method's last round, named METHOD.NAME"),
         "regulariser": ("", "metrics of each regularizer, named KIND.NAME"),
-        "samples_per_s": ("samples/s", "over all ranks, since the previous step line"),
-        "bs_bound": ("samples", "gradient diversity B_S, 1 + s2 / mu2; null: not resolved"),
-        "bs_low": ("samples", "lower end of its 90 % interval, or the 95 % bound alone"),
-        "bs_high": ("samples", "upper end of its 90 % interval"),
-        "batch_suggested": ("samples", "in a script: the global batch size that trains fastest"),
+        "samples_per_s": (
+            "samples/s",
+            "throughput of all ranks together since the previous `step` line",
+        ),
+        "bs_bound": (
+            "samples",
+            "gradient diversity B_S = 1 + `noise_s2` / `noise_mu2` (the gradient noise "
+            "scale plus 1), or null if the mean gradient cannot be distinguished from noise",
+        ),
+        "bs_low": (
+            "samples",
+            "lower end of the 90 % confidence interval of `bs_bound`, or a one-sided 95 % "
+            "lower bound if the interval has no upper end",
+        ),
+        "bs_high": ("samples", "upper end of the 90 % confidence interval of `bs_bound`"),
+        "batch_suggested": (
+            "samples",
+            "the global batch size that is predicted to train fastest (training scripts only)",
+        ),
         "noise_s2": ("", "trace of the covariance of one sample's gradient"),
         "noise_mu2": ("", "squared norm of the noise-free gradient"),
-        "data_skew": ("", "gradient noise between ranks relative to that within ranks"),
-        "measure_share": ("", "share of the time of steps that measuring the noise takes"),
-        "measure_every": ("steps", "from one measured step to the next"),
-        "metrics": ("", "values passed to `record`, by name: means since the previous line"),
+        "data_skew": (
+            "",
+            "gradient noise between ranks, relative to the gradient noise within a rank",
+        ),
+        "measure_share": ("", "fraction of the step time spent on measuring the gradient noise"),
+        "measure_every": ("steps", "interval between two measurements of the gradient noise"),
+        "metrics": (
+            "",
+            "custom metrics passed to `record`, by name, averaged since the previous line",
+        ),
     },
     "eval": {
         **_COMMON_FIELDS,
         "loss": (
             "",
-            "mean validation loss of the average of all replicas; for a regression, half the sum "
-            "of squared errors over a sample's outputs",
+            "mean validation loss of the model (with [[sync]], of the averaged model). For "
+            "regression, a sample's loss is half the sum of its squared errors",
         ),
-        "rmse": ("of the targets", "root mean squared error over samples and outputs (regression)"),
-        "accuracy": ("", "fraction of the validation set that this average classifies correctly"),
+        "rmse": ("target units", "root mean squared error over samples and outputs (regression)"),
+        "accuracy": ("", "fraction of the validation set that the model classifies correctly"),
         **{
-            f"replica_{metric}_{stat}": ("", f"{stat} over replicas, each at its own parameters")
+            f"replica_{metric}_{stat}": (
+                "",
+                f"{word} of the individual replicas' validation `{metric}`",
+            )
             for metric in EVAL_METRICS
-            for stat in ("min", "mean", "max")
+            for stat, word in (("min", "minimum"), ("mean", "mean"), ("max", "maximum"))
         },
-        "leader_loss": ("", "of the leader replica"),
-        "leader_rmse": ("of the targets", "of the leader replica"),
-        "leader_accuracy": ("", "of the leader replica"),
-        "metrics": ("", "what `evaluate.metrics` returned, by name"),
+        "leader_loss": ("", "validation loss of the leader replica"),
+        "leader_rmse": ("target units", "validation RMSE of the leader replica"),
+        "leader_accuracy": ("", "validation accuracy of the leader replica"),
+        "metrics": ("", "custom metrics that the `evaluate.metrics` function returned, by name"),
         "best": ("", "best value of `evaluate.keep_best` so far"),
-        "best_step": ("steps", "the step of that best value"),
-        "since_best": ("", "evaluations since then"),
+        "best_step": ("steps", "the step at which the value in `best` was reached"),
+        "since_best": ("", "number of evaluations since `best_step`"),
         "eval_s": ("s", "duration of the evaluation"),
     },
     "checkpoint": {
         **_COMMON_FIELDS,
-        "ok": ("", "whether it is complete on disk"),
-        "saved_step": ("steps", "the step it holds"),
-        "stall_s": ("s", "time for which it blocked training (rank 0)"),
-        "save_s": ("s", "from the copy to the moment all ranks knew it complete (rank 0)"),
-        "bytes_written": ("bytes", "tensor bytes rank 0 wrote"),
-        "reason": ("", "why it failed"),
+        "ok": ("", "whether the checkpoint was written completely"),
+        "saved_step": ("steps", "the step whose state the checkpoint contains"),
+        "stall_s": ("s", "time for which the checkpoint blocked training on rank 0"),
+        "save_s": (
+            "s",
+            "time from copying the state until all ranks knew that the checkpoint was "
+            "complete, measured on rank 0",
+        ),
+        "bytes_written": ("bytes", "size of the tensors that rank 0 wrote"),
+        "reason": ("", "the error message, if the checkpoint failed"),
     },
     "note": {
         **_COMMON_FIELDS,
@@ -107,14 +155,26 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
     "totals": {
         **_COMMON_FIELDS,
         "step_s": ("s", "duration of the steps of all attempts so far, mean over ranks"),
-        "compute_s": ("s", "of that, forward, backward and update"),
-        "exchange_s": ("s", "of that, waiting for the exchange"),
-        "sync_s": ("s", "of that, synchronizing parameters"),
-        "input_s": ("s", "of that, waiting for data"),
-        "bytes_sent_intra": ("bytes", "sent inside nodes up to the last step, sum over ranks"),
-        "bytes_sent_inter": ("bytes", "sent between nodes up to the last step, sum over ranks"),
-        "after_step": ("steps", "where these sums begin: 0, unless earlier lines are missing"),
-        "after_samples": ("samples", "samples processed before that step"),
+        "compute_s": (
+            "s",
+            "the part of `step_s` spent in the forward pass, backward pass and update",
+        ),
+        "exchange_s": ("s", "the part of `step_s` spent waiting for the gradient exchange"),
+        "sync_s": ("s", "the part of `step_s` spent synchronizing parameters"),
+        "input_s": ("s", "the part of `step_s` spent waiting for data"),
+        "bytes_sent_intra": (
+            "bytes",
+            "bytes sent within nodes up to the last step, summed over ranks",
+        ),
+        "bytes_sent_inter": (
+            "bytes",
+            "bytes sent between nodes up to the last step, summed over ranks",
+        ),
+        "after_step": (
+            "steps",
+            "the step after which the totals begin: 0, unless earlier lines are missing",
+        ),
+        "after_samples": ("samples", "samples processed up to `after_step`"),
     },
 }
 """The unit and meaning of each field, by kind of line. A line has all the fields of its kind."""

@@ -51,7 +51,7 @@ def test_a_step_line_has_every_field_and_unknown_is_null(tmp_path):
 
 
 def test_every_field_is_documented():
-    page = (Path(__file__).parents[3] / "docs/reference/configuration-keys.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/metrics.md").read_text()
     for fields in FIELDS.values():
         assert all(meaning for _, meaning in fields.values())
         assert [name for name in fields if f"`{name}`" not in page] == []

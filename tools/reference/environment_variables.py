@@ -1,0 +1,127 @@
+"""Generates environment-variables.md from the table in this file."""
+
+from __future__ import annotations
+
+from reference import markdown as md
+
+INTRODUCTION = """# Environment variables
+
+This page lists the environment variables that you can set to control hpctrain, and the variables
+that hpctrain sets for training scripts and batch jobs.
+
+To set a variable for all ranks of a batch job, use the `--env` option of `hpctrain submit`, or
+the `[environment]` section of a [site profile](../guides/site-profiles.md):
+
+```sh
+hpctrain submit my.toml --scheduler slurm --nodes 4 --env HPCTRAIN_DATA=/scratch/data
+```"""
+
+VARIABLES: dict[str, dict[str, str]] = {
+    "Variables that configure hpctrain": {
+        "HPCTRAIN_DATA": "The folder that contains the datasets. If `data.root` is not set, "
+        "hpctrain searches for relative data paths in this folder and then in the working "
+        "directory. `hpctrain data` downloads datasets into this folder.",
+        "HPCTRAIN_DATA_MIRROR": "The base URL of a copy of the data folder, such as "
+        "`file:///project/shared/data`. `hpctrain data` downloads from this URL instead of from "
+        "the publisher of the dataset.",
+        "HPCTRAIN_SITES": "A folder of site profiles. `--site NAME` searches this folder first, "
+        "then `~/.config/hpctrain/sites`, and then the built-in profiles.",
+        "HPCTRAIN_HOST": "The network interface (such as `ib0`) or the address at which the other "
+        "nodes connect to rank 0 to start NCCL or `torch.distributed`. By default, each node tries "
+        "the host name of rank 0 and then the IPv4 addresses of rank 0.",
+        "HPCTRAIN_HEARTBEAT_TIMEOUT": "The time for which a rank may be unresponsive before "
+        "hpctrain aborts the run, such as `90` (seconds) or `30m`. The default is 90 seconds, and "
+        "`0` disables the limit. Increase the limit if your code holds the GIL during one long "
+        "call, or if you pause a rank in a debugger.",
+        "HPCTRAIN_CACHES": "A node-local folder in which hpctrain creates its private cache "
+        "directory, `hpctrain-caches-UID`, for compiled kernels. The default is the system's "
+        "temporary folder. If this variable is set, the caches that libraries normally keep in "
+        "your home directory also move into the private cache directory. Generated job scripts set "
+        "this variable to `$TMPDIR`, or to `/tmp` if `$TMPDIR` is not set.",
+    },
+    "Standard variables that hpctrain reads": {
+        "OMP_NUM_THREADS": "The number of PyTorch threads per rank, unless `train.threads` is set. "
+        "Generated job scripts set this variable to the number of CPU cores per rank.",
+        "TMPDIR": "The folder for temporary files. hpctrain bind-mounts this folder in containers.",
+        "NO_COLOR": "Any non-empty value disables colors in the progress display.",
+        "COLUMNS": "The width of the progress display. The default is the width of the terminal, "
+        "or 120 columns without a terminal.",
+        "CI": 'If `record.progress` is `"auto"`, any non-empty value selects plain progress lines '
+        "instead of a progress bar.",
+        "TERM": 'If `record.progress` is `"auto"`, an empty value or `dumb` selects plain progress '
+        "lines instead of a progress bar.",
+        "LC_ALL LC_CTYPE LANG": "If the locale is not UTF-8, the progress display uses only ASCII.",
+        "http_proxy https_proxy no_proxy": "The proxy settings for downloads by `hpctrain data`.",
+        "CXX": "The C++ compiler with which `hpctrain horovod` builds Horovod.",
+        "HOROVOD_NCCL_HOME": "The NCCL installation that `hpctrain horovod` builds against.",
+        "HOROVOD_FUSION_THRESHOLD": "The size of Horovod's tensor fusion buffer. If this variable "
+        "is not set, hpctrain sets it to `0`. With any other value, the sums of gradients can "
+        "differ between runs.",
+        "NCCL_DEBUG": "NCCL's log level. If you set this variable, hpctrain cannot detect and "
+        "report which network NCCL uses between nodes.",
+        "SLURM_JOB_END_TIME": "The end of the job as a Unix time, which SLURM sets. hpctrain "
+        "writes a checkpoint and exits before this time.",
+    },
+    "Variables that `hpctrain run` sets for a script": {
+        "HPCTRAIN_OUT": "The absolute path of the run folder, set if you pass `--out`. This "
+        "variable overrides the `out` argument of `hpctrain.track`.",
+        "HPCTRAIN_WALLTIME": "The time limit in seconds, set if you pass `--walltime`. If the "
+        "script also passes `walltime` to `hpctrain.track`, the shorter limit applies.",
+        "HPCTRAIN_START_FOLDER": "The working directory in which the script was started. A "
+        "relative `out` argument of `hpctrain.track` is resolved against this directory.",
+        "TORCHINDUCTOR_CACHE_DIR": "The cache of `torch.compile`. If this variable is not set, "
+        "hpctrain sets it to a folder in the private cache directory.",
+        "XDG_CACHE_HOME TRITON_CACHE_DIR MIOPEN_USER_DB_PATH MPLCONFIGDIR": "The caches of other "
+        "libraries. If `HPCTRAIN_CACHES` is set, hpctrain points each of these variables that is "
+        "not already set into the private cache directory.",
+    },
+    "Variables that `--ddp` sets in place of torchrun": {
+        "RANK ROLE_RANK": "The global rank of the process, counted from 0.",
+        "WORLD_SIZE ROLE_WORLD_SIZE": "The total number of ranks.",
+        "LOCAL_RANK": "The index of the rank's GPU among the GPUs that the rank can see. If each "
+        "rank sees only one GPU, the value is 0 on all ranks. For a rank without its own GPU, the "
+        "value is the rank's position on its node.",
+        "LOCAL_WORLD_SIZE": "The number of ranks on this node.",
+        "GROUP_RANK": "The index of this node, counted from 0.",
+        "GROUP_WORLD_SIZE": "The number of nodes.",
+        "MASTER_ADDR": "The address at which this node can reach rank 0.",
+        "MASTER_PORT": "A free TCP port on the node of rank 0.",
+        "ROLE_NAME": "Always `default`.",
+        "TORCHELASTIC_RUN_ID": "A random identifier of this launch.",
+        "TORCHELASTIC_RESTART_COUNT TORCHELASTIC_MAX_RESTARTS": "Always `0`, because the job "
+        "script restarts all ranks together.",
+        "TORCHELASTIC_USE_AGENT_STORE": "Always `False`, because rank 0 serves the TCP store.",
+    },
+    "Variables that job scripts use": {
+        "HPCTRAIN_ATTEMPT": "The number of the attempt with which a follow-up job starts. The job "
+        "script compares the number with `--max-attempts` and then unsets this variable.",
+        "HPCTRAIN_SUCCEEDS": "The ID of the job that a follow-up job replaces. If that job still "
+        "holds the lock on the run folder, the follow-up job takes over the lock immediately.",
+        "HPCTRAIN_ALLOCATION": "The job ID, the number of nodes and the Unix time at which the job "
+        "started, separated by spaces. hpctrain uses these values to count node-hours.",
+        "PYTHONUNBUFFERED": "Set to `1`, so that output appears in the job's log immediately.",
+    },
+}
+"""The description of each variable, by heading. A key may hold several names."""
+
+INTERNAL = {
+    "HPCTRAIN_COMPLETE": "with a leading underscore: the shell asks for tab completion",
+    "HPCTRAIN_SIGNAL_HELD": "SIGUSR1 is blocked until the script has imported hpctrain",
+    "HPCTRAIN_SPENT_S": "seconds that a job script had used when it restarted on spare nodes",
+    "HPCTRAIN_WELL": "the healthy nodes on which a job script restarts",
+}
+"""Variables through which hpctrain talks to itself, and which the page therefore leaves out."""
+
+
+def listed_names() -> list[str]:
+    """Return the names of all variables on the page."""
+    return [name for group in VARIABLES.values() for names in group for name in names.split()]
+
+
+def render() -> list[str]:
+    """Return the blocks of the page."""
+    blocks = [INTRODUCTION]
+    for heading, group in VARIABLES.items():
+        rows = [(f"`{names.replace(' ', '`, `')}`", text) for names, text in group.items()]
+        blocks += [f"## {heading}", md.table(("Variable", "Description"), rows)]
+    return blocks
