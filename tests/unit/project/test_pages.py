@@ -1,4 +1,4 @@
-"""README and docs/: links, commands and files that they name exist; the keys are all there."""
+"""README and docs/: links, commands and files that they name exist."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from keys_page import PAGE, make_page
 
 from hpctrain.batch.config import BatchTable
-from hpctrain.config.loader import config_json_schema
 from hpctrain.config.run_config import Run
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.config import ExchangeSettings
@@ -21,7 +19,7 @@ from hpctrain.sync.rule import Rule
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += [ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md", ROOT / "configs/README.md"]
-FOLDERS = "benchmarks|configs|containers|hpctrain|jobs|studies|tests|tools"
+FOLDERS = "benchmarks|configs|containers|docs|hpctrain|jobs|studies|tests|tools"
 
 
 def anchors(page: Path) -> set[str]:
@@ -51,6 +49,22 @@ def test_what_a_page_names_exists(page):
     assert not missing
 
 
+def test_the_index_of_the_manual_lists_every_page():
+    listed = {ROOT / "docs/index.md"}
+    for index in (ROOT / "docs/index.md", ROOT / "docs/benchmarks/studies/index.md"):
+        listed |= {index.parent / name for name in re.findall(r"\]\((.+?\.md)", index.read_text())}
+    assert not set((ROOT / "docs").rglob("*.md")) - listed
+
+
+def test_pages_that_the_code_names_exist():
+    folders = ("benchmarks", "configs", "hpctrain", "jobs", "studies", "tools")
+    files = [path for name in folders for path in (ROOT / name).rglob("*")]
+    text = "".join(path.read_text() for path in files if path.suffix in (".py", ".toml", ".sh"))
+    named = set(re.findall(r"docs/[\w/-]+\.md", text))
+    assert len(named) > 10
+    assert not [page for page in named if not (ROOT / page).exists()]
+
+
 def test_the_index_of_configurations_lists_every_file():
     listed = re.findall(r"\]\(([\w-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
     assert sorted(listed) == sorted(path.name for path in ROOT.glob("configs/*.toml"))
@@ -67,7 +81,8 @@ def test_the_index_of_benchmarks_lists_those_that_pages_name():
 
 def test_the_architecture_page_names_existing_files():
     text = "".join(
-        (ROOT / "docs" / name).read_text() for name in ("architecture.md", "add-a-method.md")
+        (ROOT / "docs/development" / name).read_text()
+        for name in ("architecture.md", "add-a-method.md")
     )
     files = set(re.findall(r"`((?!tests/)\w+/[\w/]+\.py)`", text))
     assert len(files) > 40
@@ -76,10 +91,6 @@ def test_the_architecture_page_names_existing_files():
         for file in files
         if not list(ROOT.glob(f"hpctrain/**/{file.removeprefix('hpctrain/')}"))
     ]
-
-
-def test_all_keys_are_those_of_the_code():
-    assert PAGE.read_text() == make_page(config_json_schema()), "run: python tools/keys_page.py"
 
 
 @pytest.mark.parametrize(

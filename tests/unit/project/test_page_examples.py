@@ -1,0 +1,85 @@
+"""The examples on all pages are valid: configurations load, and commands and imports exist.
+
+The tutorials, the README and several guides are also run, in tests/trainings.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import textwrap
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.loader import load_config
+from hpctrain.launch.site_profile import load_site_profile
+
+ROOT = Path(__file__).resolve().parents[3]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES.remove(ROOT / "docs/reference/python-api.md")  # its blocks are generated signatures
+PAGES.remove(ROOT / "docs/development/add-a-method.md")  # test_custom_methods.py runs its blocks
+MINIMAL_RUN = """
+[data]
+kind = "digits"
+[model]
+kind = "mlp"
+[lr]
+base = 0.1
+"""
+
+
+def code_blocks(language):
+    """Return a test parameter for each fenced block of this language."""
+    pattern = rf"^ *```{language}\n(.*?)^ *```"
+    return [
+        pytest.param(page, textwrap.dedent(block), id=f"{page.stem}-{number}")
+        for page in PAGES
+        for number, block in enumerate(re.findall(pattern, page.read_text(), re.S | re.M))
+    ]
+
+
+@pytest.mark.parametrize(("page", "block"), code_blocks("sh"))
+def test_commands_and_options_exist(page, block, capsys):
+    for line in block.replace("\\\n", " ").splitlines():
+        if command := re.search(r"(?<!install)(?:^| )hpctrain ([a-z][^|>&;]*)", line.split("#")[0]):
+            argv = shlex.split(command[1])
+            # The arguments of a script begin with `--` or with its file.
+            script = (n for n, word in enumerate(argv) if word == "--" or word.endswith(".py"))
+            end = next(script, len(argv))
+            # Options are parsed before the help is printed; `--example` would take it as its value.
+            arguments = [word for word in argv[:end] if word != "--example"]
+            assert run_command_line([*arguments, "--help"]) == 0, (line, capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(("page", "block"), code_blocks("python"))
+def test_python_compiles_and_names_what_hpctrain_has(page, block):
+    for node in ast.walk(ast.parse(block)):
+        if isinstance(node, ast.ImportFrom) and re.match(r"hpctrain(?!\.callbacks)", node.module):
+            for name in node.names:
+                resolve_name(f"{node.module}.{name.name}")
+        if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") == "hpctrain":
+            resolve_name(f"hpctrain.{node.attr}")
+
+
+@pytest.mark.parametrize(("page", "block"), code_blocks("toml"))
+def test_configurations_load(page, block, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, text in re.findall(r"```toml\n# ([\w-]+\.toml)\n(.*?)```", page.read_text(), re.S):
+        Path(name).write_text(text)
+    for example in (ROOT / "configs").glob("*.toml"):
+        if not Path(example.name).exists():
+            Path(example.name).symlink_to(example)
+    if re.search(r"^(scheduler|launcher|modules|setup|\[environment\])", block, re.M):
+        scheduler = "" if re.search("^scheduler", block, re.M) else 'scheduler = "slurm"\n'
+        Path("site.toml").write_text(scheduler + block)
+        load_site_profile("site.toml")
+        return
+    has_length = re.search(r"^(epochs|steps|samples|budget) =", block, re.M)
+    Path("minimal.toml").write_text(MINIMAL_RUN + ("" if has_length else "[train]\nepochs = 1\n"))
+    has_base = re.search(r'^base = ["\[]', block, re.M)
+    Path("block.toml").write_text(block if has_base else f'base = "minimal.toml"\n{block}')
+    load_config(Path("block.toml"))
