@@ -84,5 +84,5 @@ def _export_torchrun_env(folder: Path) -> None:
     launch = detect_launcher_from_env()
     env = torch_distributed_env.rendezvous_torchrun_env(launch, folder, sys.argv[1:])
     if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
-        print_to_stderr(f"--ddp sets {', '.join(overwritten)} anew")
+        print_to_stderr(f"--ddp overwrites {', '.join(overwritten)}")
     os.environ.update(env)

@@ -73,13 +73,13 @@ def compare_resumed_run(
     done, first = sum(len(job[0].history) for job in jobs[:-1]), ranks[0]
     if len(jobs) == 1:
         if error or jobs[0][0].at_stop is None:
-            reason = error or "it goes on after SIGUSR1, and saves nothing"
+            reason = error or "it continues after SIGUSR1, and saves nothing"
             return [report_resume_not_tested(jobs[0], reason)]
         return []
     n_made = done + len(jobs[-1][0].history)
     n_expected = min(len(trace.history) for trace in baseline)
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
-        problem = error or f"it ends after update {n_made}, and without the stop it goes on"
+        problem = error or f"it ends after update {n_made}, and without the stop it continues"
         text = f"resumed after update {done}, {problem}"
         return [first.report_fault("", text, n_made + 1, values)]
     all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")

@@ -275,14 +275,14 @@ class ResumableLoader(PositionTrackingLoader):
             self._consumed = self._consumed * (now - 1) // before  # round down: repeat, never skip
         if state["taken"]:
             effect = (
-                "its own state fits no other number of ranks, and its epoch begins anew"
+                "its own state fits no other number of ranks, and its epoch restarts"
                 if self._stateful
                 else "with a DistributedSampler the samples of up to two batches come twice; "
-                "orders that are drawn begin anew"
+                "random orders restart"
             )
             self._print_on_rank_zero(
                 f"{state['ranks']} ranks saved it after {state['taken']} batches of an epoch, and "
-                f"{self._size} go on after {self._consumed}: {effect}"
+                f"{self._size} resume after {self._consumed}: {effect}"
             )
 
     def _print_on_rank_zero(self, text: str) -> None:

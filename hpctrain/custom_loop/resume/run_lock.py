@@ -44,7 +44,7 @@ class RunDirectoryLock:
         if used and (requested is None or requested in used) and not interactive:
             raise UsageError(
                 "this script trains several times, and a run folder holds one training. Start the "
-                "script once for each; or start it without hpctrain run or submit, and name a "
+                "script once for each; or start it without --out or hpctrain submit, and name a "
                 "folder for each: track(..., out=...)"
             )
         self.script_name = Path(sys.argv[0]).stem or "python"

@@ -147,7 +147,7 @@ class UnsavedStateChecker:
     def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
         self._scheduler_checked.add(optimizer)
         text = f"{description} is not saved, so the schedule starts afresh after a resume"
-        self._warn_unsaved("scheduler", text, "schedule=scheduler")
+        self._warn_unsaved("scheduler", text, "scheduler=scheduler")
 
     def _warn_unsaved(self, category: str, problem: str, argument: str) -> None:
         if category not in self.ignored_categories:

@@ -188,7 +188,7 @@ def test_plain_ddp_script_starts_under_mpirun(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["sum 11.0 --lr 0.1"] * 2
-    assert done.stderr.count("--ddp sets MASTER_PORT anew") == 1
+    assert done.stderr.count("--ddp overwrites MASTER_PORT") == 1
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
