@@ -83,7 +83,9 @@ def train(
         loaded = config
     elif isinstance(config, Mapping):
         if set:
-            raise ConfigError("give `set` only with a file; a dictionary can hold the values itself")
+            raise ConfigError(
+                "give `set` only with a file; a dictionary can hold the values itself"
+            )
         loaded = load_config_from_dict(config)
     elif isinstance(set, str | Mapping):
         raise UsageError(f'train(set={set!r}): a list of texts, such as ["lr.base=0.1"]')

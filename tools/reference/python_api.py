@@ -179,7 +179,9 @@ def _constructor_call(cls: type[Table]) -> str:
             parts.append(f"{key}=...")
         elif key != "kind":
             value = info.get_default(call_default_factory=True)
-            parts.append(f"{key}={json.dumps(value) if isinstance(value, str) else repr(value)}")
+            parts.append(
+                f"{key}={json.dumps(value) if isinstance(value, str | list) else repr(value)}"
+            )
     return format_call(cls.__name__, parts)
 
 
