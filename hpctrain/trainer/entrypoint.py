@@ -53,7 +53,9 @@ class TrainingResult:
     samples: int
     """The number of training samples processed by all ranks."""
     results: dict[str, float]
-    """The metrics of the last evaluation: loss, and accuracy or rmse if the task has one."""
+    """The metrics of the last evaluation: loss, accuracy or rmse if the task has one, and the
+    `evaluate.metrics` values. A run with several replicas can add statistics over the replicas.
+    """
 
 
 def train(
