@@ -58,33 +58,42 @@ def track(
     ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
 ) -> str | None:
-    """Add checkpointing, graceful stop, resume and metrics to a Hugging Face Trainer. Collective.
+    """Make a Hugging Face Trainer resumable, and log its metrics. Collective.
 
-    Call this function before `trainer.train`. The keyword arguments have the same meaning as in
+    After this call, the Trainer writes checkpoints and stops before the job's time limit. Call this
+    function before `trainer.train`. The keyword arguments have the same meaning as in
     `hpctrain.track`.
 
     Args:
         trainer: The `transformers.Trainer`.
-        exchange: A gradient exchange method from `hpctrain.exchange`, in place of DDP's all-reduce.
-        sync: Synchronization methods from `hpctrain.sync`, innermost scope first.
-        groups: The groups of ranks for methods with `scope="group"`.
-        diversity: Whether to measure and log the gradient diversity, and in which metric.
-        batch: Must be None. A batch size policy is not supported, because the Trainer fixes the
-            number of steps when training starts.
-        out: The run folder. `hpctrain run --out` and `hpctrain submit` override this argument.
+        exchange: A method from `hpctrain.exchange` that replaces DDP's gradient all-reduce.
+        sync: The methods from `hpctrain.sync` that periodically synchronize parameters, as in local
+            SGD. If you combine several synchronization methods, put the method that spans the
+            fewest ranks first.
+        groups: How to divide the ranks into groups, for methods that set `scope="group"`.
+        diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient diversity.
+        batch: Must be None. The batch size cannot change during training, because the Trainer fixes
+            the number of steps when training starts.
+        out: The run folder. If `hpctrain run --out` or `hpctrain submit` sets a run folder, the
+            `out` argument is ignored.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
-        walltime: Checkpoint and stop before this much time has passed, such as "4h".
-        abort_s: Abort all ranks with exit code 71 after this long without a step.
-        ignore_warnings: Categories of resume warnings to suppress, or True for all.
-        comm: The hpctrain communicator of the participating ranks. The default is all ranks.
+        walltime: A time limit, such as "4h". The script writes a checkpoint and exits before the
+            time limit.
+        abort_s: A timeout for detecting hangs. If no training step completes within the timeout,
+            all ranks abort with exit code 71.
+        ignore_warnings: Suppresses warnings about state that would be lost when the run resumes.
+            Pass a list of warning categories, or True for all categories.
+        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
+            the job take part.
 
     Returns:
         The value to pass as `trainer.train(resume_from_checkpoint=...)`.
 
     Raises:
-        UsageError: Another job uses the run directory, or a Trainer option is not supported.
-        BackendError: transformers is too old.
+        UsageError: Another job is using the run folder, or hpctrain does not support one of the
+            Trainer's options.
+        BackendError: The installed version of `transformers` is too old.
     """
     methods = check_method_arguments(
         "the Trainer", exchange=exchange, sync=sync, groups=groups, batch=batch
@@ -120,7 +129,7 @@ def _check_trainer_supported(trainer: Any) -> None:
 
     Raises:
         UsageError: A Trainer option is not supported.
-        BackendError: transformers is too old.
+        BackendError: The installed version of `transformers` is too old.
     """
     if not all(hasattr(trainer, name) for name in ("get_resumed_dataloader", "_run_epoch")):
         raise BackendError(

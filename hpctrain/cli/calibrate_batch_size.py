@@ -42,10 +42,13 @@ def calibrate(
 ) -> None:
     """Find the critical batch size of a run.
 
-    Starting from a checkpoint, the command trains on the same samples with 1, 2, 4, ... times the
-    run's batch size. The critical batch size is the largest batch size whose loss stays within the
-    tolerance. The command writes calibration.json into the run folder and changes nothing else
-    there.
+    The command runs several short training trials that start from the same checkpoint and use the
+    same samples. The first trial uses the run's batch size, and each further trial doubles the
+    batch size. The command reports the largest batch size that does not increase the training loss
+    by more than --tolerance.
+
+    The result is saved as calibration.json in the run folder. The command does not change any other
+    file in the run folder.
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """

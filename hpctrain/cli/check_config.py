@@ -26,8 +26,8 @@ def check(
 ) -> None:
     """Validate a configuration without MPI or a GPU.
 
-    The command also warns if the data files are missing on this machine, and parses tabular data
-    files of up to 32 MiB.
+    The command warns you if the data files are missing on this machine. If no tabular data file is
+    larger than 32 MiB, the command also parses these files to find errors.
     """
     from hpctrain.config.loader import load_config
 

@@ -121,8 +121,8 @@ def run(
 ) -> None:
     """Run hpctrain inside an image, started by the host's MPI launcher.
 
-    Folders that the command refers to are bind-mounted. Without --ranks or --launcher, a single
-    process is started.
+    The folders that your hpctrain command uses are bind-mounted into the container automatically.
+    If you pass neither --ranks nor --launcher, the command starts a single process.
     """
     from hpctrain.launch import container as apptainer
     from hpctrain.launch import container_image as images

@@ -28,9 +28,10 @@ def doctor(
 ) -> None:
     """Check this machine or job for problems, and suggest fixes.
 
-    The command prints one line per finding, with a suggested fix. The exit code is 69 if a run
-    would fail, and 0 otherwise. Run the command as a single process on a login node, or under an
-    MPI launcher. docs/guides/doctor.md describes the JSON output.
+    The command prints one line per finding, with a suggested fix. If the command finds a problem
+    that would make training fail, it exits with code 69. Otherwise, the exit code is 0. You can run
+    the command as a single process on a login node, or on several ranks with an MPI launcher. For
+    the format of the JSON output, see docs/guides/doctor.md.
 
     Example: mpirun -n 4 hpctrain doctor
     """

@@ -40,8 +40,9 @@ def data(
 ) -> None:
     """Download the data set of an example.
 
-    Run this command on a login node. Every file is verified by its checksum. Files that already
-    exist are not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
+    Run this command on a login node. The command verifies the checksum of every file. Files that
+    already exist are not downloaded again. To download through a proxy, use the environment
+    variables http_proxy, https_proxy and no_proxy.
     """
     from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
     from hpctrain.data.download import download, find_verified_download, resolve_download_url

@@ -51,7 +51,7 @@ def diversity(
     """Measure gradient diversity (noise scale) on the training set.
 
     The command computes per-sample gradients, which costs as much as several epochs of training.
-    The ranks share the work. The model is not updated.
+    The samples are divided among the ranks. The measurement does not change the model's weights.
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """

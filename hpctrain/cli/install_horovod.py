@@ -6,10 +6,11 @@ from __future__ import annotations
 def horovod() -> None:
     """Build Horovod and install it into the active environment.
 
-    Horovod's last release does not compile against torch 2.1 or newer, so this command downloads
-    its source with pip, patches it, and compiles it for this Python, torch and MPI. The build needs
-    a C++17 compiler and mpicxx on PATH, and takes a few minutes. The wheel is kept in
-    ~/.cache/hpctrain/wheels. Run the command again after you change torch, MPI or the CUDA toolkit.
+    Horovod's last release does not compile against torch 2.1 or newer. This command therefore
+    downloads Horovod's source code with pip and patches it. The patched source is compiled for your
+    installed versions of Python, torch and MPI. The build needs a C++17 compiler and mpicxx on
+    PATH, and takes a few minutes. The built wheel is cached in ~/.cache/hpctrain/wheels. Run the
+    command again after you change torch, MPI or the CUDA toolkit.
     """
     from hpctrain.launch.install.command_runner import exit_on_signals
     from hpctrain.launch.install.horovod_build import install_horovod

@@ -125,8 +125,8 @@ def train(
 ) -> None:
     """Train the model that a configuration file describes.
 
-    Start this command under an MPI launcher. A run that is resumed without CONFIG.toml uses the
-    configuration it was started with.
+    Start this command with an MPI launcher, such as mpirun. When you resume a run, you can omit
+    CONFIG.toml to keep the run's existing configuration.
 
     Example: mpirun -n 4 hpctrain train my.toml --out runs/a
     """
@@ -155,7 +155,7 @@ def status(
 ) -> None:
     """Show the state of a run, or list all runs.
 
-    Without RUN, the command lists the runs in runs/, newest first.
+    If you omit RUN, the command lists all runs in the runs/ folder, newest first.
     """
     from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
@@ -168,7 +168,8 @@ def status(
 def stop(run: RunArgument) -> None:
     """Make a run write a checkpoint and exit.
 
-    The run exits with code 75. The command works from any machine that can see the run folder.
+    The stopped run exits with code 75. You can run this command on any machine that has access to
+    the run folder.
     """
     from hpctrain.launch import job_monitor
 

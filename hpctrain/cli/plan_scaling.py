@@ -54,10 +54,15 @@ def plan(
 ) -> None:
     """Forecast step time, traffic and node-hours for more nodes.
 
-    The command compares four communication methods. A single process trains for a few steps while
-    simulating the other ranks. If you launch the command on all ranks of a node, it measures the
-    ranks while they run concurrently. If you launch it on two nodes, it also measures the network.
-    With --noise, the forecast includes the extra samples that larger batches need.
+    The forecast compares four communication methods. To measure the step time, the command trains
+    your model for a few steps while it simulates the other ranks of a larger job.
+
+    Launch the command with as many ranks per node as you will train with, because ranks on one node
+    slow each other down. If you launch the command on two nodes, it also measures the network
+    between the nodes.
+
+    Training with larger batches needs more samples to reach the same loss. To include this cost in
+    the forecast, pass the measured gradient diversity with --noise.
 
     Example: mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit
     """

@@ -30,9 +30,9 @@ def publish(
 ) -> None:
     """Upload a run's metrics to MLflow or Weights & Biases.
 
-    Run this command on a login node. The training job itself never contacts the tracker. Repeating
-    the command uploads only the new metrics. With --every, the command keeps uploading until the
-    run ends.
+    Run this command on a login node. The training job itself never contacts MLflow or Weights &
+    Biases. If you repeat the command, it uploads only the metrics that were logged since the last
+    upload. With --every, the command keeps uploading until the run ends.
     """
     from hpctrain.analysis import experiment_trackers as trackers
     from hpctrain.errors import UsageError

@@ -46,8 +46,9 @@ def report(
 ) -> None:
     """Compare runs in a table and an HTML page with charts.
 
-    The runs may still be in progress. The page is self-contained and needs no network. With --json
-    or `--out FILE.csv`, the output is the rows of metrics that `hpctrain.read` returns.
+    You can include runs that are still in progress. The HTML report is a single file that you can
+    view offline. To export the metrics as data, pass --json or `--out FILE.csv`. The exported rows
+    are the same as those that the Python function `hpctrain.read` returns.
     """
     import sys
 

@@ -38,9 +38,9 @@ def run(
 ) -> None:
     """Run an existing training script, including DDP or FSDP.
 
-    --out and --walltime apply to scripts that call hpctrain.track, or the track method of the
-    handle that hpctrain.attach or hpctrain.reconcile returns. Without options, `hpctrain run
-    train.py` is equivalent to `python train.py`.
+    The options --out and --walltime take effect only if your script calls `hpctrain.track(...)` or
+    `handle.track(...)`. Without options, `hpctrain run train.py` is equivalent to
+    `python train.py`.
 
     Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """

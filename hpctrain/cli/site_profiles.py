@@ -46,9 +46,9 @@ def new(
 ) -> None:
     """Create a site profile for this cluster from its login node.
 
-    First load the modules that your environment needs: the profile records them. An existing
-    profile is never overwritten. Use --try to test an existing profile, for example after you have
-    edited it.
+    Before you run this command, load the environment modules that you need, because the new profile
+    records the loaded modules. The command never overwrites an existing site profile. Use --try to
+    test an existing profile, for example after you have edited it.
     """
     from hpctrain.launch.site_wizard import autodetect_site_profile
 

@@ -29,12 +29,13 @@ def submit(
 ) -> None:
     """Write a SLURM or PBS job script and submit it.
 
-    The job script is saved in the folder runs/NAME.job. The job writes a checkpoint before its time
-    limit and is requeued, until the run is complete or --max-attempts is reached. Options that are
-    not given come from the site profile.
+    The job script is saved in the folder runs/NAME.job. Shortly before its time limit, the job
+    writes a checkpoint and is requeued. The job keeps being requeued until training is complete or
+    the job has started --max-attempts times. If you omit an option, its value comes from the site
+    profile, which holds the settings for your cluster.
 
-    To submit a script that calls hpctrain.track or the track method of a handle, omit CONFIG.toml
-    and put the script's command line after `--`.
+    To submit your own training script, omit CONFIG.toml and put the script's command line after
+    `--`. The script must call `hpctrain.track(...)` or `handle.track(...)` so that it can resume.
 
     Example: hpctrain submit --scheduler slurm --nodes 4 -- python train.py
     """

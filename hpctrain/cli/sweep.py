@@ -30,8 +30,8 @@ def sweep(
 ) -> None:
     """Run a grid search, one run after another, and compare them.
 
-    To resume a sweep that was stopped, run the same command again. `hpctrain submit --grid` runs
-    the grid as a job array instead.
+    To resume a sweep that was stopped, run the same command again. To run the grid search as a job
+    array on a cluster, use `hpctrain submit --grid` instead.
     """
     import shlex
 

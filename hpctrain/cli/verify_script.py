@@ -39,11 +39,17 @@ def verify(
 ) -> None:
     """Check that a script computes the same on N ranks as on one.
 
-    The command starts the ranks itself, and reports the first difference from a single-process run.
-    If the script calls `track`, the command also reports the first difference after a stop and a
-    resume. The last two steps run in a second epoch (only the last step with `--steps 2`).
+    The command runs your script on several ranks and as a single process, and reports where the two
+    runs first differ. You do not need to type an MPI launcher, because `verify` starts the ranks
+    itself. If your script calls `track`, the command also checks that a stopped and resumed run
+    matches an uninterrupted run.
 
-    The exit code is 0 if the runs agree, 65 if they differ, or 69 if the script cannot be traced.
+    To test the transition between epochs, `verify` ends the first epoch early. The last two steps
+    that `verify` compares belong to the second epoch. If you compare only two steps (`--steps 2`),
+    each epoch has one step.
+
+    The exit code is 0 if the compared runs agree, and 65 if they differ. If `verify` cannot record
+    the script's training steps, the exit code is 69.
 
     Example: hpctrain verify -- python train.py --lr 0.1
     """

@@ -20,7 +20,8 @@ def watch(
 ) -> None:
     """Follow a run's progress live, from a login node.
 
-    The command also works while the job is pending. Ctrl-C ends only the display, not the run.
+    You can start watching while the job is still waiting in the queue. Pressing Ctrl-C closes the
+    display but does not stop the training.
     """
     import shutil
     import sys

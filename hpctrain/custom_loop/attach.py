@@ -52,46 +52,58 @@ def attach(
 ) -> GradSyncHandle:
     """Average the model's gradients over all ranks in every backward pass, as DDP does. Collective.
 
-    The call broadcasts rank 0's parameters, buffers and optimizer state. Afterwards
-    `loss.backward()` leaves the mean over ranks in every `.grad`. Every rank must run the same
-    number of backward passes before each update; see `GradSyncHandle.backward` and
-    `GradSyncHandle.step` for ranks with fewer samples.
+    `attach` first copies the parameters, buffers and optimizer state of rank 0 to all other ranks.
+    After each `loss.backward()`, every parameter's `.grad` contains the gradient averaged over all
+    ranks. Every rank must run the same number of backward passes before each optimizer step. If
+    some ranks have fewer samples than others, use the methods `GradSyncHandle.backward` and
+    `GradSyncHandle.step`.
 
-    If all ranks were seeded identically, each rank gets its own seed until `join` has been called
-    for all models. The ranks then generate different dropout masks and noise, but still the same
-    random permutations.
+    If all ranks were seeded identically, `attach` gives each rank its own seed, so that dropout
+    masks and noise differ between ranks. Random permutations remain identical on all ranks. The
+    per-rank seeds stay in effect until you have called `join` on every handle.
 
     Args:
-        model: Any module whose trainable parameters share one dtype and device. A model that
-            torch's `fully_shard` shards within a node is averaged between the nodes.
-        optimizer: Any torch optimizer of the model's parameters, or a list of optimizers that the
-            loop steps one after the other. Pass None if the loop updates the parameters manually.
-            The loop must then check for inf and NaN gradients itself.
-        exchange: The gradient exchange: a configuration from `hpctrain.exchange` that yields
-            gradients, such as `Dense()` or `Topk()`. The default is `Dense()`, over MPI for a model
-            on the CPU, because MPI is faster than Horovod there. `Auto()` picks the fastest method
-            on this system among the methods that do not slow the convergence of this optimizer.
-        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
-            the launcher started.
-        loss: "mean", or "sum" if the loss is a sum over the samples, as in many VAEs. With "sum",
-            gradients are summed over ranks, including the gradients of loss terms that do not
-            depend on samples. All attached models must use the same value.
+        model: Any module whose trainable parameters share one dtype and device. If you shard the
+            model within each node with `fully_shard`, `attach` averages the gradients across the
+            nodes.
+        optimizer: The PyTorch optimizer that updates the model. You can also pass a list of
+            optimizers if your loop calls `step()` on each of them in turn. Pass None if your loop
+            updates the parameters manually. Without an optimizer, your loop must check the
+            gradients for inf and NaN itself.
+        exchange: The method that averages the gradients, such as `Dense()` or `Topk()` from
+            `hpctrain.exchange`. You cannot use a variant that produces parameter updates instead of
+            gradients. The default is `Dense()`, an uncompressed all-reduce. For a model on the CPU,
+            the default all-reduce uses MPI, because MPI is faster than Horovod on CPUs. `Auto()`
+            selects the method that runs fastest on your system. `Auto()` considers only methods
+            that do not slow down convergence with your optimizer.
+        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
+            the job take part.
+        loss: Pass "mean" if your loss is averaged over the samples of a batch. Pass "sum" if your
+            loss is summed over the samples, as in many VAEs. With `loss="sum"`, the gradients of
+            the ranks are summed instead of averaged. A loss term that does not depend on the
+            samples, such as a weight penalty, is then counted once per rank. If you attach several
+            models, pass the same `loss` value for all of them.
         sync_batchnorm: Compute batch normalization statistics over the samples of all ranks, as a
-            single process would. Every rank then needs samples in every step.
-        scaler: The loop's `torch.amp.GradScaler`. Only needed with an exchange that keeps an
-            error-feedback residual, such as top-k.
-        warn_s: Seconds without progress after which a warning names the late ranks.
-        abort_s: Abort all ranks with exit code 71 after this long without a step, such as 1800 or
-            "30m". By default there is no limit as long as a rank's process is alive.
+            single process would. With `sync_batchnorm=True`, every rank must have at least one
+            sample in every step.
+        scaler: The loop's `torch.amp.GradScaler`. You need to pass the scaler only if you use
+            gradient compression with error feedback, such as top-k.
+        warn_s: If training makes no progress for this many seconds, hpctrain prints a warning that
+            lists the ranks that are behind.
+        abort_s: A timeout for detecting hangs, such as 1800 (seconds) or "30m". If no training step
+            completes within the timeout, all ranks abort with exit code 71. By default, hpctrain
+            keeps waiting for a rank as long as the rank's process is alive.
 
     Returns:
-        A `GradSyncHandle`, which provides weighted backward passes, collectives, checkpointing and
-        `join`.
+        A `GradSyncHandle`, which has methods for uneven batches, checkpointing and communication
+        between ranks.
 
     Raises:
         UsageError: The optimizer holds parameters that the model does not have.
-        ConfigError: The ranks' models differ in their shapes or in which parameters are frozen.
-        BackendError: The launcher or the backend of the exchange cannot be used.
+        ConfigError: The parameter shapes differ between ranks, or different parameters are frozen
+            on different ranks.
+        BackendError: hpctrain cannot use the MPI launcher, or cannot use the communication library
+            that the `exchange` method needs.
     """
     warn_s = parse_duration_arg("attach(warn_s=...)", warn_s)
     abort_s = parse_duration_arg("attach(abort_s=...)", abort_s)
@@ -150,24 +162,28 @@ def share(
 ) -> DistributedLoader:
     """Return a loader that splits every batch of `loader` across the ranks. Collective.
 
-    Together the ranks see every sample once per epoch, in the same order at any world size. With
-    `hpctrain.attach`, a loss that is a mean over the batch gives the same update as in a single
-    process, even if the last batch is smaller.
+    In each epoch, every sample goes to exactly one rank. The order of the samples does not depend
+    on the number of ranks. If you use `hpctrain.attach` and a mean loss, each parameter update is
+    the same as in single-process training. The updates also match when the last batch of an epoch
+    is smaller than the others.
 
     Args:
-        loader: A `DataLoader` as for a single process, identical on all ranks. The loader may have
-            worker processes and any sampler except a `DistributedSampler`.
+        loader: The `DataLoader` that you would use for single-process training. Create the loader
+            in the same way on all ranks. The loader may use worker processes. You can use any
+            sampler except a `DistributedSampler`.
         per_rank: Treat the loader's batch size as the per-rank batch size, not the global one.
-        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
-            the launcher started.
+        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
+            the job take part.
 
     Returns:
-        An iterable of this rank's part of every batch. Attributes such as `dataset` are forwarded
-        to `loader`. The attribute `first_batch` is the index of the first batch that a loop
-        receives, which is 0 except in a resumed epoch.
+        An iterable that yields this rank's part of each batch. The returned loader exposes the
+        attributes of the original loader, such as `dataset`. The additional attribute `first_batch`
+        holds the index of the batch at which iteration starts. `first_batch` is 0 unless the run
+        has resumed in the middle of the current epoch.
 
     Raises:
-        UsageError: The loader's batches cannot be split. The message says what to change.
+        UsageError: The loader's batches cannot be split across the ranks. The error message tells
+            you how to change the loader.
     """
     from hpctrain.custom_loop.loader.distributed import DistributedLoader
 

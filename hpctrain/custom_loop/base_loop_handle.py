@@ -40,17 +40,18 @@ log = logging.getLogger(__name__)
 
 
 class LoopHandle:
-    """The object through which a training loop calls hpctrain.
+    """Gives your training loop access to checkpointing, metrics logging and collectives.
 
-    `hpctrain.track` returns a `LoopHandle`. `hpctrain.attach` and `hpctrain.reconcile` return
-    subclasses of `LoopHandle`, which have all of its methods.
+    `hpctrain.track` returns a `LoopHandle`. The handles that `hpctrain.attach` and
+    `hpctrain.reconcile` return inherit all methods of `LoopHandle`.
 
-    A handle belongs to one model, and offers collectives (`mean`, `sum`, `broadcast`),
-    checkpointing and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base
-    class, which `hpctrain.track` returns, leaves gradient synchronization to the script.
+    Each handle belongs to one model. Use the methods `mean`, `sum` and `broadcast` to communicate
+    values between ranks. Use the methods `track`, `epochs` and `steps` to make your loop resumable.
+    Use the `record` method to log metrics. A plain `LoopHandle` does not synchronize gradients, so
+    your script must do that itself, for example with DDP.
 
-    The training ends with `join`, at the end of a `with` block over the handle, or when the script
-    exits.
+    To end the training, call the handle's `join` method. If you do not call `join`, hpctrain ends
+    the training when the script exits or leaves a `with handle:` block.
 
     Args:
         comm: The communicator, from `communicator_or_world`.
@@ -146,13 +147,15 @@ class LoopHandle:
         """Return the mean of a value over all ranks, weighted by `samples`. Collective.
 
         Args:
-            value: A number, a NumPy array or a tensor, of the same shape on all ranks. The value
-                may also be a module, such as an EMA copy of the model, whose floating-point state
-                is then averaged in place.
-            samples: This rank's weight, usually the number of samples that `value` is a mean over.
+            value: A number, a NumPy array or a tensor. The shape must be the same on all ranks. You
+                can also pass a module, such as an EMA copy of the model. For a module, `mean`
+                averages the floating-point parameters and buffers in place.
+            samples: The weight of this rank in the mean. Usually you pass the number of samples
+                from which this rank computed `value`.
 
         Returns:
-            The mean as a float, an array or a tensor, matching `value`; or the module itself.
+            The mean as a float, an array or a tensor, depending on the type of `value`. If `value`
+            is a module, `mean` returns the same module.
 
         Raises:
             UsageError: The type of `value` is not supported.
@@ -169,11 +172,11 @@ class LoopHandle:
         """Return the sum of a value over all ranks. Collective.
 
         Args:
-            value: A number, a NumPy array or a tensor, of the same shape on all ranks. Booleans
-                count as 0 and 1.
+            value: A number, a NumPy array or a tensor. The shape must be the same on all ranks.
+                Booleans count as 0 and 1.
 
         Returns:
-            The sum as a float, an array or a tensor, matching `value`.
+            The sum as a float, an array or a tensor, depending on the type of `value`.
 
         Raises:
             UsageError: The type of `value` is not supported.
@@ -185,11 +188,12 @@ class LoopHandle:
         """Return rank 0's value on every rank. Collective.
 
         Args:
-            value: Numbers, strings, tensors, and lists or dictionaries of these; tensors arrive on
-                the CPU. An object with `state_dict()` loads rank 0's state and is returned.
+            value: A number, a string, a tensor, or a list or dictionary of such values. The
+                received tensors are on the CPU. If `value` has a `state_dict()` method, `broadcast`
+                loads the state from rank 0 into `value` and returns `value`.
 
         Raises:
-            UsageError: On rank 0, if the value cannot be serialized.
+            UsageError: The value cannot be serialized. Only rank 0 raises this error.
         """
         self._sync_ranks_at(SyncPoint.COLLECTIVE)
         if not hasattr(value, "state_dict"):
@@ -213,28 +217,40 @@ class LoopHandle:
         diversity: bool | Literal["euclidean", "optimizer"] | None = None,
         **objects: Any,
     ) -> None:
-        """Enable periodic checkpoints, a clean stop before the time limit, and resume. Collective.
+        """Enable checkpointing, so that an interrupted run can resume. Collective.
 
-        If the run folder has a checkpoint, the call restores it. Checkpoints and stops happen
-        between two batches of a tracked loader, or before an iteration of `steps`. The models and
-        optimizers of all handles on this communicator are always saved, so create all handles
-        first. The arguments are those of `hpctrain.track`.
+        hpctrain writes checkpoints periodically and before the time limit. If the run folder
+        contains a checkpoint, `track` restores the training state from that checkpoint. If you pass
+        a data loader to `track`, checkpoints are always written between two batches. A request to
+        stop training also takes effect between two batches. If you loop over `handle.steps(...)`,
+        hpctrain can write a checkpoint or stop training before each iteration.
+
+        If you train several models, create the handles of all models before you call `track`. Each
+        checkpoint includes the model and optimizer of every handle that uses the same communicator.
+        The arguments have the same meaning as in `hpctrain.track`.
 
         Args:
-            out: The run folder. `hpctrain run --out` and `hpctrain submit` override this argument.
+            out: The run folder. If `hpctrain run --out` or `hpctrain submit` sets a run folder, the
+                `out` argument is ignored.
             every: Time between two checkpoints, such as 600 (seconds) or "10m".
             keep: Number of checkpoints to keep.
-            walltime: Checkpoint and stop before this much time has passed, such as "4h".
-            abort_s: Abort all ranks with exit code 71 after this long without a step.
-            ignore_warnings: Categories of resume warnings to suppress, or True for all.
-            batch: A batch size policy. The loop must then call `update_due`.
+            walltime: A time limit, such as "4h". The script writes a checkpoint and exits before
+                the time limit.
+            abort_s: A timeout for detecting hangs. If no training step completes within the
+                timeout, all ranks abort with exit code 71.
+            ignore_warnings: Suppresses warnings about state that would be lost when the run
+                resumes. Pass a list of warning categories, or True for all categories.
+            batch: A policy that adapts the batch size during training. With a batch size policy,
+                call `optimizer.step()` only when `update_due()` returns True.
             lr_scaling: How the learning rate is scaled when the batch size changes.
-            diversity: Whether to measure and log the gradient diversity, and in which metric.
+            diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient
+                diversity.
             **objects: Additional objects to checkpoint, such as `loader=loader`.
 
         Raises:
-            UsageError: An object cannot be saved, another job holds the run folder, `track` was
-                called before, or the script does not support `batch` or `diversity`.
+            UsageError: One of the objects cannot be saved in a checkpoint, or another job is using
+                the run folder. This error is also raised if you call `track` twice, or if your
+                script cannot use the `batch` or `diversity` argument.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop import method_arguments
@@ -279,21 +295,28 @@ class LoopHandle:
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
         """Log metrics of the current training step, such as the loss, to the metrics file.
 
-        The commands `hpctrain status`, `watch` and `report` show the logged metrics. Local.
+        To view the logged metrics, run `hpctrain status`, `hpctrain watch` or `hpctrain report`.
+        Local.
 
-        Any rank may call `record` any number of times, also during validation, because the call
-        neither communicates nor waits. A metric that is logged at every step is averaged over the
-        steps of one row of metrics.jsonl; any other metric appears at its own step. No row spans
-        two epochs.
+        The `record` method does not communicate with other ranks or wait for them. You can
+        therefore call `record` on any rank and as often as you like, including during validation.
+
+        One line of metrics.jsonl can cover several training steps, but never steps from two
+        different epochs. If you log a metric at every step, metrics.jsonl stores the metric's mean
+        over the steps since the previous line. If you log a metric only at some steps, each value
+        is stored with the step at which you logged it.
 
         Args:
-            samples: The weight of these values in the mean.
-            **values: Numbers or one-element tensors, under any names. `loss` and `accuracy` (a
-                fraction) have dedicated columns. At most 10,000 names of up to 500 characters each
-                are logged. Other values are dropped with a warning.
+            samples: The weight that these values receive when a metric is averaged.
+            **values: The metrics, as keyword arguments with names of your choice. Each value must
+                be a number or a one-element tensor. The metrics named `loss` and `accuracy` have
+                their own fields in metrics.jsonl. Give `accuracy` as a fraction, not as a
+                percentage. You can log at most 10,000 different metric names. A metric name can
+                have at most 500 characters. If a metric exceeds one of these limits, hpctrain drops
+                the metric and prints a warning.
 
         Raises:
-            UsageError: `track` has not been called, or a value is not a number.
+            UsageError: You have not called `track` yet, or a metric's value is not a number.
         """
         if self._context.resume_manager is None:
             raise UsageError(
@@ -313,23 +336,28 @@ class LoopHandle:
             manager.measurement.record_loss(loss)
 
     def update_due(self) -> bool:
-        """Return True if the optimizer must step now. Call once after each `backward()`.
+        """Return True if your loop must call `optimizer.step()` now. Collective.
 
-        With `batch=`, an update accumulates as many batches as the policy has chosen, and only the
-        last of them communicates. Without `batch=`, the result is always True. Collective.
+        Call `update_due` once after each backward pass. A batch size policy (the `batch` argument
+        of `track`) chooses how many batches to accumulate before each optimizer step. The ranks
+        communicate their gradients only in the last backward pass before the optimizer step.
+        Without a batch size policy, `update_due` always returns True.
 
         Raises:
-            UsageError: The last backward pass ran inside the script's own `no_sync`.
+            UsageError: An optimizer step is due, but your script disabled gradient averaging with
+                `no_sync`. When you use a batch size policy, remove `no_sync` from your loop,
+                because hpctrain controls gradient accumulation.
         """
         manager = self._context.resume_manager
         return manager.measurement.update_due() if manager and manager.measurement else True
 
     @contextmanager
     def average(self) -> Iterator[None]:
-        """Replace the model by the average of all replicas inside a `with` block. Collective.
+        """Temporarily set the model's weights to their average over all replicas. Collective.
 
-        Use this context manager around a validation or an export. Without a synchronization method,
-        all ranks have the same model, and the block changes nothing.
+        To validate or export the averaged model, put that code inside a `with handle.average():`
+        block. If you do not use local SGD or a similar method, `average` has no effect, because all
+        ranks already have the same model.
         """
         yield
 
@@ -340,11 +368,11 @@ class LoopHandle:
         """
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the epoch numbers below `count` that are not finished yet. Collective.
+        """Iterate like `range(count)`, but skip the epochs that are already complete. Collective.
 
-        Use `epochs(count)` in place of `range(count)`. After a resume, the iterator starts at the
-        interrupted epoch. For a finished run, the iterator yields nothing. Without `track`,
-        `epochs(count)` is equivalent to `range(count)`.
+        Use `epochs(count)` in place of `range(count)`. When a run resumes, `epochs` starts at the
+        epoch that was interrupted. If the run has already finished, `epochs` yields nothing. If you
+        have not called `track`, `epochs(count)` is equivalent to `range(count)`.
 
         Args:
             count: The total number of epochs of the run.
@@ -353,11 +381,12 @@ class LoopHandle:
         yield from manager.resumable_range(count, stops=False) if manager else range(count)
 
     def steps(self, count: int) -> Iterator[int]:
-        """Yield the step numbers below `count` that are not finished yet. Collective.
+        """Iterate like `range(count)`, but skip the steps that are already complete. Collective.
 
-        Use `steps(count)` in place of `range(count)` in a loop without a tracked loader:
-        checkpoints and stops happen between two iterations. A batch that was prefetched in an
-        earlier iteration is lost on resume, so fetch each batch in the iteration that uses it.
+        If you did not pass a data loader to `track`, loop over `steps(count)` instead of
+        `range(count)`. hpctrain can then write a checkpoint or stop training between two iterations
+        of your loop. Fetch each batch in the iteration that uses it. If you prefetch a batch for a
+        later iteration, that batch is lost when the run resumes.
 
         Args:
             count: The total number of steps of the run.
@@ -373,15 +402,18 @@ class LoopHandle:
         return warn_on_prefetched_batches(numbers, sys._getframe(1), manager.warnings.warn)
 
     def join(self) -> None:
-        """End the training: write the final checkpoint and equalize the ranks' models. Collective.
+        """Write the final checkpoint and make the model identical on all ranks. Collective.
 
-        A rank with fewer batches than the others may call `join` early, and then waits for the
-        other ranks. If `track` was called, the final checkpoint is written when the last open
-        handle is joined. Further calls do nothing.
+        Call `join` when your training loop has ended. If a rank runs out of batches early, it can
+        call `join`, which waits for the other ranks to finish. `join` writes a final checkpoint
+        only if you have called `track`. If you have several handles, the final checkpoint is
+        written after you have called `join` on all of them. Calling `join` again on the same handle
+        has no effect.
 
         Raises:
-            NonFinite: The model or the optimizer contains inf or NaN, or a GPU skipped the last
-                update because of such a gradient.
+            NonFinite: The model or the optimizer state contains inf or NaN. On a GPU, this error is
+                also raised if the last optimizer step was skipped because a gradient was inf or
+                NaN.
             WriteError: The final checkpoint could not be written.
         """
         if self._is_closed or self._is_joined:

@@ -51,25 +51,36 @@ def warn_about_idle_cores(comm: Communicator) -> None:
 
 
 def rank() -> int:
-    """Return this process's global rank, counted from 0. Initializes MPI on first use."""
+    """Return this process's global rank, counted from 0.
+
+    The first call initializes MPI.
+    """
     return world_communicator().rank
 
 
 def size() -> int:
-    """Return the world size: the number of launched processes. Initializes MPI on first use."""
+    """Return the world size: the number of launched processes.
+
+    The first call initializes MPI.
+    """
     return world_communicator().size
 
 
 def local_rank() -> int:
-    """Return this process's rank within its node, counted from 0. Initializes MPI on first use."""
+    """Return this process's rank within its node, counted from 0.
+
+    The first call initializes MPI.
+    """
     return world_communicator().node().rank
 
 
 def node_mesh() -> DeviceMesh:
-    """Return a device mesh of this node's ranks, for `fully_shard(mesh=...)`. Collective.
+    """Return a device mesh that contains the ranks of this node. Collective.
 
-    Initializes torch.distributed within the node, with NCCL on GPUs and Gloo on CPUs. The process
-    group is destroyed when the script exits.
+    To shard a model within each node, pass the mesh to `fully_shard(mesh=...)`. The function
+    initializes torch.distributed with a process group that contains only the ranks of this node.
+    The process group uses NCCL on GPUs and Gloo on CPUs. The process group is destroyed when the
+    script exits.
 
     Raises:
         UsageError: torch.distributed is already initialized.
@@ -100,12 +111,13 @@ def _destroy_process_group(_store: object) -> None:
 
 
 def device() -> torch.device:
-    """Select this rank's GPU as torch's current device and return it. Collective.
+    """Make this rank's GPU the current PyTorch device, and return the device. Collective.
 
-    Returns the CPU device if there are no GPUs.
+    If there are no GPUs, the function returns the CPU device.
 
     Raises:
-        BackendError: A rank has no GPU of its own. The error is raised on all ranks.
+        BackendError: At least one rank does not have a dedicated GPU. The error is raised on all
+            ranks.
     """
     from hpctrain.trainer.device_setup import choose_device
 

@@ -48,34 +48,40 @@ def reconcile(
     comm: Communicator | None = None,
     abort_s: str | float | None = None,
 ) -> LocalSgdHandle:
-    """Train replicas independently and synchronize them periodically, as in local SGD. Collective.
+    """Train copies of a model independently and sync them periodically (local SGD). Collective.
 
-    The call broadcasts rank 0's parameters and buffers. The synchronization methods run inside
-    `optimizer.step()`, so every rank must make the same number of steps. `join` leaves the average
-    of all replicas in the model.
+    `reconcile` first copies the parameters and buffers of rank 0 to all other ranks. The model
+    copies (replicas) synchronize inside `optimizer.step()`, so every rank must take the same number
+    of optimizer steps. When you call `handle.join()` at the end of training, hpctrain averages the
+    parameters of all replicas. After `join`, every rank holds the same averaged model.
 
     Args:
         model: Any module whose trainable parameters share one dtype and device.
-        optimizer: Any torch optimizer of the model's parameters. The optimizer state stays local to
-            each rank. With a list of optimizers, the loop must step each optimizer once, in order,
-            and the replicas synchronize after the last optimizer.
-        *rules: Synchronization methods from `hpctrain.sync`, such as `Average(every=8)` or
-            `Leader(every=8)`, innermost scope first. Pass them as separate arguments or as one
-            list.
-        groups: The groups of ranks for methods with `scope="group"`, as in `topology.groups`:
-            "nodes:2", "switch", "size:4" or lists of ranks. By default each node is a group.
-        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
-            the launcher started.
-        abort_s: Abort all ranks with exit code 71 after this long without a step, such as 1800 or
-            "30m". By default there is no limit as long as a rank's process is alive.
+        optimizer: The PyTorch optimizer that updates the model. Each rank keeps its own optimizer
+            state. If you pass a list of optimizers, call `step()` once on each optimizer, in the
+            order of the list. The replicas synchronize their parameters after the last optimizer in
+            the list has stepped.
+        *rules: One or more synchronization methods from `hpctrain.sync`, such as `Average(every=8)`
+            or `Leader(every=8)`. Pass the methods as separate arguments or as one list. If you
+            combine several synchronization methods, put the method that spans the fewest ranks
+            first.
+        groups: How to divide the ranks into groups, for methods that set `scope="group"`. You can
+            pass the same values as for the configuration key `topology.groups`, such as "nodes:2",
+            "switch", "size:4" or lists of ranks. By default, the ranks of each node form one group.
+        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
+            the job take part.
+        abort_s: A timeout for detecting hangs, such as 1800 (seconds) or "30m". If no training step
+            completes within the timeout, all ranks abort with exit code 71. By default, hpctrain
+            keeps waiting for a rank as long as the rank's process is alive.
 
     Returns:
-        A `LocalSgdHandle`, which provides the averaged model, collectives, checkpointing and
-        `join`.
+        A `LocalSgdHandle`, which has methods for model averaging, checkpointing and communication
+        between ranks.
 
     Raises:
-        UsageError: A method uses an option that only `hpctrain train` supports, or the optimizer
-            does not belong to the model.
+        UsageError: A synchronization method uses an option that is available only in
+            `hpctrain train`. This error is also raised if the optimizer holds parameters that are
+            not part of the model.
     """
     limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
     comm, optimizer = finish_previous_training(comm), multi_optimizer.as_single_optimizer(optimizer)
@@ -97,11 +103,13 @@ def reconcile(
 
 
 class LocalSgdHandle(LoopHandle, CheckpointedModel):
-    """Handle returned by `reconcile`, for replicas that synchronize periodically (local SGD).
+    """The handle that `reconcile` returns for local SGD and related methods.
 
-    The synchronization methods ("rules") run in hooks of `optimizer.step()`. A replica is one rank,
-    or one node if the model is sharded within nodes. Checkpoints include the state of the
-    synchronization methods. See `LoopHandle` for collectives, checkpointing and `join`.
+    Each rank normally trains its own copy of the model, which is called a replica. If the model is
+    sharded within each node, the ranks of a node share one replica. The replicas synchronize their
+    parameters automatically during `optimizer.step()`. Checkpoints include the internal state of
+    the synchronization methods. The methods for checkpointing and for communication between ranks
+    are inherited from `LoopHandle`.
     """
 
     def __init__(
@@ -178,13 +186,14 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
     def backward(self, loss: Tensor | None, samples: int) -> None:
         """Call `loss.backward()` on this replica, without averaging gradients over replicas.
 
-        The loss is also reported with `observe` if the synchronization method needs it. The
-        signature matches `GradSyncHandle.backward`, so one loop works with both handles. The
-        gradient stays local to the replica.
+        If the synchronization method needs the training loss, `backward` also calls `observe` for
+        you. This method takes the same arguments as `GradSyncHandle.backward`, so the same training
+        loop works with `attach` and with `reconcile`.
 
         Args:
-            loss: The mean loss over this rank's samples, or None if it has none.
-            samples: The number of these samples. With 0 the replica skips its update.
+            loss: The mean loss over this rank's samples. Pass None if this rank has no samples.
+            samples: The number of samples from which this rank computed `loss`. If `samples` is 0,
+                this replica skips the optimizer step.
         """
         self._record_batch_size(samples)
         if loss is not None:
@@ -193,15 +202,15 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
             self.observe(0.0 if loss is None else loss, samples)
 
     def observe(self, loss: Tensor | float, samples: int = 1) -> None:
-        """Report this step's training loss, so that replicas can be ranked by their loss.
+        """Report this step's training loss, so that hpctrain can compare the model replicas.
 
-        The `Leader` synchronization method uses this loss to elect the leader. Call `observe`
-        before `optimizer.step()`. If the model is sharded within nodes, all ranks of a node must
-        call `observe` together.
+        The `Leader` synchronization method uses the reported losses to find the best replica. Call
+        `observe` before `optimizer.step()`. If the model is sharded within nodes, all ranks of a
+        node must call `observe` together.
 
         Args:
             loss: The mean loss over this rank's samples.
-            samples: The number of these samples.
+            samples: The number of samples from which this rank computed `loss`.
         """
         mean = float(loss.detach() if isinstance(loss, Tensor) else loss)
         sums = torch.tensor([mean * samples, samples], dtype=torch.float64, device="cpu")
@@ -209,10 +218,10 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
 
     @contextmanager
     def average(self) -> Iterator[None]:
-        """Temporarily replace the model by the average of all replicas. Collective.
+        """Temporarily set the model's weights to their average over all replicas. Collective.
 
-        Use `with handle.average():` around validation or an export. The replica's own values are
-        restored at the end of the block.
+        To validate or export the averaged model, put that code inside a `with handle.average():`
+        block. When the `with` block ends, each replica gets its own weights back.
         """
         self.watchdog.mark_progress(self._sync.step, "sync.average()")
         with self._sync.temporarily_averaged():

@@ -60,62 +60,80 @@ def track(
     comm: Communicator | None = None,
     **objects: Any,
 ) -> LoopHandle:
-    """Add checkpoints, resume and hpctrain's methods to a script's training loop. Collective.
+    """Make a script's training loop resumable, and enable optional training methods. Collective.
 
-    If the run folder has a checkpoint, the call restores it. The training loop iterates over its
-    data loader as before, and a resumed run continues with the next sample. Data loader workers are
-    seeded for each batch, so random transforms generate different random numbers than they do
-    without `track`.
+    If the run folder contains a checkpoint, `track` restores the training state from that
+    checkpoint. You do not need to change how your loop iterates over the data loader. A resumed run
+    continues with the first sample that the interrupted run had not yet used.
+
+    hpctrain seeds the data loader's worker processes anew for each batch. Random data augmentations
+    therefore draw different random numbers with `track` than without `track`.
 
     Args:
-        model: The model as the script trains it: plain, in DistributedDataParallel, or sharded by
-            `fully_shard`. A model that was passed to `attach` or `reconcile` keeps its handle.
+        model: The model that your script trains. The model can be a plain module, a
+            DistributedDataParallel wrapper, or a module sharded by `fully_shard`. If you already
+            passed the model to `attach` or `reconcile`, `track` reuses the handle that they
+            returned.
         optimizer: The optimizer of the model's parameters, or a list of optimizers.
-        exchange: A gradient exchange method from `hpctrain.exchange`, such as
-            `Dense(wire_dtype="int4")`, which replaces DDP's all-reduce.
-        sync: Synchronization methods from `hpctrain.sync`, innermost scope first, such as
-            `[Average(every=8)]`. Gradients are then summed only inside each node, unless `exchange`
-            has another scope, and the nodes synchronize their parameters periodically.
-        groups: The groups of ranks for methods with `scope="group"`, as in `topology.groups`:
-            "nodes:2", "switch", "size:4" or lists of ranks. By default each node is a group.
-        batch: A batch size policy from `hpctrain.batch`, such as `Goodput(batch_max=2048)`. The
-            policy chooses how many of the loader's batches are accumulated for each update. The
-            loop must call `optimizer.step()` only when the handle's `update_due()` returns True.
+        exchange: The method that replaces DDP's gradient all-reduce. Pass an object from
+            `hpctrain.exchange`, such as `Dense(wire_dtype="int4")`.
+        sync: The methods that periodically synchronize parameters between nodes, as in local SGD.
+            Pass objects from `hpctrain.sync`, such as `[Average(every=8)]`. If you combine several
+            synchronization methods, put the method that spans the fewest ranks first. With `sync`,
+            gradients are by default summed only within each node. To sum gradients over a different
+            set of ranks, set the `scope` of the `exchange` argument.
+        groups: How to divide the ranks into groups, for methods that set `scope="group"`. You can
+            pass the same values as for the configuration key `topology.groups`, such as "nodes:2",
+            "switch", "size:4" or lists of ranks. By default, the ranks of each node form one group.
+        batch: A policy from `hpctrain.batch` that adapts the batch size during training, such as
+            `Goodput(batch_max=2048)`. The batch size policy chooses the number of gradient
+            accumulation steps for each optimizer step. With a batch size policy, call
+            `optimizer.step()` only when `handle.update_due()` returns True.
         lr_scaling: How the learning rate is scaled when the `batch` policy changes the batch size:
-            "none", "linear", "sqrt" or "adascale". For SGD, the default is "adascale" if the policy
-            uses the gradient noise, and "linear" otherwise. For all other optimizers, the default
-            is "sqrt".
-        diversity: If True or "euclidean", measure and log the gradient diversity and the batch size
-            that would train fastest. With "optimizer", the gradients are first scaled by the
-            preconditioner of Adam or Muon.
-        out: The run folder. If the folder already contains a run, that run is resumed. A run folder
-            set by `hpctrain run --out` or `hpctrain submit` overrides this argument. The default is
-            the newest unfinished `runs/SCRIPT-NNN`, or else a new folder. A relative path is
-            resolved against the directory in which the script was started.
+            "none", "linear", "sqrt" or "adascale". For optimizers other than SGD, the default
+            scaling rule is "sqrt". For SGD, the default scaling rule is normally "linear". If you
+            combine SGD with a batch size policy that uses the gradient noise, the default is
+            "adascale".
+        diversity: Pass True or "euclidean" to log the gradient diversity, which measures how much
+            the gradients of individual samples differ. hpctrain then also logs the batch size that
+            is predicted to train fastest. If you pass "optimizer", hpctrain applies the
+            preconditioner of Adam or Muon to the gradients before measuring their diversity.
+        out: The run folder. If the folder already contains a run, that run is resumed. If
+            `hpctrain run --out` or `hpctrain submit` sets a run folder, the `out` argument is
+            ignored. By default, `track` resumes the newest unfinished run in a folder named
+            `runs/SCRIPT-NNN`. If there is no unfinished run, `track` creates a new folder. A
+            relative path is resolved against the directory in which the script was started.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
-        walltime: Checkpoint and stop before this much time has passed since the process started,
-            such as "4h". hpctrain detects the time limit of a SLURM job without this argument.
-        abort_s: Abort all ranks with exit code 71 after this long without a step, such as "30m". By
-            default there is no limit as long as a rank's process is alive, unless the script has
-            set a timeout for its process group.
-        ignore_warnings: Categories of resume warnings to suppress, such as ["scheduler"] if the
-            script restores its scheduler itself. True suppresses all resume warnings. The
-            categories are listed in docs/guides/resuming-scripts.md.
-        comm: The hpctrain communicator of the participating ranks. The default is all ranks that
-            the launcher started.
+        walltime: A time limit, such as "4h", counted from the start of the process. The script
+            writes a checkpoint and exits before the time limit. In a SLURM job, you can omit
+            `walltime`, because hpctrain detects the job's time limit.
+        abort_s: A timeout for detecting hangs, such as "30m". If no training step completes within
+            the timeout, all ranks abort with exit code 71. If your script sets a timeout for its
+            process group, hpctrain also enforces that timeout. Without any timeout, hpctrain keeps
+            waiting for a rank as long as the rank's process is alive.
+        ignore_warnings: The categories of warnings to suppress. hpctrain normally warns about
+            script state that would be lost when the run resumes. For example, pass ["scheduler"] if
+            your script restores its learning rate scheduler itself. Pass True to suppress the
+            warnings of all categories. For the list of warning categories, see
+            docs/guides/resuming-scripts.md.
+        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
+            the job take part.
         **objects: Additional objects to checkpoint, under names of your choice, such as
-            `loader=loader, scheduler=scheduler`. Supported objects are data loaders, schedulers, a
-            GradScaler, other modules and optimizers, a DDP hook's state, random generators,
-            dictionaries, dataclasses, and anything with `state_dict()` and `load_state_dict()`.
+            `loader=loader, scheduler=scheduler`. You can pass any object that has `state_dict()`
+            and `load_state_dict()`, such as a module, an optimizer, a scheduler or a GradScaler.
+            You can also pass data loaders, random number generators, dictionaries, dataclasses and
+            the state of a DDP communication hook.
 
     Returns:
-        A `LoopHandle`, which provides resumable loops (`epochs`, `steps`), metrics (`record`) and
-        collectives.
+        A `LoopHandle`, which has methods for resumable loops, metrics logging and communication
+        between ranks.
 
     Raises:
-        UsageError: An object cannot be saved, another job holds the run folder, several ranks were
-            started without a process group, or the script does not support a requested method.
+        UsageError: One of the objects cannot be saved in a checkpoint, or another job is using the
+            run folder. This error is also raised if the script runs on several ranks but has not
+            initialized a process group. Requesting a training method that does not work with your
+            script also raises a `UsageError`.
     """
     arguments = separate_saved_objects(objects, exchange=exchange, sync=sync, groups=groups)
     methods = DdpMethods.from_arguments(**arguments)

@@ -30,9 +30,10 @@ _NON_LOG_SUFFIXES = (".sh", ".toml", ".failures")
 
 @dataclass(frozen=True)
 class SubmittedJob:
-    """A handle to query, wait for or stop a training job that was submitted to SLURM or PBS.
+    """A submitted SLURM or PBS training job, which you can query, wait for or stop.
 
-    The handle also covers the follow-up jobs that resume the same training run.
+    If a follow-up job resumes the training run, the same `SubmittedJob` object also represents the
+    follow-up job.
     """
 
     id: str
@@ -42,20 +43,20 @@ class SubmittedJob:
     folder: Path
     """The run folder."""
     name: str
-    """The job name, which follow-up jobs share."""
+    """The name of the job. Follow-up jobs that resume the run have the same name."""
     scheduler: str
     """The batch system: "slurm" or "pbs"."""
     _status_at_submit: RunStatus | None = field(default=None, repr=False)
     """Contents of status.json at submission, which belong to an earlier job."""
     cluster: str = ""
-    """The cluster that accepted the job, at a site with several SLURM clusters."""
+    """The name of the cluster that accepted the job, if your site has several SLURM clusters."""
 
     @property
     def state(self) -> JobState:
         """The job's current state, which is queried from the scheduler on every access.
 
-        The state is "waiting", "running", "complete", "stopped", or "failed" if the job ended
-        without a result.
+        The job's state is "waiting", "running", "complete", "stopped" or "failed". The state
+        "failed" means that the job ended before the run had either completed or stopped cleanly.
 
         Raises:
             BackendError: The scheduler does not answer.
@@ -71,7 +72,7 @@ class SubmittedJob:
         return "stopped" if new_status and new_status.state == "stopped" else "failed"
 
     def wait(self, every_s: float = 10.0) -> JobState:
-        """Block until the job and its follow-up jobs have left the queue; return the state.
+        """Wait until the job and all follow-up jobs have ended, and return the final state.
 
         Args:
             every_s: Seconds between two queries of the scheduler.
@@ -93,7 +94,10 @@ class SubmittedJob:
 
     @property
     def results(self) -> dict[str, float]:
-        """The last validation metrics (`loss`, `accuracy`, `rmse`); empty before an evaluation."""
+        """The most recent validation metrics (`loss`, `accuracy`, `rmse`).
+
+        The dictionary is empty until the first evaluation has finished.
+        """
         return status_text.read_last_evaluation(self.folder)
 
     @property
@@ -105,7 +109,9 @@ class SubmittedJob:
         return newest.read_text(errors="replace") if newest else ""
 
     def stop(self) -> None:
-        """Make the run write a checkpoint and exit without being requeued, like `hpctrain stop`.
+        """Tell the run to write a checkpoint and exit, like the `hpctrain stop` command.
+
+        A job that you stop in this way is not requeued.
 
         Raises:
             UsageError: The job is neither running nor pending.
@@ -121,19 +127,25 @@ def submit(
 ) -> SubmittedJob:
     """Submit a training run to SLURM or PBS, like `hpctrain submit`.
 
-    Call this function on a login node, from a single process. The function warns if the data are
-    missing, if the configuration does not match the resources, and if a job of the same name is
-    already in the queue, as happens when a notebook cell is run twice.
+    Call this function on a login node, from a single process. The function warns if the data files
+    are missing, or if the configuration does not match the requested resources. The function also
+    warns if a job with the same name is already queued, for example because you ran a notebook cell
+    twice.
 
     Args:
-        config: A TOML file, a dictionary of configuration sections, or None for the built-in run.
-        command: A training script to run instead of a configuration, as ["python", "train.py"].
-        **options: The options of `hpctrain submit`, with underscores in place of hyphens, such as
-            `scheduler="slurm", nodes=4, time="4h", gpus_per_node=4, set=["lr.base=0.1"]`.
-            `at_least` is an alias of `min_nodes`.
+        config: The path of a TOML file, or a dictionary of configuration sections. Pass None to
+            train the built-in digits example.
+        command: To submit a training script instead of a configuration, pass the script's command
+            line, such as ["python", "train.py"].
+        **options: The options of `hpctrain submit`, with underscores in place of hyphens. For
+            example, pass
+            `scheduler="slurm", nodes=4, time="4h", gpus_per_node=4, set=["lr.base=0.1"]`. The
+            option `at_least` is an alias of `min_nodes`.
 
     Raises:
-        HpctrainError: Any error that the command would report. `exit_code` holds the exit code.
+        HpctrainError: The function raises the same errors that the `hpctrain submit` command
+            reports. The exception's `exit_code` attribute holds the exit code that the command
+            would return.
     """
     options = _validate_submit_kwargs(submit_options.resolve_option_aliases(options))
     if isinstance(command, str):

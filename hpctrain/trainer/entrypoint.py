@@ -40,21 +40,23 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class TrainingResult:
-    """The result of `hpctrain.train`, identical on all ranks."""
+    """The result that `hpctrain.train` returns. All ranks receive the same result."""
 
     complete: bool
     """True if the training finished, and False if it stopped early."""
     stopped_because: str | None
-    """The reason for an early stop, such as a signal; None if the run is complete."""
+    """Why training stopped early, such as a signal. The value is None if training finished."""
     folder: Path | None
-    """The run folder; None after a dry run."""
+    """The path of the run folder, or None after a dry run."""
     step: int
     """The number of optimizer steps completed."""
     samples: int
     """The number of training samples processed by all ranks."""
     results: dict[str, float]
-    """The metrics of the last evaluation: loss, accuracy or rmse if the task has one, and the
-    `evaluate.metrics` values. A run with several replicas can add statistics over the replicas.
+    """The metrics of the last evaluation. The metrics include the loss and, depending on the task,
+    the accuracy or the RMSE. Custom metrics from the `evaluate.metrics` function are also included.
+    If the run trains several model replicas, the metrics can include statistics across the
+    replicas.
     """
 
 
@@ -66,20 +68,25 @@ def train(
     resume: str = "never",
     walltime: str | float | None = None,
 ) -> TrainingResult:
-    """Train from a configuration, as the command `hpctrain train` does. Collective.
+    """Train the model that a configuration describes, like `hpctrain train`. Collective.
 
     Call this function on every rank that the launcher started.
 
     Args:
-        config: A TOML file, a dictionary of sections, or None for the built-in digits run. A
-            dictionary may hold functions and classes directly: {"model": {"kind": net}}.
-        set: Overrides of the form `section.key=value`, like --set.
+        config: The path of a TOML file, or a dictionary of configuration sections. Pass None to
+            train the built-in digits example. In a dictionary, you can use Python functions and
+            classes as values, as in `{"model": {"kind": net}}`.
+        set: Strings of the form `section.key=value` that override configuration values, like the
+            --set option.
         out: The run folder, like --out.
-        resume: "auto", "never" or a run folder, like --resume.
-        walltime: The time limit, in seconds or as a text such as "30m", like --walltime.
+        resume: Accepts the same values as the --resume option: "auto", "never" or the path of a run
+            folder.
+        walltime: The time limit, as a number of seconds or as a string such as "30m".
 
     Raises:
-        HpctrainError: Any error that the command would report; `exit_code` has its exit code.
+        HpctrainError: The function raises the same errors that the `hpctrain train` command
+            reports. The exception's `exit_code` attribute holds the exit code that the command
+            would return.
     """
     if isinstance(config, LoadedConfig):
         loaded = config

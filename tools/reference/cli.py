@@ -41,9 +41,9 @@ without changing any file, run:
 eval "$(hpctrain --show-completion)"
 ```
 
-Completion works only while the Python environment that contains `hpctrain` is active. Completion
-has been tested with bash. Typer, the library that provides the completion, also supports zsh and
-fish."""
+Tab completion works only while the Python environment that contains `hpctrain` is active. Tab
+completion has been tested with bash. hpctrain uses the Typer library for tab completion, and Typer
+also supports zsh and fish."""
 
 _PLACEHOLDERS = {"path": "PATH", "str": "TEXT", "int": "N", "float": "NUMBER"}
 

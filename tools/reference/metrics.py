@@ -13,8 +13,8 @@ Every run writes its metrics to the file `metrics.jsonl` in the [run folder](run
 page lists the fields of that file. The [monitoring guide](../guides/monitoring.md) shows how to
 view, compare and export metrics.
 
-Each line of `metrics.jsonl` is one JSON object, whose field `kind` determines the other fields.
-This script prints the validation losses of a run:
+Each line of `metrics.jsonl` is one JSON object. The field `kind` gives the type of the line, and
+each type of line has its own set of fields. This script prints the validation losses of a run:
 
 ```python
 import json
@@ -25,35 +25,37 @@ with open("runs/digits-001/metrics.jsonl") as file:
             print(line["step"], line["loss"])
 ```
 
-- A field whose value is unknown or does not apply is `null`.
-- A value of inf or NaN is also written as `null`, and the additional field `non_finite` holds
-  the value as text.
-- When a run resumes, hpctrain removes the lines that were written after the checkpoint, so each
-  step appears only once.
-- If two evaluations have the same step, the later line is the valid one.
-- The built-in cross-entropy loss is in nats. For a language model, the loss is in nats per
+- If the value of a field is unknown or does not apply to the run, the field is `null`.
+- JSON cannot represent inf or NaN, so these values are also written as `null`. The additional
+  field `non_finite` then holds the original inf or NaN value as a string.
+- When a run resumes, hpctrain removes the metrics that were logged after the checkpoint. Steps that
+  the resumed run repeats therefore appear only once in `metrics.jsonl`.
+- If `metrics.jsonl` contains two evaluation results for the same step, use the later result.
+- The built-in cross-entropy loss is measured in nats. For language models, the loss is given per
   token."""
 
 KINDS = {
     "step": (
         "Training steps",
-        "A run from a configuration writes a `step` line every `record.every_steps` steps. A "
-        "training script writes a `step` line every 10 steps (every 16 steps with a "
-        "synchronization method) and at each checkpoint. In a training script, the byte counts "
-        "are `null` if DDP performs the all-reduce, and `samples` is `null` if no data loader is "
-        "tracked.",
+        "The `hpctrain train` command writes a `step` line at the interval that you set in "
+        "`record.every_steps`. A training script writes a `step` line every 10 steps and at each "
+        "checkpoint. If the script uses local SGD or another synchronization method, the interval "
+        "is 16 steps instead of 10. If DDP performs your script's all-reduce, the fields that "
+        "count sent bytes are `null`. If your script does not pass a data loader to `track`, the "
+        "field `samples` is `null`.",
     ),
-    "eval": ("Validation", "A run from a configuration writes an `eval` line per evaluation."),
+    "eval": ("Validation", "`hpctrain train` writes one `eval` line after each evaluation."),
     "checkpoint": (
         "Checkpoints",
         "A `checkpoint` line reports that a checkpoint was completed or could not be written.",
     ),
-    "note": ("Events", "A `note` line reports an event, such as a resume."),
+    "note": ("Events", "A `note` line reports an event, for example that the run resumed."),
     "totals": (
         "Totals of the run",
-        "Each attempt of a run from a configuration ends with a `totals` line, which covers all "
-        "attempts so far. Steps that were lost and repeated count once. The byte counts exclude "
-        "the initial broadcast of the model and all communication after the last step.",
+        "`hpctrain train` writes a `totals` line each time it exits. The totals cover the whole "
+        "run so far, including the training before any restart. If steps were repeated after a "
+        "failure, the totals count these steps only once. The totals of sent bytes do not include "
+        "the initial broadcast of the model or any communication after the last training step.",
     ),
 }
 """The heading and the introduction for each kind of line."""

@@ -22,9 +22,11 @@ This page lists the public functions and classes of hpctrain, with their signatu
 arguments. For worked examples, see [training scripts](../guides/training-scripts.md) and
 [custom training loops](../guides/custom-training-loops.md).
 
-A function that is marked **Collective** communicates between ranks, so all ranks must call it in
-the same order. `import hpctrain` loads neither PyTorch nor MPI. The string
-`hpctrain.__version__` holds the installed version."""
+Functions that are marked **Collective** communicate between ranks. All ranks must call the
+collective functions, and must call them in the same order.
+
+Importing `hpctrain` does not import PyTorch or initialize MPI. The string `hpctrain.__version__`
+holds the installed version."""
 
 FUNCTIONS = (
     *("track", "attach", "share", "reconcile", "train", "submit", "read"),
@@ -45,14 +47,26 @@ INTERNAL_METHODS = {
 }
 """Methods of the handles that only hpctrain calls."""
 METHOD_PACKAGES = {
-    "exchange": "Gradient exchange methods, for the `exchange` argument of `track` and `attach`.",
-    "sync": "Synchronization methods, for `reconcile` and for the `sync` argument of `track`. "
-    "A training script cannot change `schedule`, `unit` or `momentum`, and cannot use "
-    '`asynchronous=True` or `score="probe"`.',
-    "batch": "Batch size policies, for the `batch` argument of `track`. In a training script, "
-    "`batch_global` defaults to the size of one batch of the data loader on all ranks together.",
-    "optimiser": "The optimizers of the `[optimizer]` configuration section.",
-    "regularise": "The regularizers of the `[[regularizer]]` configuration sections.",
+    "exchange": (
+        "These classes select how the ranks communicate their gradients. Pass an instance as the "
+        "`exchange` argument of `track` or `attach`."
+    ),
+    "sync": (
+        "These classes select how model replicas synchronize their parameters, as in local SGD. "
+        "Pass an instance to `reconcile`, or as the `sync` argument of `track`. In a training "
+        "script, you must leave the arguments `schedule`, `unit` and `momentum` at their defaults."
+        ' The settings `asynchronous=True` and `score="probe"` work only with `hpctrain train`, '
+        "not in training scripts."
+    ),
+    "batch": (
+        "These classes select how the batch size changes during training. Pass an instance as the "
+        "`batch` argument of `track`. In a training script, the default of `batch_global` is the "
+        "number of samples that all ranks together load in one iteration."
+    ),
+    "optimiser": ("These classes hold the settings of the `[optimizer]` configuration section."),
+    "regularise": (
+        "These classes hold the settings of the `[[regularizer]]` configuration sections."
+    ),
 }
 _EXTENSION_GUIDE = "[Add a method](../development/add-a-method.md)"
 
@@ -143,10 +157,12 @@ def _method_package(name: str) -> list[str]:
     package = importlib.import_module(f"hpctrain.{name}")
     blocks = [
         md.paragraph(
-            f"{METHOD_PACKAGES[name]} The classes accept only keyword arguments, which are the "
-            "keys of the corresponding configuration section. The signatures show the default "
-            "values, and `...` marks a required argument. Keys that all classes share are "
-            "described at the beginning of that section in docs/reference/configuration-keys.md."
+            f"{METHOD_PACKAGES[name]} "
+            "The classes accept only keyword arguments. Each keyword argument has the same name as"
+            " the corresponding key in a configuration file. The signatures show the default "
+            "values, and `...` marks a required argument. For a description of each argument, see "
+            "docs/reference/configuration-keys.md. That page describes the shared arguments once, "
+            "at the beginning of each section."
         )
     ]
     others = []
@@ -166,7 +182,7 @@ def _method_package(name: str) -> list[str]:
         else:
             others.append(md.inline(f"`{member}`: {definition.docstring.paragraphs[0]}"))
     if others:
-        text = f"{_EXTENSION_GUIDE} shows how a custom method uses the following types."
+        text = f"You need these types to write a custom method. See {_EXTENSION_GUIDE}."
         blocks += [f"### Types for custom methods in hpctrain.{name}", text, md.bullets(others)]
     return blocks
 
@@ -193,7 +209,8 @@ def _errors() -> list[str]:
             base = cls.__bases__[0].__name__
             rows.append((f"`{name}`", f"`{base}`", str(cls.exit_code), md.inline(summary)))
     return [
-        "The exceptions that hpctrain raises. Each exception has the attribute `exit_code`, which "
-        "is one of the\n[exit codes](exit-codes.md) of the command line.",
+        "This module defines the exceptions that hpctrain raises. Each exception has an attribute "
+        "`exit_code`.\nThe attribute holds the [exit code](exit-codes.md) that the `hpctrain` "
+        "command returns for that error.",
         md.table(("Exception", "Base class", "Exit code", "Meaning"), rows),
     ]

@@ -35,22 +35,32 @@ def read(
         rows = pandas.DataFrame(hpctrain.read("runs/*"))
         rows.set_index("step").groupby("run").held_out_loss.plot(legend=True)
 
-    The runs may still be in progress. All rows have the same keys, with None for unknown values:
-    "run", the settings in which the runs differ (such as "lr.base", or a script's options, such as
-    "--lr"), "step", "epoch", "samples", "seconds" of training, "gigabytes" sent, "lr",
-    "batch_global", "training_loss", "held_out_loss", likewise for accuracy and rmse, and custom
-    metrics. A setting that changed during a run has its value at the row's step.
+    You can read runs that are still in progress. Each row is a dictionary, and all rows have the
+    same keys. Unknown values are set to None.
+
+    The key "run" identifies the run that a row belongs to. The keys "step", "epoch" and "samples"
+    give the training progress. The key "seconds" holds the training time, and "gigabytes" holds the
+    amount of data sent. The keys "lr" and "batch_global" hold the learning rate and the global
+    batch size. The keys "training_loss" and "held_out_loss" hold the training loss and the
+    validation loss. Accuracy and RMSE have keys that follow the same naming pattern as the loss.
+    Each custom metric also has its own key.
+
+    If a setting differs between the runs, the rows include that setting as an additional key. A
+    setting can be a configuration key, such as "lr.base", or a script option, such as `--lr`. If a
+    setting changed during a run, each row shows the value that was in effect at the row's step.
 
     Args:
-        runs: A run folder, a folder of runs, a pattern such as "runs/*", or several of them.
-        each: "evaluation" for one row per evaluation, or "step" for one per logged step. In a
-            custom training loop, an evaluation is a step at which all custom metrics were logged.
-            A run without evaluations has one row per logged step. A row's training loss and
-            custom training metrics are means since the previous row.
+        runs: A run folder, a folder of runs, a pattern such as "runs/*", or a list of such paths.
+        each: Pass "evaluation" to get one row per evaluation, or "step" to get one row per logged
+            step. For a custom training loop, `read` treats a step as an evaluation if all custom
+            metrics were logged at that step. If a run has no evaluations, `read` returns one row
+            per logged step. The training loss and the custom training metrics are averaged over the
+            steps since the previous row.
 
     Raises:
-        UsageError: There is no such run; the message lists nearby runs.
-        NewerFormatError: A newer hpctrain wrote one of the runs.
+        UsageError: A requested run does not exist. The error message lists other runs that you may
+            have meant.
+        NewerFormatError: One of the runs was written by a newer version of hpctrain.
     """
     each = parse_row_granularity(each)
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs

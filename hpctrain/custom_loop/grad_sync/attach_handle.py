@@ -30,12 +30,14 @@ _MAX_CHECK_INTERVAL = 1024
 
 
 class GradSyncHandle(LoopHandle):
-    """Handle returned by `attach`, for a model whose gradients are averaged in `backward()`.
+    """The handle that `attach` returns for data-parallel training with gradient averaging.
 
-    A loop can keep calling `loss.backward()` and `optimizer.step()`. The methods of this handle
-    cover special cases: ranks with unequal or no samples (`backward`, `step`), gradient
-    accumulation (`accumulate`), manually assigned gradients (`average_gradients`) and contrastive
-    losses (`gather`). See `LoopHandle` for collectives, checkpointing and `join`.
+    In most training loops, you can call `loss.backward()` and `optimizer.step()` as usual. If ranks
+    have different numbers of samples, use the handle's `backward` and `step` methods instead. For
+    gradient accumulation, use the handle's `accumulate` method. If you assign gradients manually,
+    call the handle's `average_gradients` method. For contrastive losses, use the handle's `gather`
+    method. The methods for checkpointing and for communication between ranks are inherited from
+    `LoopHandle`.
     """
 
     def __init__(
@@ -64,16 +66,18 @@ class GradSyncHandle(LoopHandle):
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
 
         Use this method in place of `loss.backward()` if ranks may have different numbers of samples
-        or tokens. Every `.grad` is then the mean over all samples since the last update, not the
-        mean of the ranks' means.
+        or tokens. The resulting gradient is the mean over all samples that the ranks have processed
+        since the last optimizer step. Every sample therefore has the same weight, regardless of
+        which rank processed it.
 
         Args:
-            loss: The mean loss over this rank's samples, or None if it has none.
-            samples: The number of these samples or tokens.
+            loss: The mean loss over this rank's samples. Pass None if this rank has no samples.
+            samples: The number of samples or tokens from which this rank computed `loss`.
 
         Raises:
-            UsageError: `loss` is None for a sharded model, which every rank must run; or the model
-                was attached with `loss="sum"`.
+            UsageError: You passed `loss=None` although the model is sharded. With a sharded model,
+                every rank must compute a loss in every step. This error is also raised if you
+                called `attach` with `loss="sum"`.
         """
         if self._coordinator.loss_weight == 0.0:
             samples = 0  # this rank's batch from hpctrain.share is only padding
@@ -99,7 +103,8 @@ class GradSyncHandle(LoopHandle):
     def accumulate(self) -> Iterator[None]:
         """Accumulate gradients without communication inside a `with` block, like `no_sync`. Local.
 
-        The next backward pass outside the block, or `step`, averages the accumulated sum.
+        The accumulated gradients are averaged over all ranks in the next backward pass outside the
+        `with` block. Calling the handle's `step` method also averages the accumulated gradients.
         """
         self._coordinator.set_no_sync(True)
         try:
@@ -108,9 +113,10 @@ class GradSyncHandle(LoopHandle):
             self._coordinator.set_no_sync(False)
 
     def average_gradients(self) -> None:
-        """Average gradients that the loop assigned to `.grad` without `backward()`. Collective.
+        """Average manually assigned `.grad` tensors over all ranks. Collective.
 
-        Call this method before `optimizer.step()`, for example after `torch.autograd.grad`.
+        If you compute gradients without `backward()`, for example with `torch.autograd.grad`, call
+        this method before `optimizer.step()`.
         """
         if (factor := self._coordinator.grad_scale) != 1.0:
             for parameter in self._reducer.user_model.parameters():
@@ -120,19 +126,22 @@ class GradSyncHandle(LoopHandle):
         self._coordinator.sync_ranks_at(SyncPoint.BACKWARD)
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:
-        """Run `optimizer.step()` on the averaged gradients, then clear them. Collective.
+        """Run `optimizer.step()` with the averaged gradients, then clear the gradients. Collective.
 
-        A rank without samples may call `step` without a preceding backward pass. That rank
-        contributes zero gradients to the backward passes of the other ranks. If every rank has a
-        loss in every step, a plain `optimizer.step()` works too.
+        A rank without samples may call `step` without a preceding backward pass. A rank that skips
+        the backward pass contributes zeros when the gradients are averaged. If every rank computes
+        a loss in every step, you can call `optimizer.step()` directly instead.
 
         Args:
-            closure: Recomputes the loss and the gradients, for optimizers such as LBFGS.
+            closure: A function that recomputes the loss and the gradients, for optimizers such as
+                LBFGS.
 
         Raises:
-            NonFinite: A gradient is inf or NaN; nothing was updated. On a GPU a fused optimizer
-                skips the update, and the next step raises.
-            UsageError: The optimizer needs a closure, or has already applied these gradients.
+            NonFinite: A gradient contains inf or NaN, so the parameters were not updated. With a
+                fused optimizer on a GPU, the invalid update is skipped and the error is raised one
+                step later.
+            UsageError: The optimizer requires a closure, but you passed none. This error is also
+                raised if you already called `optimizer.step()` with the same gradients.
         """
         self._coordinator.wait_for_all_ranks_to_step()
         closure_arg = inspect.signature(self._optimizer.step).parameters.get("closure")
@@ -154,18 +163,19 @@ class GradSyncHandle(LoopHandle):
             reducer.zero_grad()
 
     def gather(self, rows: torch.Tensor) -> torch.Tensor:
-        """Concatenate a tensor of all ranks along dimension 0, differentiably. Collective.
+        """Concatenate the tensors of all ranks along dimension 0. Collective.
 
-        Use this method for losses that compare the samples of a batch with each other, such as
-        contrastive losses. If every rank computes the loss over all gathered rows, the gradients
-        equal those of a single process with the whole batch.
+        Gradients flow back through the `gather` operation. Use this method for losses that compare
+        the samples of a batch with each other, such as contrastive losses. If every rank computes
+        the loss from the complete gathered tensor, you get the same gradients as in single-process
+        training.
 
         Args:
-            rows: A tensor with one row per sample of this rank. Ranks may have different numbers of
-                rows, including zero.
+            rows: A tensor with one row for each sample on this rank. Ranks may have different
+                numbers of rows, including zero.
 
         Returns:
-            A tensor with the rows of all ranks, which is identical on all ranks.
+            A tensor that contains the rows from all ranks. Every rank receives the same tensor.
         """
         from hpctrain.custom_loop.all_gather import all_gather_rows
 
