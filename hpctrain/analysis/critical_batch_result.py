@@ -150,7 +150,7 @@ class BatchTrialResult:
         return f"{numbers} {self.loss:>9.4f} {excess:>9} {held_out:>9}".rstrip()
 
 
-TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'held out':>9}"
+TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'val loss':>9}"
 
 
 @dataclass(frozen=True)

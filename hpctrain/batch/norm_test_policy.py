@@ -51,7 +51,7 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
         facts: DecisionFacts = {**gradient_noise_log_fields(seen.noise), "action": "keep"}
         measured = self._grad_variance_and_norm(seen)
         if measured is None:
-            return self.keep_batch_size("no step with two groups of samples was measured", facts)
+            return self.keep_batch_size("the gradient noise has not been measured yet", facts)
         s2, mean_sq = measured
         allowed = self._config.eta**2 * mean_sq
         facts |= {"step_s2": s2, "mean_sq": mean_sq}

@@ -43,7 +43,7 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
     if json_:
         print_escaped(json.dumps(asdict(evaluation)))
     else:
-        print_escaped(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
+        print_escaped(f"{evaluation.checkpoint}: {evaluation.samples:,} validation samples")
         for name, value in evaluation.results.items():
             text = format_metric(name, value) if name == "accuracy" else f"{value:.6g}"
             print_escaped(f"{name:<9} {text}")

@@ -285,6 +285,11 @@ def run_command_line(arguments: list[str]) -> int:
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
         startup_timeout.arm_startup_timeout(lambda text: _print_to_real_stderr(rank, text), wait_s)
     try:
+        if first.endswith("-completion") and is_global and len(arguments) > 1:
+            raise UsageError(
+                f"{first} takes no argument, but got {arguments[1]!r}. It detects the shell that "
+                "runs it, so run it in the shell that you want completion for"
+            )
         program = app if is_global else _app_with_single_command(arguments[0])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)
     except HpctrainError as error:

@@ -259,7 +259,7 @@ class LoopHandle:
         random.setstate(rng_state)
         if self._context.resume_manager:
             raise UsageError(
-                "sync.track was called already. Give it all objects at once; where a script trains "
+                "track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
         method_arguments.check_no_ddp_methods(objects)
@@ -267,7 +267,7 @@ class LoopHandle:
             objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
         )
         handles = list(self._context.handles)
-        abort_s = parse_duration_arg("sync.track(abort_s=...)", abort_s)
+        abort_s = parse_duration_arg("track(abort_s=...)", abort_s)
         self.watchdog.update_timeouts(abort_s=abort_s)
         manager = ResumeManager(
             self._comm,

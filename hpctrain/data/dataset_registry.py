@@ -104,7 +104,7 @@ NOVELS_FILES = ("text/novels-train.txt", "text/novels-valid.txt")
 NOVELS_RECIPE = f"""\
 The novels have no publisher, so there is nothing to download. To make such a corpus, save about
 50 MB of public-domain books as UTF-8 text, for example from Project Gutenberg, in books/train,
-and two more books in books/valid. Then join them, and keep only ASCII so that the held-out text
+and two more books in books/valid. Then join them, and keep only ASCII so that the validation text
 has no character that the training text lacks. In the data folder:
 
   mkdir -p text

@@ -104,7 +104,7 @@ class TorchDatasetAdapter:
     spec: Spec
     reader: BatchCollator
     name: str
-    """The split's name: "training" or "held-out"."""
+    """The split's name: "training" or "validation"."""
     workers: DataWorkerPool | None = None
 
     def __len__(self) -> int:
@@ -125,7 +125,7 @@ class TorchDatasetAdapter:
         if self.workers is None:
             inputs, targets = self.reader.read_batch(self.dataset, rows)
         else:
-            inputs, targets = self.workers.read_batch(int(self.name == "held-out"), rows, epoch)
+            inputs, targets = self.workers.read_batch(int(self.name == "validation"), rows, epoch)
         if spec.task == "own":
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'

@@ -14,7 +14,7 @@ from hpctrain.errors import DataError
 
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
 _CIFAR_PICKLED = ("cifar-10-batches-py", "cifar-10-python.tar.gz")
-_SPLITS = {"train": "training", "test": "held-out"}
+_SPLITS = {"train": "training", "test": "validation"}
 
 
 class _RequiredFile(NamedTuple):

@@ -32,7 +32,7 @@ def check_equal_sample_counts(data: DataSets, comm: Communicator) -> None:
     Raises:
         DataError: On all ranks; names one node for each distinct count.
     """
-    local = f"{len(data.train):,} training and {len(data.test):,} held-out samples"
+    local = f"{len(data.train):,} training and {len(data.test):,} validation samples"
     if data.spec.task == "classification":
         local += f" of {data.spec.n_outputs:,} classes"
     hosts: dict[str, str] = {}

@@ -91,7 +91,7 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-SAME_SPLIT_HINT = "the held-out set is the training set"
+SAME_SPLIT_HINT = "the validation set is the training set"
 """The `DataSets.question` hint for a validation set that is the training set."""
 
 

@@ -87,6 +87,10 @@ class ExchangeSettings(KindConfig):
         """
         return False
 
+    def caution(self, shapes: Sequence[torch.Size]) -> str:
+        """Return a warning if the method has no effect on parameters of these shapes. Local."""
+        return ""
+
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Check that this gradient communication method suits the training and optimizer settings.
 
@@ -355,7 +359,7 @@ class TopkSettings(Scoped):
         if self.dense_backend == "horovod" and not on_host:
             raise ValueError(
                 'exchange.dense_backend = "horovod" sums over the ranks of a node before top-k, '
-                'and on GPUs every rank sends its own entries; drop it, or set train.device = "cpu"'
+                'but on GPUs every rank sends alone; drop it, or set train.device = "cpu"'
             )
 
     @property
@@ -427,6 +431,19 @@ class Topk(TopkSettings):
 
     kind: Literal["topk"] = "topk"
     """Send only the largest elements of the accumulated gradient."""
+
+    def caution(self, shapes: Sequence[torch.Size]) -> str:
+        """Return a warning if all parameters are too small for top-k, or are 1-D. Local."""
+        if not all(map(self.comes_last, shapes)):
+            return ""
+        largest = max((shape.numel() for shape in shapes if len(shape) > 1), default=0)
+        if not largest:
+            return "top-k compresses nothing: all parameters of this model are one-dimensional"
+        return (
+            f"top-k compresses nothing: the largest weight tensor has {largest:,} elements, fewer "
+            f"than dense_below = {self.dense_below}; set the exchange's dense_below to at most "
+            f"{largest}"
+        )
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that sums top-k sparsified gradients across ranks. Collective."""

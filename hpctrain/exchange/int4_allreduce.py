@@ -167,7 +167,7 @@ class QuantizedReducer(QuantizationResidual):
         scatter: Reduce-scatter: leave each rank only its shard of each sum.
     """
 
-    name = "few bits"
+    name = "quantized all-reduce"
 
     def __init__(
         self,
@@ -202,7 +202,7 @@ class QuantizedReducer(QuantizationResidual):
         self._pending_copies: list[tuple[Tensor, Tensor]] = []
         """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
-        self.algorithm = f"{description} an entry, to owners, and their sums to all"
+        self.algorithm = f"{description} bits per element, all-to-all and all-gather"
 
     @property
     def awaited_bucket_index(self) -> int:

@@ -41,7 +41,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         groups: The ranks of each compression group, which sum their gradients before quantizing.
     """
 
-    name = "few bits"
+    name = "quantized all-reduce"
     awaited_bucket_index = -1
 
     def __init__(
@@ -71,7 +71,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._in_flight = False
         bits = " or ".join(map(str, formats))
-        self.algorithm = f"{bits} an entry, to owners, and their sums to all, by {reducer.name}"
+        self.algorithm = f"{bits} bits per element, all-to-all and all-gather, by {reducer.name}"
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""

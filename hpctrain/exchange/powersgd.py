@@ -79,8 +79,8 @@ class PowerSgdExchange(CompressedExchange):
         self._dense_N, p_N = self._p_buffer[HEADER:].split([self._dense.n, n_p])
         self._factors = LowRankFactors(grads, ks, p_N)
         self.algorithm = (
-            f"factors of rank {max_rank} for {len(ks)} matrices, {self._dense.n:,} entries dense, "
-            f"after {self._start_step} dense steps; {comm.algorithm}"
+            f"factors of rank {max_rank} for {len(ks)} matrices, {self._dense.n:,} elements "
+            f"uncompressed, after {self._start_step} dense steps; {comm.algorithm}"
         )
 
     def finish(self) -> bool:

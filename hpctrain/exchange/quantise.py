@@ -79,8 +79,8 @@ class QuantiseExchange(CompressedExchange):
         self._message = np.zeros(self._quantiser.message_bytes, np.uint8)
         self._messages = np.zeros((comm.size, len(self._message)), np.uint8)
         self.algorithm = (
-            f"{config.scheme}, {config.bits}-bit for {self._quantized.n:,} entries, "
-            f"{self._dense.n:,} entries dense; all-gather, sum in rank order"
+            f"{config.scheme}, {config.bits}-bit for {self._quantized.n:,} elements, "
+            f"{self._dense.n:,} elements uncompressed; all-gather, sum in rank order"
         )
 
     def finish(self) -> bool:

@@ -43,11 +43,11 @@ def render_live_status_screen(run: Path, *, width: int = 60) -> tuple[str, bool]
             raise
         return _format_pending_job(run, queue_state), True
     resume_hint = "the same command" if status_text.is_custom_loop_run(run) else "--resume auto"
-    losses, last_warning = _read_recent_losses(run / "metrics.jsonl")
+    losses, last_message = _read_recent_losses(run / "metrics.jsonl")
     if curve := format_sparkline(losses, width):
         lines.append(f"\nloss  {curve}  {losses[0]:.4g} to {losses[-1]:.4g}")
-    if last_warning:
-        lines.append(f"last warning: {last_warning}")
+    if last_message:
+        lines.append(f"last message: {last_message}")
     if queue_state:
         lines.append(f"queue: {queue_state}")
     alive = status is None or is_running(status)
@@ -185,18 +185,18 @@ def _query_queue_state(run: Path, status: RunStatus | None) -> str | None:
 
 
 def _read_recent_losses(metrics_path: Path) -> tuple[list[float], str]:
-    """Read the most recent losses, oldest first, and the last warning from a metrics file."""
+    """Read the most recent losses, oldest first, and the last message from a metrics file."""
     losses: deque[float] = deque()
-    last_warning = ""
+    last_message = ""
     try:
         for index, (_, raw) in enumerate(read_lines_reversed(metrics_path)):
             row = drop_mistyped_fields(parse_json_line(raw)) or {}
             if row.get("kind") == "step" and row.get("loss") is not None:
                 losses.appendleft(row["loss"])
-            elif row.get("kind") == "note" and not last_warning:
-                last_warning = escape_to_single_line(row.get("text"))
+            elif row.get("kind") == "note" and not last_message:
+                last_message = escape_to_single_line(row.get("text"))
             if index > _MAX_SCANNED_ROWS:
                 break
     except OSError:
         pass  # the metrics file does not exist yet
-    return list(losses), last_warning
+    return list(losses), last_message

@@ -223,7 +223,7 @@ def _evaluation_summary_rows(results: Mapping[str, float]) -> list[tuple[str, st
     """
     rows = []
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
-        rows.append((f"held-out {name}", format_metric(name, results[name])))
+        rows.append((f"validation {name}", format_metric(name, results[name])))
         if f"replica_{name}_mean" in results:
             values = (results[f"replica_{name}_{stat}"] for stat in ("min", "mean", "max"))
             low, mean, high = (format_metric(name, value) for value in values)

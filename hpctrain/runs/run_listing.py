@@ -20,7 +20,7 @@ from hpctrain.runs.status_text import format_age
 from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import UNKNOWN
 
-_COLUMNS = ("state", "step", "loss", "held-out", "job", "updated", "run")
+_COLUMNS = ("state", "step", "loss", "validation", "job", "updated", "run")
 """The column titles. The run's name comes last, so that a long name shifts no other column."""
 _RUN_MARKERS = ("status.json", LEASES_DIR)
 _STALE_AFTER_S = 600.0
@@ -111,14 +111,19 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
 
 
 def _queued_job_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path]) -> list[_Row]:
-    """Return rows of the `hpctrain status` table for queued batch jobs that have not started.
+    """Return rows of the `hpctrain status` table for batch jobs that have no run folder yet.
 
     Only jobs that will start a new training run in `root` count; they have a NAME.job folder there.
     """
     started = {run.name for run in runs}
-    waiting = {j.name: j.id for j in queue if j.state == "waiting" and j.name not in started}
+    arrays = {run.parent.name for run in runs}  # their running tasks have rows of their own
+    jobs = {
+        job.name: job
+        for job in queue
+        if job.name not in started and (job.state == "waiting" or job.name not in arrays)
+    }
     return [
-        (time.time(), ("waiting", *[UNKNOWN] * 3, job_id, UNKNOWN, str(root / name)))
-        for name, job_id in waiting.items()
+        (time.time(), (job.state, *[UNKNOWN] * 3, job.id, UNKNOWN, str(root / name)))
+        for name, job in jobs.items()
         if (root / f"{name}.job").is_dir()
     ]

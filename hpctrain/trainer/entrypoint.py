@@ -189,8 +189,8 @@ def _dry_run_one_batch(trainer: Trainer) -> list[str]:
     batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
     accumulate_gradients(ctx, batch)
     return [
-        f"dry run   one batch of {batch.batch_global} samples went through, and held-out ones; no "
-        "file was written",
+        f"dry run   one training batch of {batch.batch_global} samples and a validation batch ran; "
+        "no file was written",
         *format_memory_report(ctx),
     ]
 

@@ -60,8 +60,8 @@ def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
         )
     if ctx.eval_needs_two_samples and len(ctx.data.test) == 1:
         raise ConfigError(
-            "batch normalisation without running statistics cannot be evaluated on a held-out set "
-            "of one sample: give it more (data.limit_test, data.test_fraction)"
+            "batch normalisation without running statistics cannot be evaluated on a validation "
+            "set of one sample: give it more (data.limit_test, data.test_fraction)"
         )
     if ctx.clock.step == 0 or not batch.adaptive:
         ctx.loader.check_no_batch_of_one(batch.batch_global)

@@ -92,12 +92,12 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
         labels = samples.labels()
         assert labels is not None
         present.append(np.isin(np.arange(n_classes), labels))
-    for name, has_class in zip(("training", "held-out"), present, strict=True):
+    for name, has_class in zip(("training", "validation"), present, strict=True):
         if has_class.sum() == 1 < n_classes:
             yield f"all {name} samples are of one class"
     missing = np.count_nonzero(present[0] & ~present[1])
     if missing and len(data.test) >= _MIN_SAMPLES_PER_CLASS * n_classes:
-        yield f"{missing:,} of them without a held-out sample"
+        yield f"{missing:,} of them without a validation sample"
 
 
 def format_startup_summary(
@@ -115,14 +115,17 @@ def format_startup_summary(
         placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
     if cores.idle_cores_warning:
         placement += f"; {cores.idle_cores_warning}"
+    dtype: str = run.train.dtype
+    if run.train.precision == "bfloat16":
+        dtype += ", mixed precision in bfloat16"
     lines = [
         f"hpctrain {__version__}  {run.name} ({loaded.source})",
         f"ranks     {placement}",
         f"data      {run.data.kind}: {len(data.train):,} training samples, "
-        f"{len(data.test):,} held out, {format_bytes(data.nbytes)} per node{location}",
+        f"{len(data.test):,} for validation, {format_bytes(data.nbytes)} per node{location}",
         *([f"columns   {data.columns}"] if data.columns else []),
         f"task      {describe_learning_task(data)}",
-        f"model     {run.model.kind}: {ctx.flat.n_params:,} parameters, {run.train.dtype}",
+        f"model     {run.model.kind}: {ctx.flat.n_params:,} parameters, {dtype}",
         f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{policy}",
         f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}"
         if ctx.replicas.replica_comm.size > 1
@@ -138,6 +141,8 @@ def format_startup_summary(
     if faster := suggest_gpu_speedups(run.train, ctx.device):
         lines.append(f"speed     unused: {faster}")
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
+    if ctx.replicas.replica_comm.size > 1 and (text := run.exchange.caution(ctx.flat.shapes)):
+        cautions.append(text)
     cautions += ineffective_comm_warnings(
         run,
         comm.topology,

@@ -65,10 +65,12 @@ def _patch_model_sync_api(recorder: ScriptRecorder) -> None:
     """Patch `hpctrain.attach` and `hpctrain.reconcile` to note that the script called them.
 
     They average a model's buffers at the end, so until then buffers may differ between ranks.
+    The patch also notes a 16-bit all-reduce, whose rounding is not a mistake of the script.
     """
 
     def call(name: str, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.attached = True
+        recorder.trace.lossy |= getattr(kwargs.get("exchange"), "wire_dtype", "native") != "native"
         return hpctrain.__getattr__(name)(*args, **kwargs)  # imports it only now
 
     for name in ("attach", "reconcile"):

@@ -87,6 +87,19 @@ def test_unequal_buffers_are_a_fault_unless_attach_averages_them(distribute, lev
     assert (levels, result["exit_code"]) == ([level], code), result["findings"]
 
 
+def test_the_rounding_of_a_16_bit_all_reduce_is_not_a_fault(tmp_path):
+    distribute = (
+        "from hpctrain.exchange import Dense\n"
+        'sync = attach(model, optimizer, exchange=Dense(wire_dtype="float16"))'
+    )
+    script = tmp_path / "train.py"
+    script.write_text(BATCH_NORM.format(distribute=distribute))
+    result = run_verify(script, tmp_path)
+    (gradient,) = [item for item in result["findings"] if item["check"] == "gradient"]
+    assert gradient["text"].startswith("not compared")
+    assert result["exit_code"] == 0
+
+
 def test_an_error_of_the_script_is_shown_whole_and_once(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(

@@ -379,6 +379,6 @@ def test_other_objects_are_refused(tmp_path):
         {"loop": Average()},
         {"random": Average()},
     ):
-        with pytest.raises(RankError, match=r"sync.track\(") as caught:
+        with pytest.raises(RankError, match=r"\btrack\(") as caught:
             run_threads(1, lambda comm, wrong=wrong: rank_program(comm, **wrong))
         assert isinstance(caught.value.__cause__, UsageError)

@@ -198,9 +198,9 @@ def _render_charts(
     if not any("accuracy" in run.metrics for run in runs):
         yield from per_axis("Training accuracy", "accuracy", lambda run: run.steps)
     for name in EVAL_METRICS:
-        yield from per_axis(f"Held-out {name}", name, lambda run: run.evaluations)
+        yield from per_axis(f"Validation {name}", name, lambda run: run.evaluations)
     for position, (name, is_held_out) in enumerate(custom):
-        title = f"{'Held-out' if is_held_out else 'Recorded'} {name}"
+        title = f"{'Validation' if is_held_out else 'Recorded'} {name}"
         source = partial(_custom_metric_columns, name, is_held_out)
         if position < _MAX_ON_ALL_AXES:
             yield from per_axis(title, _CUSTOM, source)

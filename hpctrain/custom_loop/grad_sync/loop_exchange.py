@@ -16,7 +16,7 @@ from torch import nn
 
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Auto, Dense, ExchangeConfig
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
@@ -109,7 +109,7 @@ class LoopExchange:
             flat: The model.
             divisor: See `ExchangeContext`.
             torch_ranks: See `make_gradient_reducer`.
-            prints: False if another rank warns that numba is unusable.
+            prints: False if another group of ranks prints the warnings.
         """
         reducers = partial(
             make_gradient_reducer,
@@ -125,6 +125,9 @@ class LoopExchange:
                 stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
             context = ExchangeContext(flat, self.comm, reducers, divisor=divisor)
             self.exchange: Exchange = self._config.build(context)
+        caution = self._config.caution(flat.shapes)
+        if caution and prints and self.comm.rank == 0 and self.comm.size > 1:
+            warn_user(f"warning: {caution}")
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
         if self.clipping:

@@ -46,7 +46,7 @@ def warn_on_prefetched_batches(
                 "data",
                 f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "
                 "run starts without it. Fetch each batch in the step that trains on it, or keep "
-                "the value in a dictionary that you give to track: sync.track(held=held)",
+                "the value in a dictionary that you give to track, as in track(..., held=held)",
             )
         yield step
 

@@ -111,11 +111,11 @@ class ResumeManager:
     ) -> None:
         self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
         if keep < 1:
-            raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint must be kept")
-        every_s = parse_duration_arg("sync.track(every=...)", every)
+            raise UsageError(f"track(keep={keep}): at least 1 checkpoint must be kept")
+        every_s = parse_duration_arg("track(every=...)", every)
         config = CheckpointConfig(every_s=every_s, keep=keep, on_error="continue")
         limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
-        limits_s = [parse_duration_arg("sync.track(walltime=...)", limit) for limit in limits]
+        limits_s = [parse_duration_arg("track(walltime=...)", limit) for limit in limits]
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rng = LoopRngState(seed, comm)
         self._state = state = ScriptCheckpointState(comm, models, objects, self._rng, self.warnings)

@@ -64,7 +64,7 @@ class ScriptCheckpointState:
         warnings: ResumeWarnings,
     ) -> None:
         if reserved := sorted(_RESERVED_NAMES & objects.keys()):
-            raise UsageError(f"sync.track({reserved[0]}=...): this name is reserved; use another")
+            raise UsageError(f"track({reserved[0]}=...): this name is reserved; use another")
         _check_ranks_save_same_objects(comm, sorted(objects))
         self.models, self._world_size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)

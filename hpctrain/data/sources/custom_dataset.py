@@ -50,7 +50,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
         train, test = factory(*arguments)
         spec, question = _infer_spec(config, train, reader)
     if test is None:
-        remedy = "provide a separate held-out set"
+        remedy = "provide a separate validation set"
         train_rows, test_rows = train_test_split(None, len(train), config.test_fraction, remedy)
         rows = [(train, train_rows), (train, test_rows)]
     else:
@@ -59,7 +59,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     if config.workers:
         args = (config.kind, factory, arguments, config.collate)
         workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
-    limits = {"training": config.limit_train, "held-out": config.limit_test}
+    limits = {"training": config.limit_train, "validation": config.limit_test}
     splits = [
         TorchDatasetAdapter(dataset, indices[: limits[name]], spec, reader, name, workers)
         for (dataset, indices), name in zip(rows, limits, strict=True)

@@ -86,7 +86,7 @@ def load_libsvm(config: Libsvm, node: Communicator, seed: int) -> DataSets:
 
     Raises:
         DataError: a file is missing, corrupt, has a malformed line, an index beyond
-            n_features, or a held-out label that training examples lack.
+            n_features, or a validation label that training examples lack.
     """
     shared = load_into_shared_memory(node, lambda: _plan_libsvm_arrays(config))
     arrays = shared.arrays

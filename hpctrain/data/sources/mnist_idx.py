@@ -64,7 +64,7 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
     if train != test:
         raise DataError(
             f"{paths['train_images']} has images of shape {train}, {paths['test_images']} of "
-            f"{test}; training and held-out images must have one shape"
+            f"{test}; training and validation images must have one shape"
         )
     base.check_image_config(config, *train)
 

@@ -127,7 +127,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
                 )
             texts[name] = f"{_join_at_most(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
-                texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
+                texts[name] += f"; in validation also {', '.join(new)[:80]}: 0 everywhere"
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))

@@ -33,7 +33,7 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
     Collective over the node.
 
     Raises:
-        DataError: a file is missing, corrupt, too short or not UTF-8, or the held-out text has
+        DataError: a file is missing, corrupt, too short or not UTF-8, or the validation text has
             a character that the training text lacks.
     """
     shared = load_into_shared_memory(node, lambda: _plan_token_arrays(config))

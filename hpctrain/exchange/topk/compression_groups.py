@@ -533,9 +533,9 @@ class TopkGradientShards:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
             return f"one node: everything is summed {shared}"
         return (
-            f"{self.kind} of {config.density:.3g} of the entries per "
+            f"{self.kind} of {config.density:.3g} of the elements per "
             f"{'node' if by_node else 'rank'}, {config.index} and {config.values}"
-            f"{', velocities masked' if self._rule.masking else ''}"
+            f"{', momentum masked' if self._rule.masking else ''}"
         )
 
     def close(self) -> None:

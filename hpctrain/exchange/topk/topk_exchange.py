@@ -106,7 +106,7 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self.algorithm = self._shards.describe_algorithm()
         if selects and context.on_host:
-            self.algorithm += f", picked with {self._selector.kernel}"
+            self.algorithm += f", selected with {self._selector.kernel}"
         if self._reducer:
             self.algorithm += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
 

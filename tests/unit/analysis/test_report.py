@@ -181,7 +181,7 @@ def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
     }
     assert figures["Training loss"].count('class="log"') == 1
     assert figures["Training loss"].count('class="smooth"') == 4, "of two runs, on both axes"
-    for other in ("Held-out accuracy", "Held-out loss", "Learning rate"):
+    for other in ("Validation accuracy", "Validation loss", "Learning rate"):
         assert 'class="log"' not in figures[other]
         assert 'class="smooth"' not in figures[other]
     assert {"main:has(#log:checked) .log", "main:has(#smooth:checked) .smooth"} <= {
@@ -287,7 +287,7 @@ def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
     parsed = Elements(render_html_report([run], ["title = '</pre></script>'"]))
     assert not {"script", "img", "link", "b"} & set(parsed.tags)
     assert parsed.links == []
-    for text in (name, "</table><img src=x>", "</pre></script>", "Held-out f1 <b>&"):
+    for text in (name, "</table><img src=x>", "</pre></script>", "Validation f1 <b>&"):
         assert text in parsed.text
     assert {"svg", "figure", "table"} <= set(parsed.tags)
 

@@ -266,7 +266,7 @@ def test_normtest_needs_two_groups():
     for variant in ("average", "ddp"):
         policy = NormTest(batch_max=4096, variant=variant).build()
         alone = policy.decide(make_inputs(10, latest=GroupSums(1, 128, 128.0, 1.0)))
-        assert alone.reason.startswith("kept 128: no step with two groups")
+        assert alone.reason.startswith("kept 128: the gradient noise has not been")
 
 
 def test_normtest_grows_where_the_gradient_is_not_resolved():

@@ -25,6 +25,7 @@ MISTAKES = [
     ("train --config a.toml", "hpctrain train my.toml"),
     ("train a.toml --output x", "Write --out"),
     ("train a.toml --resume", "auto, never or a run folder"),
+    ("--show-completion zsh", "takes no argument, but got 'zsh'"),
     ("stop", "A run folder, e.g. runs/digits-001"),
     (f"{SUBMIT} -n 8", "ranks are counted on each node"),
     (f"{SUBMIT} --job-name x", "Write --name"),

@@ -57,7 +57,7 @@ def test_all_runs_newest_first_and_nothing_else(capsys):
     Path("runs/plan.toml").touch()
     lines = listed(capsys)
     assert lines == [
-        ["state", "step", "loss", "held-out", "job updated run"],
+        ["state", "step", "loss", "validation", "job updated run"],
         ["silent", "4,000", "0.25", "0.5", "- 2 h ago runs/new"],
         ["complete", "4,000", "0.25", "0.5", "- 3 h ago runs/cv/1"],
         ["complete", "4,000", "0.25", "0.5", "- 2 days ago runs/old"],
@@ -92,6 +92,15 @@ def test_listing_shows_the_queue_state(which, capsys):
         "gone": "silent",
     }
     assert "8 waits" in result["b"][1]
+
+
+def test_a_running_job_is_listed_before_its_run_folder_exists(capsys):
+    scheduler(squeue="echo 7 RUNNING new; echo 8 RUNNING seeds")
+    run("seeds/seed-1", 3, state="running", job_id="8")
+    for name in ("new", "seeds"):
+        Path(f"runs/{name}.job").mkdir()
+    result = {line[-1].partition("runs/")[2]: line[0] for line in listed(capsys)[1:]}
+    assert result == {"new": "running", "seeds/seed-1": "running"}
 
 
 def test_without_runs():

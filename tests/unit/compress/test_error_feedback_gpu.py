@@ -127,7 +127,7 @@ def test_on_a_gpu_ranks_send_and_no_kernel_is_compiled(monkeypatch):
         return exchange.algorithm, exchange._selector.kernel
 
     algorithm, kernel = run_threads(2, rank_program)[0]
-    assert algorithm.startswith("gather of 0.01 of the entries per rank")
+    assert algorithm.startswith("gather of 0.01 of the elements per rank")
     assert kernel == "numpy"
 
 

@@ -7,10 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
+import hpctrain
 from hpctrain.config.loader import load_config, validate_config
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.errors import ConfigError
+from hpctrain.exchange import Topk
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -119,7 +122,10 @@ def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
         (CONFIGS / "full.toml").read_text().replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
     )
     (tmp_path / "full.toml").write_text(text.replace("epochs = 3", "samples = 128"))
-    loaded = load_config(tmp_path / "full.toml", ["record.progress=plain"])
+    loaded = load_config(
+        tmp_path / "full.toml",
+        ["record.progress=plain", "train.precision=bfloat16", "train.device=cpu"],
+    )
     run_threads(
         2,
         lambda comm: run_training(
@@ -128,9 +134,33 @@ def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
     )
     shown = " ".join(capfd.readouterr().out.split())
     assert "normtest sets it from the measured gradient diversity, up to 512" in shown
+    assert "parameters, float32, mixed precision in bfloat16" in shown
     assert "1 replica: leader over group every 4 steps" in shown
     assert "(top-k of 5 % by a sparse all-gather)" in shown
     assert f"caution {warnings('full', 1, 2)[0]}" in shown
+
+
+@pytest.mark.parametrize(("dense_below", "warns"), [(16384, True), (0, False)])
+def test_top_k_warns_if_all_parameters_are_too_small(dense_below, warns, tmp_path, capfd):
+    overrides = ["exchange.kind=topk", f"exchange.dense_below={dense_below}"]
+    loaded = load_config(CONFIGS / "digits.toml", [*overrides, "record.progress=plain"])
+    options = TrainCommandOptions(dry_run=True)
+    run_threads(
+        2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), node_of=range(2)
+    )
+    assert ("top-k compresses nothing: the largest" in capfd.readouterr().out) is warns
+
+
+@pytest.mark.parametrize(("dense_below", "count"), [(33, 1), (32, 0)])
+def test_top_k_warns_once_in_a_custom_loop(dense_below, count, capfd):
+    def attach(comm):
+        model = torch.nn.Linear(8, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        exchange = Topk(gives="gradient", dense_below=dense_below)
+        hpctrain.attach(model, optimizer, comm=comm, exchange=exchange)
+
+    run_threads(2, attach, node_of=range(2))
+    assert capfd.readouterr().err.count("dense_below to at most 32") == count
 
 
 def test_the_warnings_load_nothing_large():

@@ -161,12 +161,13 @@ def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
     assert summary() == "3 classes"
     assert summary(limit_train=50) == "3 classes; all training samples are of one class"
     assert (
-        summary(limit_train=150, limit_test=9) == "3 classes; all held-out samples are of one class"
+        summary(limit_train=150, limit_test=9)
+        == "3 classes; all validation samples are of one class"
     )
     itself = summary(test_inputs="x.npy", test_targets="y.npy")
-    assert itself == "3 classes; the held-out set is the training set"
+    assert itself == "3 classes; the validation set is the training set"
     fewer = summary(test_inputs="x.npy", test_targets="two.npy")
-    assert fewer == "3 classes; 1 of them without a held-out sample"
+    assert fewer == "3 classes; 1 of them without a validation sample"
 
 
 def test_missing_values_are_named_before_the_first_update(folder, tmp_path):

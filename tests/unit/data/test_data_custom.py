@@ -238,7 +238,7 @@ def test_invalid_datasets_are_rejected(name, keys, error, wrong):
 def test_held_out_targets_of_another_length_are_refused():
     data = load(config("unlike"))
     with pytest.raises(
-        DataError, match=r"0 to 3 of the held-out set have targets of shape \(3,\), .* 1 value"
+        DataError, match=r"0 to 3 of the validation set have targets of shape \(3,\), .* 1 value"
     ):
         data.test.batch(np.arange(4), 0)
 

@@ -126,7 +126,7 @@ def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_pat
         (tmp_path / "train" / "cat" / "._0.png").write_text("of a Mac")
     data = load(tmp_path, test="train", workers=0)
     assert data.classes == ["cat", "dog"]
-    hint = "the held-out set is the training set"
+    hint = "the validation set is the training set"
     assert describe_learning_task(data) == f"2 classes: cat, dog; {hint}"
     assert np.bincount(data.train.labels()).tolist() == [12, 12]
 

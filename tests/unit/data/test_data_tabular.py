@@ -179,7 +179,7 @@ def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
     inputs = data.test.batch(np.arange(2), 0)[0].numpy() * data.found["std"] + data.found["mean"]
     assert inputs == pytest.approx(np.array([[1, 0, 0, 0.2], [0, 0, 0, 0.2]]), abs=1e-6)
     assert data.columns == (
-        "size from city (K., L., R.: 0 or 1 each; held out also O.: 0 everywhere), flat"
+        "size from city (K., L., R.: 0 or 1 each; in validation also O.: 0 everywhere), flat"
     )
     assert data.spec.task == "regression", "as the training file has it"
 

@@ -21,7 +21,7 @@ PROSE = "".join(f"Zeile {i}: größer als π, kleiner als {i * 7}.\n" for i in r
 
 
 def decode(data, vocabulary: str) -> str:
-    """The held-out text as the windows have it."""
+    """The validation text as the windows have it."""
     inputs, targets = data.test.batch(np.arange(len(data.test)), 0)
     tokens = [*inputs.flatten().tolist(), int(targets[-1, -1])]
     return "".join(vocabulary[token] for token in tokens)
@@ -181,7 +181,7 @@ def test_a_folder_is_no_text(tmp_path):
 
 def test_a_missing_text(tmp_path):
     (tmp_path / "a.txt").write_bytes(PROSE.encode())
-    with pytest.raises(DataError, match=r"the held-out text not found(.|\n)*b.txt.xz"):
+    with pytest.raises(DataError, match=r"the validation text not found(.|\n)*b.txt.xz"):
         load(Text(root=str(tmp_path), train="a.txt", test="b.txt"))
 
 

@@ -101,7 +101,7 @@ def test_a_network_bound_run_suggests_auto(tmp_path, exchange, suggested):
 def test_auto_tunes_the_wire_format_with_adamw():
     row = ExchangeCase("auto", Auto(), optimiser=AdamW())
     history = run_threads(2, lambda comm: ExchangeRig(comm, row).exchange.algorithm)
-    assert "16 (torch) or 4 (numpy) an entry" in history[0]
+    assert "16 (torch) or 4 (numpy) bits per element" in history[0]
 
 
 def test_auto_refuses_topk_keys_with_adamw():

@@ -55,7 +55,7 @@ def test_running_run_is_active(run):
     text, goes_on = job_monitor.render_live_status_screen(run(), width=8)
     assert goes_on
     assert "loss  █▃▂▁▁▁▁▁  4 to 0.1" in text
-    assert "last warning: batch: now 64" in text
+    assert "last message: batch: now 64" in text
 
 
 def test_stopped_run_with_a_pending_job_is_active(run):

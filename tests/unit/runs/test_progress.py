@@ -250,7 +250,7 @@ def test_replicas_have_a_separate_summary_row():
     }
     results = {"loss": 0.1, "accuracy": 0.95} | spread | {"leader_accuracy": 0.85}
     rows = dict(progress_display.build_summary_rows(summary(results=results)))
-    assert rows["held-out accuracy"] == "95.00 %"
+    assert rows["validation accuracy"] == "95.00 %"
     assert rows["accuracy of replicas"] == "70.00 % to 90.00 %, mean 80.00 %; leader 85.00 %"
     assert not any("replica_" in name for name in rows)
 
