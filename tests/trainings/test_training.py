@@ -115,7 +115,7 @@ def test_dry_run_takes_one_batch_and_writes_no_file(tmp_path, capsys):
     assert [(o.folder, o.step, o.complete) for o in outcomes] == [(None, 0, False)] * 2
     assert not folder.exists()
     output = capsys.readouterr().out
-    assert "one batch of 50 samples" in output
+    assert "one training batch of 50 samples" in output
     assert re.search(r"at most .* on rank 0: parameters .*, gradients .*, optimiser ", output)
 
 
