@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import sys
@@ -10,7 +11,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
@@ -47,6 +47,14 @@ def read_metadata_slowly():
         time.sleep(0.001)
 
 
+def touch_new_pages():
+    """Grow the resident memory. An array would not do: malloc may reuse pages that are resident."""
+    n_pages = 2048
+    mapping = mmap.mmap(-1, n_pages * mmap.PAGESIZE)
+    mapping[:: mmap.PAGESIZE] = bytes(n_pages)
+    return mapping
+
+
 def compute_in_a_child():
     code = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True)\ninput()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -56,7 +64,7 @@ def compute_in_a_child():
 
 
 @pytest.mark.parametrize(
-    "work", [compute, read_metadata_slowly, lambda: np.ones(1 << 20), compute_in_a_child]
+    "work", [compute, read_metadata_slowly, touch_new_pages, compute_in_a_child]
 )
 def test_work_counts_as_activity(work, other):
     monitor = ProcessActivityMonitor()
