@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -88,14 +89,17 @@ def hooks_of_pytest() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def lightning_without_mpi(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def lightning_without_mpi(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep Lightning from calling an MPI that an earlier test has loaded and not started.
 
     Lightning asks MPI for the world size wherever mpi4py is installed, and MPI would then abort.
     """
-    if "callback" in request.path.name and "mpi4py.MPI" in sys.modules and find_spec("lightning"):
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is not None and not mpi.Is_initialized() and find_spec("lightning"):
         target = "lightning.fabric.plugins.environments.MPIEnvironment.detect"
-        monkeypatch.setattr(target, staticmethod(lambda: False))
+        with warnings.catch_warnings():  # this may be Lightning's first import, which warns
+            warnings.simplefilter("ignore")
+            monkeypatch.setattr(target, staticmethod(lambda: False))
 
 
 @pytest.fixture(scope="session")
