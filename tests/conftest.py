@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import logging
 import os
 import shutil
 import signal
@@ -86,6 +87,18 @@ def hooks_of_pytest() -> Iterator[None]:
     hooks = sys.excepthook, threading.excepthook
     yield
     sys.excepthook, threading.excepthook = hooks
+
+
+@pytest.fixture(autouse=True)
+def close_leftover_logs() -> Iterator[None]:
+    """Close the log file that a cancelled thread rank leaves open for later tests."""
+    logger = logging.getLogger("hpctrain")
+    before = set(logger.handlers)
+    yield
+    for handler in set(logger.handlers) - before:
+        if isinstance(handler, logging.FileHandler):
+            logger.removeHandler(handler)
+            handler.close()
 
 
 @pytest.fixture(autouse=True)

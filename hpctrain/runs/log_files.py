@@ -30,6 +30,12 @@ class _WarnOnceFileHandler(logging.FileHandler):
 
     has_warned = False
 
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            super().emit(record)
+        except OSError:  # FileHandler reopens a closed file outside its own error handling
+            self.handleError(record)
+
     def close(self) -> None:
         with suppress(OSError):  # handleError has already reported a full disk
             super().close()

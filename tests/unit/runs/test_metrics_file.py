@@ -277,6 +277,17 @@ def test_the_log_keeps_what_ended_a_rank(tmp_path, capsys):
     assert capsys.readouterr().err == "", "the process itself tells people"
 
 
+def test_a_log_that_cannot_be_reopened_warns_once_and_does_not_raise(tmp_path, capsys):
+    """The abort guard logs before it ends the other ranks, so an error here would hang the job."""
+    path = tmp_path / "logs" / "rank-00001.log"
+    with log_files.log_to_file(path, rank=1, size=2, attempt=1) as logger:
+        logger.handlers[-1].close()  # as logging.shutdown() does
+        path.parent.rename(tmp_path / "moved")
+        logger.info("first")
+        logger.info("second")
+    assert capsys.readouterr().err.count(f"hpctrain: {path}: ") == 1
+
+
 def test_other_ranks_are_silent(tmp_path, capsys):
     with log_files.log_to_file(tmp_path / "rank-00003.log", rank=3, size=4, attempt=1) as logger:
         logger.warning("only in the file")
