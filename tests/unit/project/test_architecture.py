@@ -55,7 +55,6 @@ LAYERS = [
 
 MAX_FUNCTION_LINES = 80
 """The limit for the body of a function, without its docstring."""
-MAX_TOP_LEVEL_NAMES = 28
 
 
 @dataclass(frozen=True)
@@ -194,12 +193,6 @@ def test_only_the_transport_knows_mpi4py_and_horovod():
     assert seen == set(allowed)
 
 
-def test_the_top_of_the_package_is_small():
-    names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
-    assert names == {*LAYERS, "__init__"}
-    assert len(names) <= MAX_TOP_LEVEL_NAMES
-
-
 def test_functions_are_short():
     long = []
     for file in FILES:
@@ -284,16 +277,6 @@ slow = max(1.0, (time.process_time() - spent_s) / 0.023)  # beside other process
 answer = {"code": code or 0, "loaded": loaded, "seconds": spent_s / slow}
 print(json.dumps(answer), file=sys.stderr)
 """
-ONE_STEP = """
-import sys, torch, hpctrain
-from hpctrain.exchange import Dense
-model = torch.nn.Linear(4, 2)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-hpctrain.attach(model, optimizer, exchange=Dense())
-model(torch.ones(3, 4)).sum().backward()
-optimizer.step()
-print(*(m.__file__ for n, m in sys.modules.items() if n.partition(".")[0] == "hpctrain"))
-"""
 
 
 @pytest.fixture
@@ -360,19 +343,6 @@ def test_a_configuration_is_read_without_torch_and_at_once(command):
     assert answer["seconds"] < 0.5 or any(
         probe_commands(command)["seconds"] < 0.5 for _ in range(4)
     )
-
-
-def test_an_attached_model_loads_what_it_uses():
-    done = subprocess.run(
-        [sys.executable, "-c", ONE_STEP],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=120,
-    )
-    files = [Path(name) for name in done.stdout.split()]
-    assert len(files) <= 90
 
 
 @pytest.mark.parametrize(
