@@ -1,6 +1,6 @@
-"""Scripts that 0.2.0 stopped half way resume with today's code, for each entry point.
+"""Scripts that 0.2.0 and 0.3.0 stopped half way resume with today's code, for each entry point.
 
-`tests/released/a6534b3/make.py.txt` wrote the run folders and the expected losses.
+`make.py.txt` in the folder of each release wrote the run folders and the expected losses.
 """
 
 from __future__ import annotations
@@ -15,8 +15,12 @@ import pytest
 from tests.faults.conftest import ROOT, Jobs
 from tests.released.arithmetic import rounds_alike
 
-RELEASED = ROOT / "tests" / "released" / "a6534b3"
-EXPECTED = json.loads((RELEASED / "expected.json").read_text())
+RELEASED = ROOT / "tests" / "released"
+RELEASES = [
+    json.loads((RELEASED / commit / "expected.json").read_text())
+    for commit in ("a6534b3", "ef64b50")
+]
+RELEASE_OF = {name: release for release in RELEASES for name in release["scripts"]}
 LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}
 """The optional libraries that a script needs."""
 
@@ -26,23 +30,25 @@ def resume_and_compare(jobs: Jobs, name: str) -> None:
     libraries = LIBRARIES.get(name, [])
     if not all(map(find_spec, libraries)):
         pytest.skip(f"needs `pip install {' '.join(libraries)}`")
-    run = shutil.copytree(RELEASED / name, jobs.folder / "run")
-    shutil.copy(RELEASED / "script.py.txt", jobs.folder / "script.py")
+    release = RELEASE_OF[name]
+    folder = RELEASED / release["commit"]
+    run = shutil.copytree(folder / name, jobs.folder / "run")
+    shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
     job = jobs.command(2, "run", "--ddp", "--out", str(run), "script.py", name)
     assert job.wait() == 0, job.text()
     status = json.loads((run / "status.json").read_text())
     assert (status["state"], status["attempt"]) == ("complete", 2)
-    assert status["step"] == EXPECTED["scripts"][name]["steps"]
-    same_libraries = all(version(item) == EXPECTED["libraries"][item] for item in libraries)
-    bitwise = same_libraries and rounds_alike(EXPECTED)
-    for rank, expected in enumerate(EXPECTED["scripts"][name]["losses"]):
+    assert status["step"] == release["scripts"][name]["steps"]
+    same_libraries = all(version(item) == release["libraries"][item] for item in libraries)
+    bitwise = same_libraries and rounds_alike(release)
+    for rank, expected in enumerate(release["scripts"][name]["losses"]):
         actual = [*map(float, (jobs.folder / f"losses.{rank}").read_text().split())]
         assert actual == (expected if bitwise else pytest.approx(expected, rel=1e-3)), (
             f"rank {rank}"
         )
 
 
-@pytest.mark.parametrize("name", [name for name in EXPECTED["scripts"] if name not in LIBRARIES])
+@pytest.mark.parametrize("name", [name for name in RELEASE_OF if name not in LIBRARIES])
 def test_a_custom_training_loop_resumes_inside_an_epoch(jobs: Jobs, name):
     resume_and_compare(jobs, name)
 

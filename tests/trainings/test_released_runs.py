@@ -1,4 +1,4 @@
-"""Runs that commits 33bdb2e, 3dc830d and a6534b3 (0.2.0) left half way resume with today's code.
+"""Runs that the released commits left half way resume with today's code.
 
 `make.py.txt` in tests/released, and in its folders of the later commits, made them.
 """
@@ -32,6 +32,13 @@ LATER_EXPECTED = json.loads((LATER / "expected.json").read_text())
 LATER_RUNS = LATER_EXPECTED["runs"]
 V020 = RELEASED / "a6534b3"
 V020_EXPECTED = json.loads((V020 / "expected.json").read_text())
+V030 = RELEASED / "ef64b50"
+V030_EXPECTED = json.loads((V030 / "expected.json").read_text())
+STOPPED_AT = {
+    f"{expected['commit']}/{name}": run["stopped"]
+    for expected in (V020_EXPECTED, V030_EXPECTED)
+    for name, run in (expected["runs"] | expected["scripts"]).items()
+}
 
 
 @pytest.fixture
@@ -40,15 +47,15 @@ def run(name: str, tmp_path: Path) -> Path:
     return shutil.copytree(RELEASED / name, tmp_path / "run")
 
 
-def resume(run: Path, size: int) -> dict[str, float]:
-    """Train to the end, a node per rank; the losses by "step 12" and, held out, "eval 13"."""
+def resume(run: Path, size: int, per_node: int = 1) -> dict[str, float]:
+    """Train to the end, and return the losses by "step 12" and, held out, "eval 13"."""
     config = load_config(run / "config.toml")
     outcomes = run_threads(
         size,
         lambda comm: run_training(
             ProcessGroupInfo(comm), config, TrainCommandOptions(out=run, resume="auto")
         ),
-        node_of=range(size),
+        node_of=[rank // per_node for rank in range(size)],
     )
     assert all(outcome.complete for outcome in outcomes)
     result = [*lines(run), *lines(run, "eval")]
@@ -87,10 +94,20 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
     assert min(steps) > stopped, "the run started over instead of resuming"
 
 
-@pytest.mark.parametrize("name", [*V020_EXPECTED["runs"], *V020_EXPECTED["scripts"]])
-def test_status_and_export_read_a_folder_of_0_2_0(name, tmp_path, capsys):
-    run = shutil.copytree(V020 / name, tmp_path / "run")
-    stopped = (V020_EXPECTED["runs"] | V020_EXPECTED["scripts"])[name]["stopped"]
+@pytest.mark.parametrize("name", V030_EXPECTED["runs"])
+def test_replicas_of_0_3_0_resume_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
+    run = shutil.copytree(V030 / name, tmp_path / "run")
+    released = V030_EXPECTED["runs"][name]
+    expected = released["losses"]
+    result = resume(run, released["ranks"], per_node=2)
+    same = rounds_alike(V030_EXPECTED)
+    assert {key: result[key] for key in expected} == (expected if same else near(expected))
+    steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
+    assert min(steps) > released["stopped"], "the run started over instead of resuming"
+
+
+@pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
+def test_status_and_export_read_a_folder_of_a_release(name, stopped, run, capsys):
     assert run_command_line(["status", str(run)]) == 0
     assert re.search(rf"stopped \(attempt 1\).*step-{stopped:08d}", capsys.readouterr().out, re.S)
     assert run_command_line(["export", str(run)]) == 0, capsys.readouterr()

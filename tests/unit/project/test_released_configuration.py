@@ -74,13 +74,11 @@ def lost_from(was: Schema, now: Schema, root: Schema, where: str) -> list[str]:
 def includes(now: Schema, was: Schema) -> bool:
     """Whether type, bounds and pattern are the same or wider."""
     types = (was.get("type"), now.get("type"))
-    # A group that may occur zero times only adds to what a pattern matches.
-    pattern = now.get("pattern") and now["pattern"].replace(r"(\.[A-Za-z_]\w*)*", "")
     return (
         (types[0] == types[1] or types == ("integer", "number"))
         and lowest(now) <= lowest(was)
         and highest(now) >= highest(was)
-        and pattern in (None, was.get("pattern"))
+        and now.get("pattern") in (None, was.get("pattern"))
         and now.get("minItems", 0) <= was.get("minItems", 0)
         and now.get("maxItems", inf) >= was.get("maxItems", inf)
     )
