@@ -14,12 +14,16 @@ element before it. The vector itself has no gaps.
 A channels-last weight is stored in that order, and any other weight contiguously. Every vector of
 the same length (moments, residuals, center variables) has the same layout, in messages and
 checkpoints too. So all ranks use rank 0's layout, and a resumed run the one that it started with.
+
+The vectors are always real. A complex element occupies two entries, its real and imaginary parts,
+which is also how torch's optimizers treat it. Complex parameters precede the real ones, because a
+complex view must start at an even offset, and they are stored contiguously.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import numpy as np
 import torch
@@ -51,8 +55,8 @@ class FlatModel:
         parameters: Its trainable parameters; `parameters[i]` is named `names[i]`.
         names, shapes: The name and the shape of each parameter, in order.
         slices: The slice of each parameter in both vectors.
-        n_params: P, the length of both vectors.
-        grads_P: The contiguous gradient vector, with the parameters' dtype and device.
+        n_params: P, the length of both vectors. A complex element counts twice.
+        grads_P: The contiguous gradient vector, with the parameters' real dtype and device.
         on_ready: Optional callback, called with [start, stop) when that part of the gradient is
             complete and before an exchange that overlaps with the backward pass may change it.
     """
@@ -62,6 +66,8 @@ class FlatModel:
         module: nn.Module,
         comes_last: Callable[[torch.Size], bool] | None = None,
         held: Collection[nn.Parameter] | None = None,
+        *,
+        allows_complex: bool = False,
     ) -> None:
         """Flatten the module: overwrite `.data` and `.grad` of its parameters with views. Local.
 
@@ -71,12 +77,15 @@ class FlatModel:
             module: The module.
             comes_last: Returns True for the shapes of parameters to place after all others.
             held: The parameters to include. Default: the trainable ones.
+            allows_complex: Accept complex parameters. It does not suit a script's own model, since
+                `torch.save` refuses real and complex tensors that share one storage.
 
         Raises:
             ConfigError: There is no trainable parameter, or the parameters do not share one device
                 and one dtype, float32 or float64.
         """
         self.module = module
+        self.allows_complex = allows_complex
         # A model that is entirely in eval mode, as from transformers, is meant to be trained.
         self._eval_modules = [m for m in module.modules() if module.training and not m.training]
         ids = None if held is None else set(map(id, held))
@@ -84,7 +93,8 @@ class FlatModel:
         named = [(n, p) for n, p in named if (p.requires_grad if ids is None else id(p) in ids)]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
-        _check_dtype_and_device(named)
+        _check_dtype_and_device(named, allows_complex)
+        named.sort(key=lambda item: not item[1].is_complex())
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
         self.names = [name for name, _ in named]
@@ -92,12 +102,17 @@ class FlatModel:
         self.shapes = [p.shape for p in self.parameters]
         self.slices: list[slice] = []
         self.n_params = 0
-        for p in self.parameters:
-            self.slices.append(slice(self.n_params, self.n_params + p.numel()))
-            self.n_params += p.numel()
-        self._channels_last = [is_channels_last(p) for p in self.parameters]
+        self._complex_starts: set[int] = set()
+        for name, p in named:
+            if p.is_complex():
+                _check_even_offset(name, self.n_params)
+                self._complex_starts.add(self.n_params)
+            size = p.numel() * (2 if p.is_complex() else 1)
+            self.slices.append(slice(self.n_params, self.n_params + size))
+            self.n_params += size
+        self._channels_last = [is_channels_last(p) and not p.is_complex() for p in self.parameters]
         self._separate_storages = _has_unaligned_gpu_params(self.parameters, self.slices)
-        like = self.parameters[0].detach() if named else torch.empty(0)
+        like = self.parameters[0].detach().real if named else torch.empty(0)
         padding = _ALIGNMENT_BYTES // like.element_size() if self._separate_storages else 0
         self._params_P = like.new_zeros(padding + self.n_params)[padding:]
         self.grads_P = torch.zeros_like(self._params_P)
@@ -112,9 +127,11 @@ class FlatModel:
 
         The values must not alias the vector.
         """
-        self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
+        self._grad_views = dict(zip(self.parameters, self.typed_views(self.grads_P), strict=True))
         parts = [self._parameter_memory(where) for where in self.slices]
-        self._param_views = [self.view(position, part) for position, part in enumerate(parts)]
+        self._param_views = [
+            self._typed_view(position, part) for position, part in enumerate(parts)
+        ]
         for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
             p.data = view.copy_(value)
         self._addresses = [p.data_ptr() for p in self.parameters]
@@ -122,7 +139,9 @@ class FlatModel:
     def _parameter_memory(self, where: slice) -> Tensor:
         """Return the (N,) part of the flat vector that one parameter becomes a view of."""
         part_N = self._params_P[where]
-        return _view_with_separate_storage(part_N) if self._separate_storages else part_N
+        if not self._separate_storages:
+            return part_N
+        return _view_with_separate_storage(part_N, 2 if where.start in self._complex_starts else 1)
 
     @property
     def params_P(self) -> Tensor:
@@ -144,8 +163,11 @@ class FlatModel:
     def view(self, position: int, entries_N: Tensor) -> Tensor:
         """Reshape a 1-D tensor, without a copy, like the model's parameter number `position`.
 
-        The view has that parameter's shape and strides. Local.
+        The view has that parameter's shape and strides. It stays real: for a complex parameter, a
+        last dimension of 2 is added. Local.
         """
+        if self.parameters[position].is_complex():
+            return entries_N.view(*self.shapes[position], 2)
         channels_last = self._channels_last[position]
         return view_flat_as_weight(entries_N, self.shapes[position], channels_last=channels_last)
 
@@ -155,6 +177,25 @@ class FlatModel:
         `vector_P` (P,) is laid out like the flat parameter vector. Local.
         """
         return [self.view(position, vector_P[where]) for position, where in enumerate(self.slices)]
+
+    def typed_views(self, vector_P: Tensor) -> list[Tensor]:
+        """Split a (P,) vector as `views` does, with complex views for complex parameters. Local."""
+        return [self._typed_view(i, vector_P[where]) for i, where in enumerate(self.slices)]
+
+    def _typed_view(self, position: int, entries_N: Tensor) -> Tensor:
+        view = self.view(position, entries_N)
+        return torch.view_as_complex(view) if self.parameters[position].is_complex() else view
+
+    def refuse_complex(
+        self, method: str, remedy: str, positions: Iterable[int] | None = None
+    ) -> None:
+        """Raise `ConfigError` if a parameter, of all or of `positions`, is complex. Local."""
+        for position in range(len(self.names)) if positions is None else positions:
+            if self.parameters[position].is_complex():
+                raise ConfigError(
+                    f'{method} takes only real parameters, and "{self.names[position]}" is '
+                    f"{self.parameters[position].dtype}. {remedy}"
+                )
 
     @property
     def layout(self) -> dict[str, Counter]:
@@ -185,7 +226,8 @@ class FlatModel:
         """
         if flags == self._channels_last:
             return
-        values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
+        values = self.typed_views(self.params_P.clone())
+        gradients = self.typed_views(self.grads_P.clone())
         owned = [self.owns_gradient(p) for p in self.parameters]
         self._channels_last = flags
         self._make_params_flat_views(values)
@@ -218,7 +260,7 @@ class FlatModel:
                 f"{tuple(memory_P.shape)} {memory_P.dtype}"
             )
         self.grads_P = memory_P.zero_()
-        self._grad_views = dict(zip(self.parameters, self.views(memory_P), strict=True))
+        self._grad_views = dict(zip(self.parameters, self.typed_views(memory_P), strict=True))
         self.attach_gradients()
 
     @torch.no_grad()
@@ -382,34 +424,45 @@ def _has_unaligned_gpu_params(parameters: list[nn.Parameter], slices: list[slice
     """
     if not parameters or parameters[0].device.type == "cpu":
         return False
-    itemsize = parameters[0].element_size()
+    itemsize = parameters[0].dtype.to_real().itemsize
     return any(where.start * itemsize % _ALIGNMENT_BYTES for where in slices)
 
 
-def _view_with_separate_storage(part_N: Tensor) -> Tensor:
-    """Return a tensor that shares the given memory but has its own storage object, at offset 1.
+def _view_with_separate_storage(part_N: Tensor, offset: int) -> Tensor:
+    """Return a tensor that shares the given memory but has its own storage object, at `offset`.
 
     The offset makes `torch.compile` treat it as unaligned, and so generate code that is safe for
     any address.
     """
-    before = part_N.as_strided((1 + len(part_N),), (1,), part_N.storage_offset() - 1)
-    return dlpack.from_dlpack(before)[1:]
+    before = part_N.as_strided((offset + len(part_N),), (1,), part_N.storage_offset() - offset)
+    return dlpack.from_dlpack(before)[offset:]
 
 
-def _check_dtype_and_device(named: list[tuple[str, nn.Parameter]]) -> None:
+def _check_even_offset(name: str, offset: int) -> None:
+    """Raise `ConfigError` if the exchange's order leaves a complex parameter at an odd offset."""
+    if offset % 2:
+        raise ConfigError(
+            f'the exchange places the small complex parameter "{name}" after an odd number of real '
+            "elements, where torch cannot view it. Lower exchange.dense_below, so that it is "
+            "compressed too, or use the dense exchange"
+        )
+
+
+def _check_dtype_and_device(named: list[tuple[str, nn.Parameter]], allows_complex: bool) -> None:
     """Raise `ConfigError` unless all parameters share one device and are float32 or float64."""
     if not named:
         return
     first_name, first = named[0]
     for name, p in named:
-        if p.dtype not in (torch.float32, torch.float64):
+        dtype = p.dtype.to_real() if allows_complex else p.dtype
+        if dtype not in (torch.float32, torch.float64):
             remedy = "half precision is for autocast and for communication"
             if p.is_complex():
-                remedy = "hpctrain.attach trains complex ones, in a custom training loop"
+                remedy = "hpctrain.attach and runs from a configuration train complex ones"
             raise ConfigError(
                 f'parameter "{name}" is {p.dtype}; parameters must be float32 or float64 ({remedy})'
             )
-        if (p.dtype, p.device) != (first.dtype, first.device):
+        if (dtype, p.device) != (first.dtype.to_real(), first.device):
             raise ConfigError(
                 f'parameters differ: "{first_name}" is {first.dtype} on {first.device}, "{name}" '
                 f"is {p.dtype} on {p.device}. Move the whole module to one dtype and device first."
