@@ -50,6 +50,7 @@ LAYERS = [
     "units",
     "errors",
     "torch_compat",
+    "moved_names",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 

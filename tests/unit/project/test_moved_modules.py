@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import importlib
 import importlib.resources
+import pkgutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from hpctrain import _MOVED
+from hpctrain.moved_names import MOVED
 
-PATHS = _MOVED | {"hpctrain.stats.glm": "hpctrain.noise.glm"}
+PATHS = {
+    f"hpctrain.{old}": f"hpctrain.{new}"
+    for old, new in (MOVED | {"stats.glm": "noise.glm"}).items()
+    if ":" not in old
+}
 """The current path by the old one, also for a module inside a moved package."""
 
 
@@ -35,3 +41,16 @@ def test_a_moved_module_can_be_reloaded():
         "assert importlib.reload(module).StopRequestWatcher is not before\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+@pytest.mark.parametrize("old", [old for old in MOVED if ":" in old])
+def test_a_moved_name_is_the_same_object_and_other_names_are_still_missing(old):
+    assert pkgutil.resolve_name(f"hpctrain.{old}") is pkgutil.resolve_name(f"hpctrain.{MOVED[old]}")
+    with pytest.raises(AttributeError, match="has no attribute"):
+        pkgutil.resolve_name(f"hpctrain.{old}Misspelled")
+
+
+def test_no_old_path_hides_a_module_of_today():
+    paths = [Path(__file__).parents[3].joinpath(*old.split(".")) for old in PATHS]
+    files = [file for path in paths for file in (path.with_suffix(".py"), path / "__init__.py")]
+    assert not list(filter(Path.exists, files))

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-NAMES = Path(__file__).parents[2] / "released" / "names.txt"
+RELEASED = Path(__file__).parents[2] / "released"
+NAMES = (RELEASED / "names.txt").read_text() + (RELEASED / "import_paths.txt").read_text()
 LIBRARIES = {f"hpctrain.callbacks.{name}": name for name in ("lightning", "transformers")}
 """The optional library that a module imports."""
 
@@ -17,7 +18,7 @@ LIBRARIES = {f"hpctrain.callbacks.{name}": name for name in ("lightning", "trans
 def documented() -> dict[str, list[str]]:
     """Names by module."""
     found: dict[str, list[str]] = {}
-    for row in NAMES.read_text().splitlines():
+    for row in NAMES.splitlines():
         module, _, names = row.partition(":")
         if row and not row.startswith("#"):
             found.setdefault(module, []).extend(names.split())

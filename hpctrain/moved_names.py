@@ -1,0 +1,187 @@
+"""Keeps the import paths of earlier releases working, by one table and an import hook."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Sequence
+from functools import partial
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import spec_from_loader
+from types import ModuleType
+from typing import Any
+
+MOVED = {
+    # Modules. Importing the old path gives the same module object as importing the new one.
+    "batch.cosine": "batch.config",
+    "batch.custom": "batch.config",
+    "batch.fixed": "batch.config",
+    "batch.lr": "batch.lr_schedule",
+    "batch.normtest": "batch.config",
+    "batch.replay": "batch.config",
+    "batch.table": "batch.config",
+    "census": "noise.full_dataset_diversity",
+    "data.array_files": "data.config",
+    "data.cifar_binary": "data.config",
+    "data.custom": "data.config",
+    "data.digits": "data.config",
+    "data.idx": "data.config",
+    "data.image_folder": "data.config",
+    "data.libsvm": "data.config",
+    "data.source": "data.config",
+    "data.synthetic": "data.config",
+    "data.table": "data.config",
+    "data.text": "data.config",
+    "doctor.facts": "doctor.system_info",
+    "exchange.auto": "exchange.config",
+    "exchange.delayed": "exchange.delayed_allreduce",
+    "exchange.dense": "exchange.config",
+    "exchange.gather": "exchange.topk.sparse_allgather",
+    "exchange.none": "exchange.config",
+    "exchange.parts": "exchange.compressed_base",
+    "exchange.ready": "exchange.bucket_hooks",
+    "exchange.setting": "exchange.build_context",
+    "exchange.table": "exchange.config",
+    "exchange.topk.gather": "exchange.topk.sparse_allgather",
+    "exchange.topk.kinds": "exchange.config",
+    "exchange.topk.shards": "exchange.topk.compression_groups",
+    "exchange.topk.sparse": "exchange.topk.sparse_allgather",
+    "exchange.topk.tuned": "exchange.config",
+    "exchange.tuned": "exchange.config",
+    "forms": "noise.estimator_choice",
+    "launch.script": "launch.job_script",
+    "launch.site": "launch.site_profile",
+    "models.base": "models.config",
+    "models.custom": "models.config",
+    "models.table": "models.config",
+    "noise.average": "noise.running_average",
+    "noise.diversity": "noise.gradient_diversity",
+    "noise.epoch": "noise.epoch_diversity",
+    "noise.estimate": "noise.noise_scale_estimate",
+    "noise.per_sample": "noise.per_sample_gradients",
+    "noise.skew": "noise.data_skew",
+    "noise.whole_set": "noise.full_dataset_diversity",
+    "optimiser.custom": "optimiser.config",
+    "optimiser.table": "optimiser.config",
+    "regularise.noise": "regularise.gradient_noise",
+    "regularise.sam": "regularise.config",
+    "regularise.spectral": "regularise.config",
+    "regularise.table": "regularise.config",
+    "regularise.wasserstein": "regularise.config",
+    "runs.record": "runs.metrics.metrics_file",
+    "runs.schedulers.scheduler": "runs.schedulers.base",
+    "runs.signals": "trainer.stop_request",
+    "runs.table": "runs.config",
+    "settings": "config_base",
+    "stats": "noise",
+    "stats.average": "noise.running_average",
+    "stats.diversity": "noise.gradient_diversity",
+    "stats.epoch": "noise.epoch_diversity",
+    "stats.noise": "noise.noise_scale_estimate",
+    "stats.per_sample": "noise.per_sample_gradients",
+    "stats.skew": "noise.data_skew",
+    "sync.elastic": "sync.elastic_averaging",
+    "sync.outer": "sync.outer_optimiser",
+    "sync.table": "sync.config",
+    "table": "config_base",
+    "transport.mpi.library": "transport.mpi.load_library",
+    # Names that have left a module or were renamed. The key has that module's current path.
+    "batch.adabatch:AdaBatch": "batch.config:AdaBatch",
+    "batch.divebatch:DiveBatch": "batch.config:DiveBatch",
+    "batch.goodput:Goodput": "batch.config:Goodput",
+    "exchange.build_context:ExchangeTable": "exchange.config:ExchangeTable",
+    "exchange.compressed_base:Parts": "exchange.compressed_base:VectorSegmentPacker",
+    "exchange.delayed_allreduce:Delayed": "exchange.config:Delayed",
+    "exchange.powersgd:PowerSgd": "exchange.config:PowerSgd",
+    "exchange.quantise:Quantise": "exchange.config:Quantise",
+    "exchange.topk.sparse_allgather:Gather": "exchange.topk.sparse_allgather:SparseAllgather",
+    "exchange:Exchange": "exchange.base:Exchange",
+    "launch.job_script:Parts": "launch.job_script:SchedulerBashSnippets",
+    "models.cnn:Cnn": "models.config:Cnn",
+    "models.gpt:Gpt": "models.config:Gpt",
+    "models.logistic:Logistic": "models.config:Logistic",
+    "models.mlp:Mlp": "models.config:Mlp",
+    "models.resnet20:Resnet20": "models.config:Resnet20",
+    "optimiser.adamw:AdamW": "optimiser.config:AdamW",
+    "optimiser.base:OptimiserTable": "optimiser.config:OptimiserTable",
+    "optimiser.sgd:Sgd": "optimiser.config:Sgd",
+    "regularise.gradient_noise:Noise": "regularise.config:Noise",
+    "runs.checkpoint:CheckpointConfig": "runs.config:CheckpointConfig",
+    "runs.metrics.metrics_file:RecordConfig": "runs.config:RecordConfig",
+    "runs.metrics:RecordConfig": "runs.config:RecordConfig",
+    "runs.schedulers.pbs:Pbs": "runs.schedulers.pbs:PbsScheduler",
+    "runs.schedulers.slurm:Slurm": "runs.schedulers.slurm:SlurmScheduler",
+    "sync.downpour:Downpour": "sync.config:Downpour",
+    "sync.elastic_averaging:Elastic": "sync.config:Elastic",
+    "sync.fedaware:FedAware": "sync.config:FedAware",
+    "sync.gossip:Gossip": "sync.config:Gossip",
+    "sync.qsparse:Qsparse": "sync.config:Qsparse",
+    "transport.mpi:MpiReducer": "transport.mpi_reducer:MpiReducer",
+    "transport.mpi:facts": "transport.mpi:get_mpi_info",
+    "transport.mpi:guard": "transport.mpi:get_abort_guard",
+}
+"""The current location of each moved "module" or "module:name", relative to the package."""
+
+_PREFIX = "hpctrain."
+_MODULES_WITH_MOVED_NAMES = {old.partition(":")[0] for old in MOVED if ":" in old}
+
+
+class MovedNameFinder(MetaPathFinder):
+    """Import hook that resolves the paths in `MOVED`, and leaves all other imports alone."""
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return the spec of a module that has moved or has lost a name, or else None."""
+        if not name.startswith(_PREFIX) or target is not None:  # a reload has a target
+            return None
+        old = name.removeprefix(_PREFIX)
+        parent, _, child = old.rpartition(".")
+        if old in MOVED or parent in MOVED:
+            new = MOVED.get(old) or f"{MOVED[parent]}.{child}"
+            return spec_from_loader(name, _MovedModuleLoader(_PREFIX + new))
+        if old in _MODULES_WITH_MOVED_NAMES and (spec := PathFinder.find_spec(name, path)):
+            spec.loader = _MovedAttributeLoader(spec.loader)
+            return spec
+        return None
+
+
+class _MovedModuleLoader(Loader):
+    """Loads the module `new_name` in place of the requested one."""
+
+    def __init__(self, new_name: str) -> None:
+        self._new_name = new_name
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = importlib.import_module(self._new_name)
+        self._own_spec = module.__spec__
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Restore the module's own spec, which importlib has replaced with that of the old path."""
+        module.__spec__ = self._own_spec
+
+
+class _MovedAttributeLoader(Loader):
+    """Gives a module a `__getattr__` for its moved names, and leaves the rest to its own loader."""
+
+    def __init__(self, own_loader: Loader | None) -> None:
+        self._own_loader = own_loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._own_loader, name)
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        spec.loader = self._own_loader
+        module = ModuleType(spec.name)
+        vars(module)["__getattr__"] = partial(_import_moved_name, spec.name)
+        return module
+
+
+def _import_moved_name(module: str, name: str) -> Any:
+    """Return what `module.name` was in an earlier release, or raise `AttributeError`."""
+    location = MOVED.get(f"{module.removeprefix(_PREFIX)}:{name}")
+    if location is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    new_module, _, new_name = location.partition(":")
+    return getattr(importlib.import_module(_PREFIX + new_module), new_name)
