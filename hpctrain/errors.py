@@ -1,4 +1,4 @@
-"""Exceptions that the user can act on, each with an exit code (docs/reference/exit-codes.md).
+"""Exceptions that the user can act on, each with an exit code (docs/guides/troubleshooting.md).
 
 A message states what was given, what is allowed and what to do. Any other exception that escapes is
 a bug in hpctrain, and ends the process with a traceback and exit code 70.

@@ -31,7 +31,7 @@ def doctor(
     The command prints one line per finding, with a suggested fix. If the command finds a problem
     that would make training fail, it exits with code 69. Otherwise, the exit code is 0. You can run
     the command as a single process on a login node, or on several ranks with an MPI launcher. For
-    the format of the JSON output, see docs/guides/doctor.md.
+    the format of the JSON output, see docs/guides/site-profiles.md.
 
     Example: mpirun -n 4 hpctrain doctor
     """

@@ -1,4 +1,4 @@
-"""Limits on a configuration's size, depth and integer length (docs/reference/input-limits.md)."""
+"""Limits on a configuration's size, depth and integer length (docs/reference/support-matrix.md)."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ def track(
             script state that would be lost when the run resumes. For example, pass ["scheduler"] if
             your script restores its learning rate scheduler itself. Pass True to suppress the
             warnings of all categories. For the list of warning categories, see
-            docs/guides/resuming-scripts.md.
+            docs/guides/training-scripts.md.
         comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
             the job take part.
         **objects: Additional objects to checkpoint, under names of your choice, such as

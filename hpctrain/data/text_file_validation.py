@@ -19,7 +19,7 @@ def check_csv_and_libsvm_files(source: Source) -> None:
     Without pandas, which may exist only in the job's container, a table is not parsed.
 
     Raises:
-        DataError: a file is beyond a limit (docs/reference/input-limits.md), or a small table
+        DataError: a file is beyond a limit (docs/reference/support-matrix.md), or a small table
             cannot be used.
         ConfigError: a key does not fit the table's columns.
     """

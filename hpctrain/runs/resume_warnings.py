@@ -29,7 +29,7 @@ CATEGORIES = (
     "changed",
     "gradients",
 )
-"""The names that `track(ignore_warnings=...)` accepts (docs/guides/resuming-scripts.md)."""
+"""The names that `track(ignore_warnings=...)` accepts (docs/guides/training-scripts.md)."""
 
 
 class ResumeWarnings:

@@ -95,7 +95,7 @@ class ScalingForecast:
     relative_steps: float | None = None
     """Steps to the loss of dense training, divided by that training's; None if it is unknown."""
     limit: str = ""
-    """Why the method is not worthwhile at this size, if known (docs/benchmarks/scaling.md)."""
+    """Why the method is not worthwhile at this size (docs/benchmarks/slow-networks.md)."""
 
     @property
     def node_hours(self) -> float:
@@ -162,7 +162,7 @@ def iter_scaling_forecasts(
 def exceeded_limit(name: str, run: Run, nodes: int, batch: int) -> str:
     """Return why a method does not pay at this size, or "" if no limit is known. Local, pure.
 
-    These are the limits of docs/benchmarks/scaling.md that a predicted step time does not show.
+    A predicted step time does not show these limits (docs/benchmarks/slow-networks.md).
     Those of SparseLoCo also hold if it is the configured method, which is then named "qsparse".
     """
     if nodes == 1 and name in ADAMW_METHODS:

@@ -1,4 +1,4 @@
-"""Reads CSV and LIBSVM files in chunks, within the limits of docs/reference/input-limits.md."""
+"""Reads CSV and LIBSVM files in chunks, within the limits of docs/reference/support-matrix.md."""
 
 from __future__ import annotations
 
