@@ -12,6 +12,7 @@ export PYTHONNOUSERSITE := 1
 unexport PYTHONDONTWRITEBYTECODE
 
 BIN := .venv/bin
+DOCS_ENV := build/docs-env
 SIZES := 1 2 3 4
 WORKERS := 2
 # Asked for explicitly, or the environment that is active, else .venv.
@@ -24,7 +25,7 @@ export CXX
 endif
 
 .PHONY: help setup demo test unit ranks test-runs trainings faults test-studies cluster-smoke test-cluster gpu check \
-  format horovod clean
+  docs format horovod clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -90,6 +91,16 @@ gpu: setup ## Check and measure hpctrain on a GPU of this machine (ten minutes)
 
 check: setup ## Check format, lint and types
 	@$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/mypy
+
+# An environment of its own, because the site needs neither torch nor MPI.
+$(DOCS_ENV)/installed: tools/lock/docs.txt
+	@$(or $(PYTHON),python3) -m venv --clear $(DOCS_ENV)
+	@$(DOCS_ENV)/bin/python -m pip install --quiet -r $<
+	@touch $@
+
+docs: $(DOCS_ENV)/installed ## Build the manual as a site in build/site; a broken link is an error
+	@$(DOCS_ENV)/bin/python -m mkdocs build --strict
+	@echo "make docs: to read the site, run: python3 -m http.server -b localhost -d build/site"
 
 format: setup ## Put the code into its one format
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .

@@ -13,11 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 FOLDER = Path(__file__).resolve().parents[1] / "docs" / "getting-started"
-QUICKSTART, RESUME, METHODS = TUTORIALS = (
-    "quickstart.md",
-    "resume-a-ddp-script.md",
-    "top-k-leaders-adaptive-batch.md",
-)
+QUICKSTART, METHODS = TUTORIALS = ("quickstart.md", "top-k-leaders-adaptive-batch.md")
 _FILE = re.compile(r"^```(?:python|toml)\n# (\w+\.\w+)\n(.*?)^```", re.S | re.M)
 _STEP = re.compile(
     r"^(?:<!-- needs (\w+) -->\n)?```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.S | re.M
@@ -52,6 +48,12 @@ def read_steps(page: str) -> list[Step]:
     ]
     assert sum(bool(step.shown) for step in steps) == text.count("```text"), "unchecked output"
     return steps
+
+
+def full_example_commands() -> list[str]:
+    """Return the commands that run all four methods in one job, without their comments."""
+    (step,) = [step for step in read_steps(METHODS) if step.needs == "downloads"]
+    return [line.partition(" #")[0].strip() for line in step.commands]
 
 
 def _without_numbers(line: str) -> str:

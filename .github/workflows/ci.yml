@@ -31,4 +31,5 @@ jobs:
           key: horovod-${{ hashFiles('tools/lock/*.txt', 'hpctrain/launch/install/horovod*') }}
       - run: make setup
       - run: make check
+      - run: make docs
       - run: make test

@@ -13,7 +13,7 @@ is no model computation. A method with a period is timed for one round, and divi
 
 Neither time includes MPI or TCP. On the break-even link, the bytes that a method saves against
 dense sums take as long as its one rank computes. The script prints the table of
-docs/benchmarks/scaling.md.
+docs/benchmarks/slow-networks.md.
 
     python -m benchmarks.speed.node_scaling [--nodes 4 16 64 256] [--write-page] [--out FILE.json]
 
@@ -76,7 +76,7 @@ LABELS = {
     "4-bit SlowMo rounds": "4-bit SlowMo",
 }
 """The page's row label for each method's name in the results."""
-PAGE = ROOT / "docs/benchmarks/scaling.md"
+PAGE = ROOT / "docs/benchmarks/slow-networks.md"
 _SHIFT, _SPARE = 4099, 1 << 21
 """Each rank and step reads its random numbers from one pool, at offsets `_SHIFT` apart."""
 _switching = threading.local()
@@ -237,7 +237,7 @@ def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
     parser.add_argument(
-        "--write-page", action="store_true", help="update docs/benchmarks/scaling.md"
+        "--write-page", action="store_true", help="update docs/benchmarks/slow-networks.md"
     )
     args = parser.parse_args()
     torch.set_num_threads(1)

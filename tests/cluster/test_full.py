@@ -1,4 +1,4 @@
-"""The README's path from an installed wheel to all four methods in Apptainer under SLURM."""
+"""The tutorial's path from an installed wheel to all four methods in Apptainer under SLURM."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ import pytest
 
 from tests.cluster.container_jobs import finish, hand_to_user, preempt
 from tests.cluster.images.build import image, install_wheel
-from tests.cluster.site import ROOT, Site, reach
+from tests.cluster.site import Site, reach
 from tests.cluster.slurm import Slurm
 from tests.full_run import activity
 from tests.recorded import lines
+from tests.tutorial_pages import full_example_commands
 
 pytestmark = [pytest.mark.data, pytest.mark.timeout(2400)]
 
@@ -34,18 +35,12 @@ def mirror(data_root: Path) -> Iterator[str]:
         server.shutdown()
 
 
-def readme_commands() -> list[str]:
-    text = (ROOT / "README.md").read_text().partition("## All four methods in one job")[2]
-    block = text.partition("```sh\n")[2].partition("```")[0]
-    return [line.partition(" #")[0].strip() for line in block.splitlines()]
-
-
 def test_five_commands_lead_to_a_job_with_all_four_methods(
     slurm: Slurm, site: Site, mirror: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     installed = tmp_path_factory.mktemp("wheel")
     install_wheel(installed)
-    example, data, build, submit, status = readme_commands()
+    example, data, build, submit, status = full_example_commands()
     environment = {name: text for name, text in os.environ.items() if name != "HPCTRAIN_DATA"}
     environment |= {"PYTHONPATH": str(installed), "HPCTRAIN_DATA_MIRROR": mirror, "no_proxy": "*"}
     for command in (example, data, f"{build} --dry-run"):

@@ -47,15 +47,20 @@ def times():
     return {row[0]: [cell.split(" s")[0] for cell in row[6::2]] for row in rows if row}
 
 
+def test_the_readme_quotes_the_bytes_steps_and_losses_of_the_page():
+    pattern = r"^\| ([^|]+) \| ([\d.]+) \| ([\d.]+) \| ([+\d.]+) \|$"
+    quoted = re.findall(pattern, (ROOT / "README.md").read_text(), re.M)
+    without_intervals = re.sub(r" \([\d.]+ to [\d.]+\)", "", PAGE.read_text())
+    assert quoted
+    for name, sent, steps, loss in quoted:
+        assert f"| {name} | {steps} | {loss} | {sent} |" in without_intervals
+
+
 def test_the_times_are_those_that_the_documented_command_prints(times):
     assert not any("optimiser" in SYSTEMS[name].tables for name in (*COLUMNS, *LABELS))
-    page, readme = PAGE.read_text(), (ROOT / "README.md").read_text()
-    for link, rate in enumerate((27, 270, 670)):
-        cells = [times[name][link] for name in COLUMNS]
-        ours, _, *baselines = (float(cell.replace(",", "")) for cell in cells)
-        row = f"| {rate} Mbit/s | {' s | '.join(cells)} s | {min(baselines) / ours:.1f}"
-        assert row in readme
-        assert all(f"| {cell} s (" in page for cell in cells)
+    page = PAGE.read_text()
+    for name in COLUMNS:
+        assert all(f"| {cell} s (" in page for cell in times[name][: len(RATES)])
 
 
 def test_the_chart_shows_the_times_that_the_documented_command_prints(times):

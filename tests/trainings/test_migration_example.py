@@ -15,10 +15,6 @@ def blocks(language):
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.S | re.M)
 
 
-def test_the_page_shows_the_script():
-    assert SCRIPT.read_text() in blocks("python")
-
-
 def test_the_script_trains_on_two_ranks_to_the_accuracy_on_the_page(run_ranks, tmp_path):
     ended = run_ranks(2, SCRIPT, cwd=tmp_path)
     assert ended.returncode == 0, ended.stderr

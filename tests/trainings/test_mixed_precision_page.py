@@ -1,4 +1,4 @@
-"""The examples of docs/guides/mixed-precision-and-accumulation.md do what the page says."""
+"""The manual's examples of mixed precision and gradient accumulation do what it says."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from pathlib import Path
 
 import pytest
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/mixed-precision-and-accumulation.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "guides/configuration.md").read_text()
 FILES = dict(re.findall(r"```\w+\n# (\w+\.\w+)\n(.*?)```", PAGE, re.DOTALL))
+FILES["mixed.py"] = (DOCS / "examples/mixed.py").read_text()
 
 
 @pytest.fixture
 def train(start_ranks, tmp_path):
-    """Save a file, run the page's command for it, and return the steps in the metrics log."""
+    """Save a file, run the documented command for it, and return the steps in the metrics log."""
 
     def run(name, text):
         (tmp_path / name).write_text(text)
-        (command,) = re.findall(rf"^mpirun -n 2 (hpctrain .* {name})$", PAGE, re.M)
+        (command,) = re.findall(rf"mpirun -n 2 (hpctrain .* {name})", PAGE + text)
         process = start_ranks(2, "-m", *command.split(), cwd=tmp_path)
         out, err = process.communicate(timeout=240)
         assert process.returncode == 0, out + err

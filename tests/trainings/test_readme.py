@@ -10,15 +10,19 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
 
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
+from tests.recorded import lines as logged_lines
+from tests.tutorial_pages import full_example_commands
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "docs" / "examples" / "ddp.py"
+SNIPPETS = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
 
 
 def without_the_lines_of_the_readme(script: str) -> str:
@@ -53,6 +57,19 @@ def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_p
     assert (net(points).argmax(1) == points[:, :10].argmax(1)).float().mean() > 0.97
 
 
+@pytest.mark.parametrize("snippet", SNIPPETS, ids=range(len(SNIPPETS)))
+def test_its_snippets_train_when_pasted_into_its_script(snippet, run_ranks, tmp_path):
+    last_replaced = r"track\.record" if "track.epochs" in snippet else r"hpctrain\.track"
+    before, after = re.split(rf"(?s)track = .*?{last_replaced}.*?\n", SCRIPT.read_text())
+    (tmp_path / "train.py").write_text(before + snippet + after)
+    out = tmp_path / "run"
+    ended = run_ranks(2, "-m", "hpctrain", "run", "--ddp", "--out", out, tmp_path / "train.py")
+    assert ended.returncode == 0, ended.stderr
+    assert json.loads((out / "status.json").read_text())["epoch"] == 10
+    steps = logged_lines(out)
+    assert steps[-1]["loss"] < steps[0]["loss"]
+
+
 def test_its_script_imports_only_what_every_installation_has():
     imported = re.findall(r"^(?:from|import) (\w+)", SCRIPT.read_text(), re.M)
     assert set(imported) == {"torch", "hpctrain"}
@@ -67,7 +84,7 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HPCTRAIN_DATA_MIRROR", data_root.as_uri())
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
-    for argv in commands[3:]:
+    for argv in [*commands[3:], *map(shlex.split, full_example_commands())]:
         if argv[:2] == ["mpirun", "-n"]:
             ended = run_ranks(int(argv[2]), "-m", *argv[3:], cwd=tmp_path)
         else:

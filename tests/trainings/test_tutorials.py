@@ -38,18 +38,15 @@ def follow(run_ranks, tmp_path):
         )
 
     def as_dry_runs(commands):
-        starts = ("hpctrain submit", "hpctrain container build")
-        return [
-            command.replace(start, f"{start} --dry-run")
-            for command in commands
-            for start in starts
-            if command.startswith(start)
-        ]
+        start = "hpctrain submit"
+        return [line.replace(start, f"{start} --dry-run") for line in commands if start in line]
 
     def follow_page(page):
         pages.save_files(page, tmp_path)
         transcript = ""
         for step in pages.read_steps(page):
+            if step.needs == "downloads":  # test_readme.py runs these commands with a mirror
+                continue
             output, code = "", 0
             commands = as_dry_runs(step.commands) if step.needs else step.commands
             for command in commands:
@@ -67,20 +64,16 @@ def follow(run_ranks, tmp_path):
 
 
 def test_quickstart(follow, tmp_path):
-    follow(pages.QUICKSTART)
+    transcript = follow(pages.QUICKSTART)
     assert lines(tmp_path / "runs/digits-001", "eval")[-1]["accuracy"] > 0.97
     assert lines(tmp_path / "runs/short", "eval")[-1]["step"] == 230
-
-
-def test_a_ddp_script_stops_inside_an_epoch_and_resumes(follow):
-    transcript = follow(pages.RESUME)
-    for text in ("exit code 75\n", "125, epoch 6.25", "after step 125\n", "exit code 0\n"):
+    for text in ("exit code 75\n", "after step 125\n", "exit code 0\n"):
         assert text in transcript
 
 
 def test_the_ddp_script_is_the_example():
     _, _, code = (pages.FOLDER.parent / "examples/ddp.py").read_text().split('"""')
-    assert pages.read_files(pages.RESUME)["ddp.py"] == code.lstrip()
+    assert pages.read_files(pages.QUICKSTART)["ddp.py"] == code.lstrip()
 
 
 def test_top_k_leaders_and_the_adaptive_batch_size_all_act(follow, tmp_path):

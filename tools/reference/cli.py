@@ -15,12 +15,12 @@ from reference import markdown as md
 
 INTRODUCTION = """# Command-line reference
 
-This page lists every command of the `hpctrain` program with its arguments and options.
-`hpctrain COMMAND --help` prints the same information in a terminal, and `hpctrain --version`
+`hpctrain COMMAND --help` prints a command's options in a terminal, and `hpctrain --version`
 prints the installed version.
 
 The default command is `train`, so `hpctrain my.toml` is equivalent to `hpctrain train my.toml`.
-See also [exit codes](exit-codes.md), [environment variables](environment-variables.md) and
+See also [exit codes](../guides/troubleshooting.md#exit-codes),
+[environment variables](environment-variables.md) and
 [shell completion](#shell-completion)."""
 
 COMPLETION = """## Shell completion

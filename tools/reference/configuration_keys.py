@@ -16,8 +16,7 @@ Schema = Mapping[str, Any]
 
 INTRODUCTION = """# Configuration keys
 
-This page lists every key of a TOML configuration file with its default value. The
-[configuration guide](../guides/configuration.md) shows how to write a configuration file.
+The [configuration guide](../guides/configuration.md) shows how to write a configuration file.
 
 In many sections, the key `kind` selects a method, and each kind has its own additional keys. If
 the default column is empty, the key is unset by default. `hpctrain config my.toml` prints a
@@ -31,12 +30,12 @@ SECTIONS = {
     "data": ("The training and validation data", "guides/data-and-models"),
     "model": ("The model architecture and its initial weights", "guides/data-and-models"),
     "optimiser": ("The optimizer and gradient clipping", "guides/configuration"),
-    "lr": ("The learning rate, its warm-up and its schedule", "methods/learning-rate"),
+    "lr": ("The learning rate, its warm-up and its schedule", "guides/configuration"),
     "batch": ("The batch size and gradient accumulation", "methods/adaptive-batch-size"),
     "exchange": ("The gradient all-reduce and gradient compression", "methods/choosing"),
     "sync": ("Local SGD and other synchronization methods", "methods/local-sgd-and-diloco"),
     "topology": ("The assignment of ranks to groups", "methods/multi-leader-groups"),
-    "regulariser": ("Regularizers that act on gradients or parameters", "methods/regularizers"),
+    "regulariser": ("Regularizers that act on gradients or parameters", "guides/configuration"),
     "train": ("The length of the run, the device and mixed precision", "guides/configuration"),
     "evaluate": ("Validation and early stopping", "guides/configuration"),
     "checkpoint": ("The checkpoint schedule", "guides/checkpointing-and-fault-tolerance"),

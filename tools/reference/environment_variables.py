@@ -6,9 +6,6 @@ from reference import markdown as md
 
 INTRODUCTION = """# Environment variables
 
-This page lists the environment variables that you can set to control hpctrain. The page also lists
-the variables that hpctrain sets for training scripts and batch jobs.
-
 To set a variable for all ranks of a batch job, use the `--env` option of `hpctrain submit`, or
 the `[environment]` section of a [site profile](../guides/site-profiles.md):
 

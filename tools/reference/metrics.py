@@ -9,8 +9,8 @@ from reference import markdown as md
 
 INTRODUCTION = """# Metrics reference: the fields of metrics.jsonl
 
-Every run writes its metrics to the file `metrics.jsonl` in the [run folder](run-folder.md). This
-page lists the fields of that file. The [monitoring guide](../guides/monitoring.md) shows how to
+Every run writes its metrics to the file `metrics.jsonl` in the [run folder](run-folder.md).
+The [monitoring guide](../guides/monitoring.md) shows how to
 view, compare and export metrics.
 
 Each line of `metrics.jsonl` is one JSON object. The field `kind` gives the type of the line, and

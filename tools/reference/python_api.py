@@ -18,12 +18,15 @@ from reference.source import Definition, Docstring, format_call
 
 INTRODUCTION = """# Python API reference
 
-This page lists the public functions and classes of hpctrain, with their signatures and
-arguments. For worked examples, see [training scripts](../guides/training-scripts.md) and
+For worked examples, see [training scripts](../guides/training-scripts.md) and
 [custom training loops](../guides/custom-training-loops.md).
 
 Functions that are marked **Collective** communicate between ranks. All ranks must call the
 collective functions, and must call them in the same order.
+
+Configuration classes such as `Dense` accept only keyword arguments, which have the names of the
+[configuration keys](configuration-keys.md). The signatures show the default values, and `...` marks
+a required argument.
 
 Importing `hpctrain` does not import PyTorch or initialize MPI. The string `hpctrain.__version__`
 holds the installed version."""
@@ -155,16 +158,7 @@ def _titled_list(title: str, items: list[str]) -> list[str]:
 def _method_package(name: str) -> list[str]:
     """Describe a package's configuration classes, and name its types for custom methods."""
     package = importlib.import_module(f"hpctrain.{name}")
-    blocks = [
-        md.paragraph(
-            f"{METHOD_PACKAGES[name]} "
-            "The classes accept only keyword arguments. Each keyword argument has the same name as"
-            " the corresponding key in a configuration file. The signatures show the default "
-            "values, and `...` marks a required argument. For a description of each argument, see "
-            "docs/reference/configuration-keys.md. That page describes the shared arguments once, "
-            "at the beginning of each section."
-        )
-    ]
+    blocks = [md.paragraph(METHOD_PACKAGES[name])]
     others = []
     for member in package.__all__:
         cls = getattr(package, member)
@@ -210,7 +204,7 @@ def _errors() -> list[str]:
             rows.append((f"`{name}`", f"`{base}`", str(cls.exit_code), md.inline(summary)))
     return [
         "This module defines the exceptions that hpctrain raises. Each exception has an attribute "
-        "`exit_code`.\nThe attribute holds the [exit code](exit-codes.md) that the `hpctrain` "
-        "command returns for that error.",
+        "`exit_code`.\nThe attribute holds the [exit code](../guides/troubleshooting.md#exit-codes)"
+        "\nthat the `hpctrain` command returns for that error.",
         md.table(("Exception", "Base class", "Exit code", "Meaning"), rows),
     ]

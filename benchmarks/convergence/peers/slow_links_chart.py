@@ -1,4 +1,4 @@
-"""Draw the README's chart from the summary that `time_to_target compare` prints as a table."""
+"""Draw a bar chart from the summary that `time_to_target compare` prints as a table."""
 
 from __future__ import annotations
 

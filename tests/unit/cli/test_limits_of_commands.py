@@ -1,4 +1,4 @@
-"""Commands refuse files and options beyond the limits of docs/reference/input-limits.md."""
+"""Commands refuse files and options beyond the limits of docs/reference/support-matrix.md."""
 
 from __future__ import annotations
 

@@ -194,6 +194,11 @@ def test_only_the_transport_knows_mpi4py_and_horovod():
     assert seen == set(allowed)
 
 
+def test_every_top_level_name_has_a_layer():
+    names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
+    assert names == {*LAYERS, "__init__"}
+
+
 def test_functions_are_short():
     long = []
     for file in FILES:

@@ -34,10 +34,6 @@ def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (DOCS / page).read_text(), re.S | re.M)
 
 
-def section(page: str, heading: str) -> str:
-    return (DOCS / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-
-
 TABLES = [
     pytest.param(block, id=f"{page}-{number}")
     for page in PAGES
@@ -74,24 +70,24 @@ def test_track_accepts_the_methods_of_a_script_on_a_page(code):
     "page",
     [
         "ring-allreduce-and-horovod.md",
-        "top-k.md",
+        "gradient-compression.md",
         "multi-leader-groups.md",
         "adaptive-batch-size.md",
     ],
 )
 def test_the_metrics_to_watch_are_fields_of_the_metrics_log(page):
-    cells = re.findall(r"^\| (`[^|]+`) \|", section(page, "Metrics to watch"), re.M)
-    named = {name for cell in cells for name in re.findall(r"`(\w+)`", cell)}
+    (text,) = re.findall(r"In\sthe\smetrics\slog,.*?\n\n", (DOCS / page).read_text(), re.S)
+    named = set(re.findall(r"`(\w+_\w+)`", text))
     assert named
     assert named <= {*FIELDS["step"], *FIELDS["eval"]}
 
 
 def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_example(tmp_path):
-    expected = load_config(DOCS.parents[1] / "configs/gpt-sparse.toml").run.sync
-    for page in ("choosing.md", "local-sgd-and-diloco.md"):
-        (tables,) = [block for block in blocks(page, "toml") if "qsparse" in block]
-        (tmp_path / "my.toml").write_text(REST + tables)
-        assert load_config(tmp_path / "my.toml").run.sync == expected
+    (expected,) = load_config(DOCS.parents[1] / "configs/gpt-sparse.toml").run.sync
+    (tables,) = [text for text in blocks("local-sgd-and-diloco.md", "toml") if "sparseloco" in text]
+    (tmp_path / "my.toml").write_text(REST + tables)
+    (shown,) = load_config(tmp_path / "my.toml").run.sync
+    assert shown.model_dump(exclude={"kind"}) == expected.model_dump(exclude={"kind"})
 
 
 def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypatch):

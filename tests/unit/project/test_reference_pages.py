@@ -94,10 +94,10 @@ def test_every_torchrun_variable_is_listed():
 
 
 def test_plain_text_becomes_markdown():
-    text = 'Use --out or $TMPDIR in [lr],\n  "*.bias", `--set [a]`, betas[1] (docs/guides/plan.md).'
+    text = 'Use --out or $TMPDIR in [lr],\n  "*.bias", `--set [a]`, betas[1] (docs/guides/gpus.md).'
     assert markdown.inline(text) == (
         'Use `--out` or `$TMPDIR` in `[lr]`, `"*.bias"`, `--set [a]`, betas[1] '
-        "([guides/plan.md](../guides/plan.md))."
+        "([guides/gpus.md](../guides/gpus.md))."
     )
     assert markdown.table(["A"], [["a|b"]]) == "| A |\n|---|\n| a\\|b |"
 
