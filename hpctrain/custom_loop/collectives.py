@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError
+from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.models.state_serialization import deserialize, serialize
 from hpctrain.transport.communicator import Communicator
@@ -98,11 +99,6 @@ def _to_tensor_with_inverse(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]
         f"a sum or mean over ranks takes a number, a NumPy array or a tensor; got {value!r:.60}. "
         "Put the numbers of a list or a dictionary into one tensor"
     )
-
-
-def view_as_real_if_complex(values: Tensor) -> Tensor:
-    """View a complex tensor as real pairs, (..., 2); return other tensors unchanged. Local."""
-    return torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
 
 
 def grad_as_dense_real(gradient: Tensor) -> Tensor:

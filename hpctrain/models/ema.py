@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from hpctrain.models.complex_tensors import view_complex128_as_real
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import Placed, State
 
@@ -52,8 +53,8 @@ class EmaWeights:
 
         The tensors are named like the model's parameters.
         """
-        named = zip(self._flat.names, self._flat.views(self._average_P), strict=True)
-        tensors = {f"param.{name}": Placed(view) for name, view in named}
+        named = zip(self._flat.names, self._flat.typed_views(self._average_P), strict=True)
+        tensors = {f"param.{name}": Placed(view_complex128_as_real(view)) for name, view in named}
         return State(tensors, {"steps": self._steps})
 
     def load_state(self, state: State) -> None:

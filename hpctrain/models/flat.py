@@ -443,8 +443,8 @@ def _check_even_offset(name: str, offset: int) -> None:
     if offset % 2:
         raise ConfigError(
             f'the exchange places the small complex parameter "{name}" after an odd number of real '
-            "elements, where torch cannot view it. Lower exchange.dense_below, so that it is "
-            "compressed too, or use the dense exchange"
+            "elements, where torch cannot view it. Raise exchange.dense_below above the size of "
+            "every real matrix with an odd number of elements, or use the dense exchange"
         )
 
 

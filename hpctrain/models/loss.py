@@ -26,6 +26,7 @@ from hpctrain import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.complex_tensors import find_complex_tensors
 
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]
@@ -58,7 +59,7 @@ def per_sample_loss(
         ConfigError: The model's outputs have the wrong shape.
     """
     dtype = parameter_dtype(module)
-    inputs = cast_floats(inputs, dtype)
+    inputs = cast_inputs(inputs, module)
     if (custom_loss := getattr(module, "per_sample_loss", None)) is not None:
         args = custom_loss_args(inputs, targets)
         loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
@@ -78,6 +79,12 @@ def per_sample_loss(
         outputs = outputs.logits
         if spec.task == "language":  # its vocabulary may be padded beyond the tokenizer's
             spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
+    if targets.is_complex() or (isinstance(outputs, Tensor) and outputs.is_complex()):
+        raise ConfigError(
+            "the model's outputs or the targets are complex, and the built-in losses take real "
+            "numbers. Give the model a method per_sample_loss(inputs, targets) that returns one "
+            "real loss per sample"
+        )
     if spec.task == "language":
         _check_output_shape(outputs, (*targets.shape, spec.n_outputs))
     if spec.many_labels or spec.ignore_index is not None:
@@ -200,14 +207,21 @@ def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
 
 
 def parameter_dtype(module: nn.Module) -> torch.dtype:
-    """Return the dtype of the module's first floating-point parameter, or float32. Local."""
-    return next((p.dtype for p in module.parameters() if p.is_floating_point()), torch.float32)
+    """Return the real dtype of the module's first non-integer parameter, or float32. Local."""
+    dtypes = (p.real.dtype if p.is_complex() else p.dtype for p in module.parameters())
+    return next((dtype for dtype in dtypes if dtype.is_floating_point), torch.float32)
 
 
-def cast_floats(part: BatchData, dtype: torch.dtype) -> BatchData:
-    """Cast the floating-point tensors of a possibly nested batch to `dtype`. Local."""
+def cast_inputs(part: BatchData, module: nn.Module) -> BatchData:
+    """Cast the floating-point tensors of a possibly nested batch to the module's precision. Local.
+
+    A batch that is one complex tensor is cast too, if the module has complex tensors.
+    """
+    dtype = parameter_dtype(module)
     if isinstance(part, NestedBatch):
         return part.promote_float_dtype(dtype)
+    if part.is_complex() and find_complex_tensors(module):
+        return part.to(dtype.to_complex())
     return part.to(dtype) if part.is_floating_point() else part
 
 
@@ -337,6 +351,11 @@ def _validate_custom_loss(
     Returns the per-sample loss and correctness; the latter is NaN if the user did not report it.
     """
     loss_B, correct_B = returned if isinstance(returned, tuple) else (returned, None)
+    if loss_B.is_complex():
+        raise ConfigError(
+            "the model's per_sample_loss returned complex numbers; a loss must be real, such as "
+            "(outputs - targets).abs().square()"
+        )
     if correct_B is None:
         correct_B = torch.full((n_samples,), torch.nan, dtype=dtype, device=loss_B.device)
     for name, tensor in (("loss", loss_B), ("correctness", correct_B)):

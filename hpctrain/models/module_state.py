@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError, UsageError
+from hpctrain.models.complex_tensors import view_complex128_as_real
 from hpctrain.models.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
 from hpctrain.models.state_serialization import deserialize, serialize
 from hpctrain.state import EXTRA, Placed, State, strip_wrapper_prefixes
@@ -82,8 +83,9 @@ def get_module_state(module: nn.Module) -> State:
 
     - "param.NAME", frozen ones too, is replicated. Of a DTensor it is this rank's shard, and the
       counter "shape.NAME" is the full shape.
-    - "buffer.NAME" is per rank if it is floating or a single integer, since it holds statistics of
-      the rank's samples; another world size takes the mean. Tables of integers are replicated.
+    - "buffer.NAME" is per rank if it is floating, complex or a single integer, since it holds
+      statistics of the rank's samples; another world size takes the mean. Tables of integers are
+      replicated.
     - The counter "tied.NAME" is the first name of a tensor that `state_dict()` has under another.
     - The counter "extra" and the tensors "extra.N" hold all other entries, such as extra state and
       what hooks add.
@@ -99,8 +101,9 @@ def get_module_state(module: nn.Module) -> State:
             state.tensors[name] = shard_for_checkpoint(tensor)
             state.counters[f"shape.{plain}"] = " ".join(map(str, tensor.shape))
             continue
-        value = _view_complex128_as_real(tensor.detach())
-        is_statistic = value.is_floating_point() or (not value.dim() and value.dtype != torch.bool)
+        value = view_complex128_as_real(tensor.detach())
+        is_count = not value.dim() and value.dtype != torch.bool
+        is_statistic = value.is_floating_point() or value.is_complex() or is_count
         per_rank = kind == "buffer" and is_statistic
         state.tensors[name] = Placed(value, "per_rank", "mean") if per_rank else Placed(value)
     for key, name in contents.aliases.items():
@@ -273,10 +276,16 @@ def _copy_saved_tensors(live: _Tensors, stored: _SavedTensors) -> list[str]:
         if is_dtensor(tensor):
             local = local_shard(tensor)
             local.copy_(stored[name].tensor.view_as(local))
-        elif is_lazy(tensor) or _view_complex128_as_real(tensor).shape != stored[name].shape:
+        elif is_lazy(tensor) or view_complex128_as_real(tensor).shape != stored[name].shape:
             resized.append(name)
         else:
-            _view_complex128_as_real(tensor.detach()).copy_(stored[name].tensor)
+            saved = stored[name].tensor
+            if tensor.dtype == torch.complex64 and not saved.is_complex():
+                raise ConfigError(
+                    f"{name} is complex in the model and real in the stored state. Up to release "
+                    "0.3.0, configured runs lost imaginary parts; such a run must be trained again"
+                )
+            view_complex128_as_real(tensor.detach()).copy_(saved)
     return resized
 
 
@@ -299,8 +308,3 @@ def _call_load_state_dict(
 def _shape_mismatch_error(name: str, live: Tensor, stored: Placed) -> ConfigError:
     saved, actual = tuple(stored.shape), tuple(live.shape)
     return ConfigError(f"{name} has shape {saved} in the stored state and {actual} in the model")
-
-
-def _view_complex128_as_real(tensor: Tensor) -> Tensor:
-    """View complex128 as pairs of float64, which safetensors can store; keep other dtypes."""
-    return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor

@@ -35,6 +35,9 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     state = unwrapped_state_dict(module)
     plain = {strip_wrapper_prefixes(n): value for n, value in _read_weights_file(path).items()}
     saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
+    for name in saved.keys() & state.keys():
+        if state[name].is_complex() and saved[name].shape == (*state[name].shape, 2):
+            state[name] = torch.view_as_real(state[name])  # complex128 is exported as real pairs
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
     if not matched:
         raise ConfigError(

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.models import vector_ops
+from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.optimizer_metric import OptimizerMetric
@@ -159,7 +160,7 @@ class GradNormMeter:
     def _record_micro_batch_norm(self, position: int, grad: Tensor) -> None:
         """Record the weighted squared norm of one parameter's gradient before it is accumulated."""
         began = time.perf_counter()
-        dense = grad.to_dense() if grad.is_sparse else grad
+        dense = view_as_real_if_complex(grad.to_dense() if grad.is_sparse else grad)
         if self._metric is not None:
             dense = self._metric.scale_parameter_gradient(position, dense)
         self._micro_batch_sq.append(_squared_norm(dense.flatten()) * self._micro_batch_weight)

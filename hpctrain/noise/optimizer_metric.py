@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.models import vector_ops
+from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
 
 FLOOR = 0.01
@@ -70,6 +71,7 @@ def read_torch_second_moment(
     if "exp_avg_sq" not in state:
         return None
     values = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # the former with amsgrad
+    values = view_as_real_if_complex(values)  # real and imaginary parts have their own moments
     step = state["step"] if "step" in state else group["step"]
     return SecondMoment(values, 1.0 - group["betas"][1] ** step, group["eps"])
 

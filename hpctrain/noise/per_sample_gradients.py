@@ -33,6 +33,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from hpctrain import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
+from hpctrain.models.complex_tensors import view_as_real_if_complex
 
 SampleLoss = Callable[[nn.Module, BatchData, BatchData], Tensor]
 """A function from (module, inputs (B, ...), targets (B, ...)) to the (B,) per-sample losses."""
@@ -90,8 +91,8 @@ class PerSample:
 
     @property
     def sizes(self) -> list[int]:
-        """Number of elements of each trainable parameter; P in total."""
-        return [p.numel() for p in self._trainable_parameters().values()]
+        """Number of real elements of each trainable parameter; P in total."""
+        return [view_as_real_if_complex(p).numel() for p in self._trainable_parameters().values()]
 
     def chunk(self, floats: int = CHUNK_FLOATS) -> int:
         """Return how many samples' gradients fit into `floats` elements; at least one."""
@@ -131,7 +132,7 @@ class PerSample:
                 "must be a function of tensors that torch.func.vmap can map (no .item(), no branch "
                 f"on values, no buffer changed in place). torch says: {error}"
             ) from error
-        return PerSampleGradients(parts)
+        return PerSampleGradients({name: view_as_real_if_complex(g) for name, g in parts.items()})
 
     def chunks(
         self, inputs: BatchData, targets: BatchData, chunk: int | None = None

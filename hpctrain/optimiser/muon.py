@@ -200,11 +200,12 @@ def _quadratic_matrix_polynomial(gram: Tensor, a: float, b: float, c: float) -> 
 
 
 def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
-    """Check that Muon's parameters are 2-D matrices and not embeddings. Local.
+    """Check that Muon's parameters are real 2-D matrices and not embeddings. Local.
 
     Raises:
         ConfigError: some are not; the message names them.
     """
+    flat.refuse_complex("Muon", "Leave it out of `match` in [[optimiser.group]]", positions)
     embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
     params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
     if invalid := [name for name, shape, p in params if len(shape) != 2 or p in embeddings]:

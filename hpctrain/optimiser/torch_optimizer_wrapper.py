@@ -21,6 +21,8 @@ from hpctrain.state import Counter, Placed, State
 
 _PLACEHOLDER_LR = 1e-3
 """The learning rate at construction; every step overrides it, but some classes reject 0."""
+_AS_PAIRS = " as pairs"
+"""Ends the key of a complex128 state tensor, which safetensors can only store as real pairs."""
 
 
 def build_torch_optimiser(
@@ -107,6 +109,14 @@ class TorchOptimiserWrapper(Optimiser):
                 f"the stored optimiser state has no {error}, so it is another optimiser's; resume "
                 "with the [optimiser] table the run was started with"
             ) from error
+        except RuntimeError as error:
+            if "complex" in str(error).lower():
+                self._flat.refuse_complex(
+                    f"{type(self._optimizer).__name__} with these arguments",
+                    f"Give it another optimizer in [[optimiser.group]]. The error was: {error}",
+                    [i for i, name in enumerate(self._flat.names) if name in self._named_params],
+                )
+            raise
         self._resumed = False
 
     def second_moment(self, position: int) -> SecondMoment | None:
@@ -136,7 +146,9 @@ class TorchOptimiserWrapper(Optimiser):
         counters: dict[str, Counter] = {}
         for name, parameter in self._named_params.items():
             for key, value in self._optimizer.state.get(parameter, {}).items():
-                if isinstance(value, Tensor):
+                if isinstance(value, Tensor) and value.dtype == torch.complex128:
+                    tensors[f"{key}{_AS_PAIRS}.{name}"] = Placed(torch.view_as_real(value))
+                elif isinstance(value, Tensor):
                     tensors[f"{key}.{name}"] = Placed(value)
                 elif value is not None:
                     counters[f"{key}.{name}"] = value
@@ -165,7 +177,10 @@ class TorchOptimiserWrapper(Optimiser):
                     f"the stored optimiser state has {name}, which this model does not; resume "
                     "with the [optimiser] and [model] tables the run was started with"
                 )
-            if isinstance(value, Tensor) and value.dim():
+            if key.endswith(_AS_PAIRS):
+                key = key.removesuffix(_AS_PAIRS)
+                value = torch.view_as_complex(value)
+            if isinstance(value, Tensor) and (value.dim() or value.is_complex()):
                 value = value.to(self._flat.params_P.device)
             if owner in params:
                 self._optimizer.state[params[owner]][key] = value

@@ -52,6 +52,7 @@ class SpectralPenalty(Regulariser):
     """
 
     def __init__(self, config: Spectral, flat: FlatModel) -> None:
+        flat.refuse_complex("the spectral regularizer", "Remove this [[regulariser]] section")
         self._config, self._flat = config, flat
         self._u = {
             name: _seeded_unit_vector(index, len(view)).to(flat.params_P)

@@ -67,16 +67,19 @@ def export_model(checkpoint: Path, out: Path) -> None:
 def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     """Write a model's tensors to a safetensors file atomically. They must not share memory. Local.
 
+    complex128 is written as pairs of float64, (..., 2), because safetensors has no such type.
+
     Raises:
         OSError: the file cannot be written.
     """
     from safetensors import SafetensorError
 
+    from hpctrain.models.complex_tensors import view_complex128_as_real
     from hpctrain.runs.checkpoint.snapshot import write_safetensors
 
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
-        contiguous = {name: tensor.contiguous() for name, tensor in tensors.items()}
+        contiguous = {n: view_complex128_as_real(t).contiguous() for n, t in tensors.items()}
         write_safetensors(temporary, contiguous, {"format": "pt"})
         os.replace(temporary, out)
     except SafetensorError as error:  # a full disk, among others

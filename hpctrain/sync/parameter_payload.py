@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
+from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
@@ -71,6 +72,8 @@ class FlatParameterPacker:
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
+        if flat.allows_complex:
+            floating |= {name: b for name, b in candidates.items() if b.is_complex()}
         self._shapes = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
         """Shapes of the buffers that the payload includes, by name."""
         self._reset_optimizer = reset_optimizer
@@ -159,4 +162,4 @@ class FlatParameterPacker:
                     f'the buffer "{name}" had the shape {tuple(shape)}, and has changed since. '
                     'Replicas can only average buffers of fixed shape: set buffers = "own"'
                 )
-        return [present[name].detach() for name in self._shapes]
+        return [view_as_real_if_complex(present[name].detach()) for name in self._shapes]

@@ -81,7 +81,7 @@ class ReplicaLayout:
         owner = self.replica_ranks[0]
         tensors = {}
         for name, placed in state.tensors.items():
-            if placed.placement == "replicated" and placed.tensor.dtype.is_floating_point:
+            if placed.placement == "replicated" and placed.tensor.dtype.to_real().is_floating_point:
                 placed = replace(placed, placement="replica", resize="mean", owner=owner)
             elif placed.pieces is not None and placed.resize == "keep":  # sharded by fully_shard
                 pieces = replace(placed.pieces, party=self.replica_index, parties=self.n_replicas)

@@ -16,9 +16,8 @@ from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import (
     call_no_grad_if_possible,
-    cast_floats,
+    cast_inputs,
     custom_loss_args,
-    parameter_dtype,
 )
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
@@ -98,7 +97,7 @@ def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: 
 
     If the model has a `predict` method, that is called in place of `forward`.
     """
-    inputs = cast_floats(inputs, parameter_dtype(module))
+    inputs = cast_inputs(inputs, module)
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
     args = custom_loss_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
     outputs = call_no_grad_if_possible(lambda: (predict or module)(*args))

@@ -20,6 +20,7 @@ from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
+from hpctrain.models.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
@@ -143,6 +144,11 @@ def format_startup_summary(
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
     if ctx.replicas.replica_comm.size > 1 and (text := run.exchange.caution(ctx.flat.shapes)):
         cautions.append(text)
+    if run.train.dtype == "float64" and find_complex_tensors(ctx.flat.module):
+        cautions.append(
+            "safetensors has no complex128, so the model's files hold such tensors as pairs of "
+            "float64; torch.view_as_complex restores them"
+        )
     cautions += ineffective_comm_warnings(
         run,
         comm.topology,

@@ -24,6 +24,7 @@ from hpctrain.data.spec import DataSets
 from hpctrain.errors import warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
+from hpctrain.models.complex_tensors import cast_module
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.warm_start import load_initial_weights
@@ -243,7 +244,8 @@ def build_model(
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     module = run.model.build(data.spec)
     check_class_labels(module, data)
-    flat = FlatModel(module.to(device=device, dtype=dtype), run.exchange.comes_last)
+    module = cast_module(module, device, dtype)
+    flat = FlatModel(module, run.exchange.comes_last, allows_complex=True)
     if warm_start and run.model.start and comm.rank == 0:
         warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
     flat.broadcast(comm)

@@ -103,7 +103,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
         if not inputs.is_floating_point():
             dtype = "complex64" if inputs.is_complex() else "int64"
     task = config.task
-    if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch):
+    if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch) or targets.is_complex():
         task = task or "own"
     if task == "own":
         known = config.n_outputs or len(getattr(dataset, "classes", ()))

@@ -373,7 +373,7 @@ class TopkExchange(Exchange):
         It is identical on all ranks, so it is neither communicated nor kept in a residual.
         """
         if self._weight_decay:
-            for part in self._flat.views(self._flat.params_P):
+            for part in self._flat.typed_views(self._flat.params_P):
                 if part.dim() >= 2:
                     part.mul_(1.0 - self._lr * self._weight_decay)
 

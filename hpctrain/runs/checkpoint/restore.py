@@ -409,6 +409,7 @@ def _sum_or_mean_saved_ranks(
         )
     dtype: torch.dtype = getattr(torch, entry["dtype"])
     total_dtype = torch.float64 if dtype.is_floating_point else dtype
+    total_dtype = torch.complex128 if dtype.is_complex else total_dtype
     writers = [old for old, e in entries.items() if e.get("owner", old) == old]
     sources = [old for old in writers if mean or old % size == rank]
     if len(sources) == 1 and not mean:

@@ -154,7 +154,8 @@ def check_tensor_reshardable(key: str, placed: Placed) -> None:
         raise ValueError(f"{key}: a shard is a 1-D piece of a flat vector; got {tensor.dim()}-D")
     if placed.resize == "sum" and tensor.dtype not in _SUMMABLE:
         raise ValueError(f"{key}: sum needs a float or a 32/64-bit int; got {tensor.dtype}")
-    if placed.resize == "mean" and tensor.dim() and not tensor.dtype.is_floating_point:
+    has_mean = tensor.is_floating_point() or tensor.is_complex() or not tensor.dim()
+    if placed.resize == "mean" and not has_mean:
         raise ValueError(f"{key}: mean needs floating-point numbers or a count; got {tensor.dtype}")
 
 
