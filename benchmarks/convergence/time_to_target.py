@@ -40,7 +40,6 @@ import math
 import re
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -119,69 +118,59 @@ def iter_jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
 def chart_label(system: str) -> str:
     """Return the legend's text for a system's name in the results."""
     label = re.sub(r"every (\d+)", r"every \1 steps", system).replace(" %", "%")
-    return label.replace("PowerSGD-", "PowerSGD, rank ").replace(", dense below 1024", "")
+    return label.replace("PowerSGD-", "PowerSGD, rank ")
 
 
-def draw(results: Path, record: str = "time_to_target.json", subject: str = "Top-k") -> Figure:
-    """Plot the target metric against seconds and against MB sent per node, one line per seed."""
-    groups, drawn = [], []
-    for group in read_results(results / record)["groups"]:
-        systems = group["systems"].items()
-        shown = {n: result for n, result in systems if "curves" in result and "step_s" in result}
-        if group["rate"] and shown:
-            groups.append(group)
-            drawn.append(shown)
-    title = f"{subject} and baselines (dashed) with SGD: one line per seed, target in red"
-    task_titles = {
-        "fashion": "CNN on Fashion-MNIST",
-        "gpt": "GPT",
-        "cifar": "ResNet-20 on CIFAR-10",
-    }
-    figure, panels = create_panels(len(groups), 2, (10, 2.5 * len(groups)), title, sharey="row")
-    peers = dict.fromkeys(
-        name for g in groups for name in g["systems"] if not name.startswith("hpctrain")
-    )
-    colors = dict(zip(peers, cycle(("C1", "C2", "C7", "C4", "C5", "C6", "C8", "C9"))))
-    ours = dict.fromkeys(name for shown in drawn for name in shown if name not in peers)
-    colors |= dict(zip(ours, cycle((BLUE, BLACK, "#6a1b9a", "#00897b", "#8d6e00", "#d81b9a"))))
-    for number, (group, shown) in enumerate(zip(groups, drawn, strict=True)):
-        row = panels[2 * number : 2 * number + 2]
-        target = Target.parse(group["target"])
-        for name, result in shown.items():
-            for seed, curve in enumerate(result["curves"]):
-                scales = (result["step_s"], result["link_bytes_per_step"] / 1e6)
-                for panel, scale in zip(row, scales, strict=True):
-                    panel.plot(
-                        [point[0] * scale for point in curve],
-                        [point[target.column] for point in curve],
-                        color=colors[name],
-                        linewidth=1.1,
-                        linestyle="--" if name in peers else "-",
-                        label=chart_label(name) if seed == 0 else None,
-                    )
-        for panel, label in zip(
-            row, ("computed training time (s)", "MB sent per node"), strict=True
-        ):
-            panel.set_xscale("log")
-            panel.set_xlabel(label)
-            panel.xaxis.set_major_formatter("{x:,g}")
-            panel.xaxis.set_minor_formatter("")
-        if any("time_s" in result for result in shown.values()):
-            for panel in row:
-                panel.axhline(target.value, color=RED, linewidth=0.8)
-            # Zoom in on the last tenth of the way to the target.
-            ends = (-0.06, 0.02) if target.measure == "accuracy" else (-0.17, 0.5)
-            row[0].set_ylim(target.value + ends[0], target.value + ends[1])
-        row[0].set_ylabel(f"validation {target.measure}")
-        place = f"{group['place']}, {format_rate(group['rate'])}"
-        row[0].set_title(f"{task_titles[group['task']]}\n{place}", loc="left", fontsize=10)
-        row[1].legend(fontsize=8, frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
+def draw_curves(record: Path, subject: str, systems: tuple[str, ...]) -> Figure:
+    """Plot the CNN's accuracy on 4 nodes against seconds and MB sent, one line per seed."""
+    groups = read_results(record)["groups"]
+    by_setup = {(group["task"], group["place"], group["rate"]): group for group in groups}
+    group = by_setup["fashion", "4 nodes x 1 rank", "100mbit"]
+    target = Target.parse(group["target"])
+    title = f"{subject}: CNN on Fashion-MNIST, {group['place']}, {format_rate(group['rate'])}"
+    title += "\nOne line per seed, baselines dashed, target in red"
+    figure, panels = create_panels(1, 2, (10, 3.4), title, sharey="row")
+    for name, color in zip(systems, (BLUE, "C1", "C2", BLACK), strict=True):
+        result = group["systems"][name]
+        scales = (result["step_s"], result["link_bytes_per_step"] / 1e6)
+        for seed, curve in enumerate(result["curves"]):
+            for panel, scale in zip(panels, scales, strict=True):
+                panel.plot(
+                    [point[0] * scale for point in curve],
+                    [point[target.column] for point in curve],
+                    color=color,
+                    linewidth=1.1,
+                    linestyle="-" if name.startswith("hpctrain") else "--",
+                    label=chart_label(name) if seed == 0 else None,
+                )
+    labels = ("computed training time (s)", "MB sent per node")
+    for panel, label in zip(panels, labels, strict=True):
+        panel.set_xscale("log")
+        panel.set_xlabel(label)
+        panel.xaxis.set_major_formatter("{x:,g}")
+        panel.xaxis.set_minor_formatter("")
+        panel.axhline(target.value, color=RED, linewidth=0.8)
+    panels[0].set_ylim(target.value - 0.06, target.value + 0.02)
+    panels[0].set_ylabel(f"validation {target.measure}")
+    panels[1].legend(fontsize=8, frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
     return figure
+
+
+def draw(results: Path) -> Figure:
+    """Plot top-k with its default settings, and the best variant of each baseline."""
+    baselines = ("DDP PowerSGD-4", "Horovod float16, ring", "Horovod float32, ring")
+    return draw_curves(results / "time_to_target.json", "Top-k", ("hpctrain top-k 1 %", *baselines))
 
 
 def draw_replicas(results: Path) -> Figure:
     """Plot the time to target of the local SGD methods."""
-    return draw(results, "replicas.json", "Local SGD methods")
+    systems = (
+        "hpctrain Qsparse 3 %, every 8",
+        "hpctrain local SGD, every 32",
+        "hpctrain Leader SGD, every 32, pull 0.5",
+        "Horovod float32",
+    )
+    return draw_curves(results / "replicas.json", "Local SGD methods", systems)
 
 
 def main() -> None:
