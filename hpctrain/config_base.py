@@ -196,7 +196,9 @@ class WatchdogConfig(Table):
     the missing ranks.
     """
     abort_s: DurationS = Field(default=1800.0, ge=0)
-    """Abort all ranks (exit code 70) when the run has hung for this many seconds; 0 = never."""
+    """Abort all ranks (exit code 71) when the run has hung for this many seconds; 0 = never. A rank
+    that stops sending heartbeats ends the run even with 0.
+    """
 
     @model_validator(mode="after")
     def _check_timeout_order(self) -> WatchdogConfig:

@@ -17,7 +17,9 @@ EXIT_DATA = 65
 EXIT_BACKEND = 69
 EXIT_INTERNAL = 70
 EXIT_PROCESS_LOST = 71
-"""A node, a rank or a data worker died or stopped responding. The run can be resumed."""
+"""A node, a rank or a data worker died or stopped responding, or a wait timed out. Job scripts
+retry the run.
+"""
 EXIT_CANNOT_WRITE = 73
 EXIT_STOPPED = 75
 """The run stopped early on request and wrote a checkpoint. The same command resumes it."""
@@ -81,10 +83,22 @@ class BackendError(HpctrainError):
     exit_code = EXIT_BACKEND
 
 
+class RendezvousTimeoutError(BackendError):
+    """A rank did not start, or could not be reached, in time. Another attempt may succeed."""
+
+    exit_code = EXIT_PROCESS_LOST
+
+
 class WriteError(HpctrainError):
     """Raised when the training output folder cannot be written (full disk, no permission)."""
 
     exit_code = EXIT_CANNOT_WRITE
+
+
+class WriteTimeoutError(WriteError):
+    """The file system of the run folder did not answer in time. Another attempt may succeed."""
+
+    exit_code = EXIT_PROCESS_LOST
 
 
 class NonFinite(HpctrainError):

@@ -9,14 +9,14 @@ import os
 import threading
 from collections.abc import Callable
 
-from hpctrain.errors import EXIT_CANNOT_WRITE
+from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.runs.io_timeout import IO_TIMEOUT_S, WARN_AFTER_S
 
 _timers: list[threading.Timer] = []
 
 
 def arm_startup_timeout(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
-    """Start timers that warn if the program's startup is slow, and exit with 73 after an hour.
+    """Start timers that warn if the program's startup is slow, and exit with 71 after an hour.
 
     Local.
 
@@ -29,7 +29,7 @@ def arm_startup_timeout(warn: Callable[[str], None], after_s: float = WARN_AFTER
 
     def give_up() -> None:
         warn("gave up after an hour: a file system does not answer. Run the same command again")
-        os._exit(EXIT_CANNOT_WRITE)
+        os._exit(EXIT_PROCESS_LOST)
 
     slow_message = (
         "still starting: the processors are busy, or the file system of the program, or of a file "

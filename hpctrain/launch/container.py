@@ -12,13 +12,15 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, run_command
 from hpctrain.transport.private_tmpdir import make_private_dir
 
 CONTAINER_RUNTIMES = ("apptainer", "singularity")
 MIN_SHARENS_VERSION = (1, 3)
 """Apptainer's first version with --sharens; Singularity has none."""
+_INSTALLATION = Path("/opt/venv")
+"""The Python environment of an image. Its MPI, in /opt/mpi, may be replaced by the site's."""
 
 
 def apptainer_exec_argv(
@@ -42,7 +44,11 @@ def apptainer_exec_argv(
         gpu: "--nv", "--rocm" or None, see `detect_apptainer_gpu_flag`.
         sharens: Let the ranks of a node share one user namespace, so that shared memory between
             them works. None: on if the program is apptainer; see `supports_shared_namespace`.
+
+    Raises:
+        UsageError: A bind would hide the installation in the image.
     """
+    _check_binds(binds, flags)
     argv = [program, "exec"]
     if Path(program).name == "apptainer" if sharens is None else sharens:
         argv.append("--sharens")
@@ -73,7 +79,11 @@ def apptainer_build_argv(
         argument_file: A file of build arguments (containers/cuda.args).
         binds: Folders to bind-mount during the build, each SRC[:DST[:OPTS]].
         flags: More flags of `build`, passed on unchanged.
+
+    Raises:
+        UsageError: A bind would hide the installation in the image.
     """
+    _check_binds(binds, flags)
     argv = [program, "build"]
     if argument_file:
         argv += ["--build-arg-file", argument_file]
@@ -82,6 +92,21 @@ def apptainer_build_argv(
     for bind in binds:
         argv += ["--bind", bind]
     return [*argv, *flags, image, definition]
+
+
+def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
+    """Refuse a bind, also one among the runtime's flags, that covers the image's installation."""
+    in_flags = re.findall(r"(?:^| )(?:--bind[ =]|-B[ =]?)(\S+)", " ".join(flags))
+    for bind in (bind for text in (*binds, *in_flags) for bind in text.split(",")):
+        source, _, rest = bind.strip().partition(":")
+        destination = os.path.normpath(rest.partition(":")[0] or source)
+        if any((_INSTALLATION / part).is_relative_to(destination) for part in ("bin", "lib")):
+            raise UsageError(
+                f"the bind {bind} would hide {_INSTALLATION}, where the image has hpctrain. In "
+                "--bind and the site profile, name only the subfolders that you need, such as "
+                "/opt/cray. The folders of the run and its files are bound too, so keep them in an "
+                "existing subfolder, such as /opt/runs"
+            )
 
 
 def detect_apptainer_gpu_flag(devices: Path = Path("/dev")) -> str | None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.errors import BackendError, ConfigError
 from hpctrain.launch.container_image import MPI_FAMILY_NAMES, run_command
+from hpctrain.launch.download_dirs import existing_download_dirs
 from hpctrain.runs.schedulers.base import MpiFamily
 from hpctrain.runs.schedulers.slurm import detect_pmi_plugin
 
@@ -79,7 +80,7 @@ def find_folders_to_mount(
     Local.
 
     These are the working directory, the folders of the configuration and its base files, of the run
-    folder, of paths in [data], of model.start and batch.plan, $HPCTRAIN_DATA and $TMPDIR. Folders
+    folder, of paths in [data], of model.start and batch.plan, of downloads, and $TMPDIR. Folders
     inside $HOME, /tmp or another of these are omitted. For a symbolic link, both the link and its
     target are bound.
 
@@ -91,6 +92,7 @@ def find_folders_to_mount(
     env = os.environ if environ is None else environ
     work_dir = cwd or Path.cwd()
     names = [str(work_dir), env.get("HPCTRAIN_DATA", ""), env.get("TMPDIR", "")]
+    names += existing_download_dirs(env)
     names += _paths_in_arguments(arguments, work_dir)
     folders = []
     for name in filter(None, names):

@@ -15,6 +15,7 @@ from hpctrain.config.resume_check import find_run_config, is_run_complete
 from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
+from hpctrain.launch.download_dirs import configured_download_dirs
 from hpctrain.launch.hybrid_container_mpi import find_folders_to_mount
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
@@ -92,6 +93,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         memory=job_spec.parse_memory_size(memory) if memory else "",
         container=container,
         binds=_find_container_mounts(request, runs, out, rank_env) if container else (),
+        download_dirs=tuple(configured_download_dirs(os.environ).items()),
         stages_data=staged,
         environment=variables,
         directives=tuple(request.directive),

@@ -166,6 +166,7 @@ def _render_array_task_overrides(job: BatchJob, snippets: SchedulerBashSnippets)
 def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that load modules, put hpctrain on PATH and export user variables."""
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
+    lines += [f"export {name}={shell_quote(path)}" for name, path in job.download_dirs]
     lines += launcher_args.render_modules_and_setup(job, site)
     path, python_path = job.executable.path, job.executable.python_path
     if path and not job.container:
@@ -342,14 +343,17 @@ def _render_requeue_logic(job: BatchJob, snippets: SchedulerBashSnippets) -> lis
         "        # permanent errors, already reported: a retry would fail in the same way",
         '        exit "$rc"',
         "        ;;",
-        "    *) # a rank, a node or the launcher was lost",
+        "    *) # a rank, a node or the launcher was lost, or a wait timed out",
         "        exit_if_superseded",
         '        checkpoints=("$out"/checkpoints/step-????????)',
         '        if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then',
         '            rm -f "$failure_file"  # progress since the last failure',
         "        fi",
         '        failures=$(($(cat "$failure_file" 2>/dev/null || echo 0) + 1))',
-        '        if [ ! -d "$out/checkpoints" ] || [ "$failures" -gt "$max_failures" ]; then',
+        "        # Before the first checkpoint, retry only what hpctrain reports as transient.",
+        f'        [ -d "$out/checkpoints" ] || [ "$rc" = {errors.EXIT_PROCESS_LOST} ] || '
+        "max_failures=0",
+        '        if [ "$failures" -gt "$max_failures" ]; then',
         '            echo "job $job: not restarted after failure $failures ($rc)"',
         '            exit "$rc"',
         "        fi",

@@ -81,6 +81,10 @@ class BatchJob(JobResourceOptions):
     memory: str = ""
     """Memory per node in SLURM's notation, such as 64G; "0": all of it."""
     container: str = ""
+    download_dirs: tuple[tuple[str, str], ...] = ()
+    """The variables of the submitting shell that locate downloads, as (name, value) pairs. PBS does
+    not pass that shell's environment on. The site's setup and --env override them.
+    """
     binds: tuple[str, ...] = ()
     """Folders to bind-mount into the container, because the run reads or writes them."""
     stages_data: bool = False

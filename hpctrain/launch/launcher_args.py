@@ -102,6 +102,7 @@ def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, 
             the script.
     """
     job_vars = [*env_vars_for_ranks(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
+    job_vars += [name for name, _ in job.download_dirs]
     names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars), *scheduler_vars]
     setup_exports = ' "${setup_exports[@]}"' if _module_and_setup_commands(job, site) else ""
     return [

@@ -21,9 +21,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.errors import BackendError, WriteError
+from hpctrain.errors import BackendError, RendezvousTimeoutError
 from hpctrain.launch.container import detect_apptainer_gpu_flag
-from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, format_os_error, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import (
+    PRIVATE_MODE,
+    format_os_error,
+    write_atomic,
+    write_error_class,
+)
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
@@ -79,7 +84,8 @@ def rendezvous_torchrun_env(
         host: Name of this node; None: its host name.
 
     Raises:
-        BackendError: Ranks are missing, or cannot reach rank 0.
+        BackendError: The launcher gives no world size, or two processes have the same rank.
+        RendezvousTimeoutError: Ranks are missing, or cannot reach rank 0.
         WriteError: The folder cannot be written.
     """
     if launch.size is None:
@@ -153,7 +159,7 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
                 awaited = f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
                 if waited_s > _STARTUP_TIMEOUT_S:
                     message = f"--ddp: waited {_STARTUP_TIMEOUT_S:g} s in vain for {awaited}"
-                    raise BackendError(message)
+                    raise RendezvousTimeoutError(message)
                 if waited_s > WARN_AFTER_S and not warned:
                     log.warning("still waiting for %s", awaited)
                     warned = True
@@ -218,7 +224,7 @@ def _write_rendezvous_file(file: Path, address: dict[str, Any]) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(file, json.dumps(address).encode(), PRIVATE_MODE)
     except OSError as error:
-        raise WriteError(
+        raise write_error_class(error.errno)(
             f"--ddp: cannot write {file.absolute()}: {format_os_error(error)}. The ranks find "
             "each other by this file: give --out in a folder that all nodes can write"
         ) from None
@@ -249,7 +255,7 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
             return _receive_env_from_rank_0(result, address["token"], local)
         waited_s = time.monotonic() - start_s
         if waited_s > (_UNREACHABLE_TIMEOUT_S if address else _STARTUP_TIMEOUT_S):
-            raise BackendError(
+            raise RendezvousTimeoutError(
                 f"--ddp: cannot find rank 0: {result}. All nodes must see the same "
                 f"{file.parent.absolute()}, resolve each other's names and allow TCP among them"
             )
@@ -270,7 +276,7 @@ def _receive_env_from_rank_0(peer: socket.socket, token: str, local: RankInfo) -
         peer.settimeout(_STARTUP_TIMEOUT_S + _UNREACHABLE_TIMEOUT_S)
         peer.sendall(json.dumps({"token": token, "rank": asdict(local)}).encode() + b"\n")
         return dict(json.loads(peer.makefile().readline()))
-    raise BackendError("--ddp: rank 0 ended before all ranks had started; see its output")
+    raise RendezvousTimeoutError("--ddp: rank 0 ended before all ranks had started; see its output")
 
 
 def _connect_to_rank_0(address: dict[str, Any], local: RankInfo) -> socket.socket | str:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from hpctrain.errors import WriteError
+from hpctrain.errors import WriteTimeoutError
 
 log = logging.getLogger(__name__)
 
@@ -27,13 +27,13 @@ def wait_for_io(wait: Callable[[float], bool], activity: str) -> None:
         activity: A description such as "writing the checkpoint of step 500".
 
     Raises:
-        WriteError: The operation has not finished after an hour.
+        WriteTimeoutError: The operation has not finished after an hour.
     """
     if wait(WARN_AFTER_S):
         return
     log.warning("still %s", activity)
     if not wait(IO_TIMEOUT_S - WARN_AFTER_S):
-        raise WriteError(
+        raise WriteTimeoutError(
             f"{activity}: not done after {IO_TIMEOUT_S / 60:.0f} minutes, the file system does not "
             "answer. Once it does, run the same command again with --resume auto"
         )

@@ -26,7 +26,12 @@ from typing import Any, Literal
 
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
 from hpctrain.runs.checkpoint import atomic_io
-from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, format_os_error, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import (
+    PRIVATE_MODE,
+    format_os_error,
+    write_atomic,
+    write_error_class,
+)
 from hpctrain.runs.metrics.async_writer import Submit, run_synchronously
 from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import RunStatus, get_process_identity, read_status
@@ -221,7 +226,7 @@ def rank_log_file(path: Path, rank: int) -> Path:
 def make_write_error(path: Path, error: OSError) -> WriteError:
     """Turn an OSError from writing to the output folder into a `WriteError` with advice. Local."""
     where = error.filename or path
-    return WriteError(
+    return write_error_class(error.errno)(
         f"cannot write {where}: {format_os_error(error)}. Free space, correct the permissions, or "
         "choose another place with --out DIR"
     )

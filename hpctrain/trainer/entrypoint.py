@@ -171,7 +171,7 @@ def run_training(
         try:
             logger.close()
         except WriteError as error:  # the run has failed, but its checkpoint may be usable
-            raise WriteError(
+            raise type(error)(
                 f"{error}. {ctx.run_manager.checkpointer.last_checkpoint_message}"
             ) from None
         logger.log_exit(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)

@@ -189,7 +189,7 @@ class AbortAllRanksGuard:
         if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
             message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
-            args = (errors.EXIT_INTERNAL, message)
+            args = (errors.EXIT_PROCESS_LOST, message)
             timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
             timer.daemon = True
             timer.start()

@@ -19,12 +19,15 @@ Job scripts set it, because $HOME is often small, slow, or without file locks.
 """
 _TMP_CACHES = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
 _HOME_CACHES = {
-    "XDG_CACHE_HOME": "",
     "MIOPEN_USER_DB_PATH": "miopen",
     "MPLCONFIGDIR": "matplotlib",
+    "PYTORCH_KERNEL_CACHE_PATH": "kernels",
+    "TORCH_EXTENSIONS_DIR": "extensions",
     "TRITON_CACHE_DIR": "triton",
 }
-"""Subdirectory of the private directory for each environment variable."""
+"""Subdirectory of the private directory for each environment variable. XDG_CACHE_HOME is not among
+them, because Hugging Face, torch.hub and others keep downloaded models and data sets below it.
+"""
 
 
 def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -> None:

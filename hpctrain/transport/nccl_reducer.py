@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined] # public, not in __all__
 
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, RendezvousTimeoutError
 from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
@@ -383,7 +383,7 @@ def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     size, timeout = comm.size, timedelta(seconds=timeout_s)
     host, problem = find_rank0_address(comm)
     if problem:
-        raise BackendError(
+        raise RendezvousTimeoutError(
             f"{problem}, and NCCL starts there. Name the network between the nodes: "
             f"{HOST_ENV}=ib0, or an address of the first one; or set "
             'exchange.dense_backend = "mpi"'
@@ -397,7 +397,7 @@ def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     try:
         return TCPStore(host, port, size, is_master=False, timeout=timeout)
     except (RuntimeError, OSError) as error:
-        raise BackendError(
+        raise RendezvousTimeoutError(
             f"rank {comm.rank} on {comm.topology.hosts[comm.rank]} cannot reach rank 0's store at "
             f"{host}:{port} ({error}); TCP must be allowed between nodes"
         ) from error

@@ -21,6 +21,7 @@ _LOSS_PATTERN = re.compile(
     r"|failed to pass monitoredBarrier|NCCL communicator was aborted|NCCL error"
     r"|Watchdog caught collective operation timeout|Horovod has been shut down"
     r"|^DataLoader worker \(pid.*\) (is killed by signal|exited unexpectedly)"
+    r"|^DataLoader timed out after"
 )
 _MISUSE_PATTERN = re.compile(
     r"enforce fail|ncclInvalid(Usage|Argument)|Mismatched |Requested to .* with the same name"

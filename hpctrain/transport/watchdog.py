@@ -25,7 +25,7 @@ from weakref import WeakSet
 
 import numpy as np
 
-from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
+from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.communicator import AsyncMailbox, Communicator, TrafficCounter
 from hpctrain.transport.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.stall_diagnosis import (
@@ -69,7 +69,7 @@ class Watchdog:
         comm: The ranks. The watchdog works on a duplicate, and its bytes are not counted.
         bucket_names: The names of the gradient buckets, by index.
         warn_s: Report a stall after this long without progress.
-        abort_s: Abort all ranks with exit code 70 after this long; None means never.
+        abort_s: Abort all ranks with exit code 71 after this long; None means never.
         report: Receives the message, on rank 0, or on every rank if rank 0 is unresponsive.
         abort: Aborts all ranks with an exit code, as `AbortAllRanksGuard.abort_all_ranks` does.
         heartbeat_s: Interval between heartbeats.
@@ -136,11 +136,9 @@ class Watchdog:
     def set_timeouts(self, warn_s: float, abort_s: float | None) -> None:
         """Set the seconds without progress after which to warn, and to abort the job. Local.
 
-        If `abort_s` is None, the watchdog never aborts, not even for an unresponsive rank.
+        If `abort_s` is None, a stall never aborts the job, but a rank without heartbeats does.
         """
         self._warn_s, self._abort_s = warn_s, abort_s
-        if abort_s is None:
-            self._heartbeat_timeout_s = None
 
     def set_buckets_and_async_mode(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
@@ -293,7 +291,7 @@ class Watchdog:
             self._last_key = None
         elif self._abort_s is not None and stall.duration_s >= self._abort_s:
             ending = f"ending all ranks after {self._abort_s:.0f} s"
-            self._report_and_abort(EXIT_INTERNAL, f"{stall.message}\n  {ending}")
+            self._report_and_abort(EXIT_PROCESS_LOST, f"{stall.message}\n  {ending}")
         else:
             self._report_stall_if_new(stall)
 

@@ -198,7 +198,7 @@ def test_stalled_rank_is_named_and_ends_the_job(quick_folder, jobs):
         for backend in (["mpi"] if why_no_horovod() else ["mpi", "horovod"])
     ]
     for job in stalled:
-        assert job.wait() == 70, job.text()
+        assert job.wait() == 71, job.text()
         text = job.err.read_text()
         assert "rank 1" in text, text
         assert "ranks 0, 2" in text or "rank(s) 0, 2" in text or "ranks [0, 2]" in text, text
@@ -212,7 +212,7 @@ def test_data_that_never_come_end_the_job_and_slow_ones_do_not(jobs):
     never = jobs.start(2, config=f'{watched}[data]\nkind = "slow_data:never"\n')
     slowly = f'{watched}[data]\nkind = "slow_data:slowly"\n[data.args]\n{pauses}'
     slow = jobs.start(2, config=slowly)
-    assert never.wait() == 70, never.text()
+    assert never.wait() == 71, never.text()
     assert slow.wait() == 0, slow.text()
     text = never.err.read_text()
     assert "1 rank(s) wait for 1" in text

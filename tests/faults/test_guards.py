@@ -63,7 +63,7 @@ class Run:
             config = CONFIG.format(
                 workers=int(fault == "worker"),
                 epochs=50 if fault == "nan" else 3,
-                abort_s=20 if fault == "hang" else 600,
+                abort_s=20 if fault == "hang" else 0,
             )
             (self.jobs.folder / "run.toml").write_text(config)
             argv = ["train", "run.toml", "--out", "run", "--resume", "auto"]
@@ -115,8 +115,7 @@ def test_a_stopped_rank_ends_the_attempt_with_a_code_that_is_retried(run):
 
 def test_a_live_rank_that_hangs_ends_the_attempt_at_the_users_limit(run):
     code, output = run.start("hang")
-    expected = 70 if run.entry_point == "train" else 71
-    assert (code, run.status.exit_code) == (expected, expected), output
+    assert (code, run.status.exit_code) == (71, 71), output
     assert "missing: rank 1 (" in output
     assert "at entry_points.py:" in output
 

@@ -51,7 +51,7 @@ from pathlib import Path
 from torch import nn
 
 def net(spec):
-    for name in ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "XDG_CACHE_HOME"):
+    for name in ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR"):
         program = Path(os.environ[name], "program.py")  # as torch and Triton load theirs
         if program.exists():
             exec(program.read_text())

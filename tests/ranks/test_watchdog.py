@@ -86,7 +86,7 @@ def test_a_long_stall_ends_all_ranks(comm: Communicator) -> None:
     dog.mark_progress(3, "compute")
     if comm.rank == 0:
         wait_until(lambda: codes)
-        assert codes == [70]
+        assert codes == [71]
         assert "ending all ranks" in messages[-1]
     comm.barrier()
     dog.close()
@@ -121,7 +121,7 @@ def test_other_ranks_report_when_rank_0_is_frozen(comm: Communicator) -> None:
         assert "this rank 1 is in exchange of step 4" in messages[0]
         assert "rank 0 (" in messages[0]
         assert "does not answer" in messages[0]
-        assert codes == [70]
+        assert codes == [71]
     comm.barrier()
     dog.close()
 
@@ -146,7 +146,7 @@ def test_a_rank_that_hangs_before_the_first_step_ends_all(
     comm.barrier()
     dog.close()
     if comm.rank == 0:
-        assert codes == [70]
+        assert codes == [71]
         assert f"missing: rank {reader} (" in messages[-1]
         assert "in the start (reading the data) for" in messages[-1]
         assert "test_watchdog.py" in messages[-1]

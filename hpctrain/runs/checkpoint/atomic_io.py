@@ -10,6 +10,8 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from hpctrain.errors import WriteError, WriteTimeoutError
+
 log = logging.getLogger(__name__)
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -159,3 +161,8 @@ def format_os_error(error: BaseException) -> str:
     """
     number = get_errno(error)
     return os.strerror(number) if number else f"{type(error).__name__}: {error}"
+
+
+def write_error_class(number: int | None) -> type[WriteError]:
+    """Return the exception class for a write that failed with the errno `number`. Local."""
+    return WriteTimeoutError if number == errno.ETIMEDOUT else WriteError

@@ -16,6 +16,7 @@ late) and passes the result to `update_save_state()`.
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import math
@@ -31,9 +32,9 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.clock import IntervalTrigger
-from hpctrain.errors import HpctrainError, NonFinite, WriteError
+from hpctrain.errors import HpctrainError, NonFinite
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS
+from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS, write_error_class
 from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, CheckpointTaskRunner
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
 from hpctrain.runs.checkpoint.snapshot import (
@@ -129,6 +130,7 @@ class Checkpointer:
         self._requested_save = 0.0
         self._failure = ""
         self._n_final_saves = 0
+        self._failure_errno = 0
         """The number of checkpoints attempted since the run's last step."""
         self._step = 0
         self._started_s = 0.0
@@ -267,7 +269,8 @@ class Checkpointer:
         if self.phase == "discarding":
             return self._finish_save(ok=False)
         self._failure = self._tasks.describe_failure(failed)
-        if self._tasks.failure_errno(failed) == NON_FINITE_ERRNO:
+        self._failure_errno = self._tasks.failure_errno(failed)
+        if self._failure_errno == NON_FINITE_ERRNO:
             where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
             self._failure, self._diverged = f"inf or NaN in the state ({where})", True
         if self._failure:
@@ -351,7 +354,7 @@ class Checkpointer:
                 f"{self.last_checkpoint_message}. Lower the learning rate, clip the gradients or "
                 "check the data before you start the run again"
             )
-        return WriteError(
+        return write_error_class(self._failure_errno)(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
             f"{outcome.reason}. {self.last_checkpoint_message}, and what was trained since is "
             "lost. Free space or correct the permissions, then run the same command again with "
@@ -362,5 +365,7 @@ class Checkpointer:
 def _wait_until_file_exists(path: Path) -> None:
     # A rank's file is on disk before it reports success, but NFS may show it here seconds later.
     deadline = time.monotonic() + _VISIBILITY_TIMEOUT_S
-    while not path.exists() and time.monotonic() < deadline:
+    while not path.exists():
+        if time.monotonic() >= deadline:
+            raise OSError(errno.ETIMEDOUT, "the file has not become visible", str(path))
         time.sleep(0.2)

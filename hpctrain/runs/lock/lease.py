@@ -200,7 +200,8 @@ def acquire_folder_lock(
         if poll == round(WARN_AFTER_S / timing.poll_s):
             notify(f"{run}: waiting for an existing lease to become visible on this node")
         time.sleep(timing.poll_s)
-    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_lock_folder_path(run, number)))
+    invisible = str(_lock_folder_path(run, number))
+    raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT), invisible)
 
 
 def latest_lock_number(run: Path) -> int:

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import Decision
 from hpctrain.clock import IntervalTrigger, TrainingProgress
-from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, WriteError
-from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno
+from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno, write_error_class
 from hpctrain.runs.checkpoint.checkpointer import CheckpointSaveResult
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
@@ -400,8 +400,8 @@ class RunLogger:
         try:
             self.flush()
         except OSError as error:
-            reason = format_os_error(error)
-            raise WriteError(f"{self.folder}/{BEST_MODEL_FILE} is not written: {reason}") from None
+            message = f"{self.folder}/{BEST_MODEL_FILE} is not written: {format_os_error(error)}"
+            raise write_error_class(error.errno)(message) from None
         for lines in (self._recorder, self._plan):
             if lines:
                 lines.close()

@@ -155,14 +155,16 @@ case "$rc" in
         # permanent errors, already reported: a retry would fail in the same way
         exit "$rc"
         ;;
-    *) # a rank, a node or the launcher was lost
+    *) # a rank, a node or the launcher was lost, or a wait timed out
         exit_if_superseded
         checkpoints=("$out"/checkpoints/step-????????)
         if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then
             rm -f "$failure_file"  # progress since the last failure
         fi
         failures=$(($(cat "$failure_file" 2>/dev/null || echo 0) + 1))
-        if [ ! -d "$out/checkpoints" ] || [ "$failures" -gt "$max_failures" ]; then
+        # Before the first checkpoint, retry only what hpctrain reports as transient.
+        [ -d "$out/checkpoints" ] || [ "$rc" = 71 ] || max_failures=0
+        if [ "$failures" -gt "$max_failures" ]; then
             echo "job $job: not restarted after failure $failures ($rc)"
             exit "$rc"
         fi

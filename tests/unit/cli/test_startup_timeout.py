@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from hpctrain.errors import EXIT_CANNOT_WRITE
+from hpctrain.errors import EXIT_PROCESS_LOST
 
 START = """
 import sys
@@ -21,7 +21,7 @@ def test_startup_times_out_on_an_unresponsive_file_system(tmp_path):
     argv = [sys.executable, "-c", START, config]
     with open(config, "r+b", buffering=0):  # a writer that never writes
         ended = subprocess.run(argv, capture_output=True, text=True, timeout=60)
-    assert ended.returncode == EXIT_CANNOT_WRITE
+    assert ended.returncode == EXIT_PROCESS_LOST
     slow, gave_up = ended.stderr.splitlines()
     assert "does not answer" in slow
     assert "Run the same command again" in gave_up

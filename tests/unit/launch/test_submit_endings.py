@@ -252,3 +252,10 @@ def test_sigterm_ends_the_requeue_retries(runs):
     assert process.returncode == 75
     assert "not requeued" in output
     assert len(runs.recorded_argv("scontrol")) < 2 * 30
+
+
+@pytest.mark.parametrize("ending", [71, "fresh:71"])
+def test_a_timeout_is_retried_up_to_max_failures_even_without_a_checkpoint(runs, ending):
+    runs.plan(*[ending] * 3)
+    assert [runs.run_script(SLURM_RESTART_COUNT=start)[0] for start in range(3)] == [71] * 3
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 2

@@ -315,3 +315,21 @@ def test_the_script_may_run_on_another_node(tmp_path):
     assert (tmp_path / "node").read_text() == "n1\n"
     assert (tmp_path / "out").read_text() == f"{server.settings['home']}\n0.pbslab 0\n"
     assert (done.returncode, statuses(server)) == (0, [75])
+
+
+def test_timeouts_do_not_end_the_chain(pbs, fakes, submit):
+    fakes.plan("fresh:71", 71, 0)
+    assert submit()[0] == 0
+    pbs.drain()
+    assert statuses(pbs) == [71, 71, 0]
+
+
+def test_ranks_find_the_downloads_of_the_submitting_shell(pbs, fakes, submit, monkeypatch):
+    monkeypatch.setenv("HF_HOME", "/scratch/my models")
+    monkeypatch.setenv("TORCH_HOME", "/scratch/torch")
+    fakes.plan(0)
+    assert submit("--env", "TORCH_HOME=/project/torch")[0] == 0
+    pbs.drain()
+    assert fakes.environment(1)["HF_HOME"] == "/scratch/my models"
+    assert fakes.environment(1)["TORCH_HOME"] == "/project/torch"
+    assert "HF_HOME" in fakes.recorded_argv("launcher"), "mpirun forwards it to the other nodes"

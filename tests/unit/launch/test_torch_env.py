@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.errors import BackendError, WriteError
+from hpctrain.errors import BackendError, RendezvousTimeoutError, WriteError
 from hpctrain.launch import torch_distributed_env
 from hpctrain.launch.torch_distributed_env import RankInfo, compute_torchrun_env_vars
 from hpctrain.transport.launcher_env import RUN_ID, LauncherInfo, detect_torch_launcher
@@ -95,9 +95,9 @@ def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed_env, "WARN_AFTER_S", 0.0)
     monkeypatch.setattr(torch_distributed_env, "_STARTUP_TIMEOUT_S", 1.5)
     first, last = start(0), start(2)
-    with pytest.raises(BackendError, match="1 of 3 ranks to start, among them rank 1"):
+    with pytest.raises(RendezvousTimeoutError, match="1 of 3 ranks to start, among them rank 1"):
         first.result(timeout=30)
-    with pytest.raises(BackendError, match="rank 0 ended"):
+    with pytest.raises(RendezvousTimeoutError, match="rank 0 ended"):
         last.result(timeout=30)
     assert "of 3 ranks to start, among them rank 1" in caplog.text
 
@@ -109,7 +109,7 @@ def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, ca
         ("_UNREACHABLE_TIMEOUT_S", 0.1),
     ):
         monkeypatch.setattr(torch_distributed_env, name, limit_s)
-    with pytest.raises(BackendError, match="it has not started"):
+    with pytest.raises(RendezvousTimeoutError, match="it has not started"):
         start(1).result(timeout=30)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
@@ -117,7 +117,9 @@ def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, ca
         (tmp_path / "runs" / torch_distributed_env._rendezvous_file_name("job.1")).write_text(
             json.dumps(place)
         )
-        with pytest.raises(BackendError, match=r"127.0.0.2:\d+ does not answer .*refused"):
+        with pytest.raises(
+            RendezvousTimeoutError, match=r"127.0.0.2:\d+ does not answer .*refused"
+        ):
             start(2).result(timeout=30)
     assert "[rank 2 127.0.0.3] still looking for rank 0" in caplog.text
 

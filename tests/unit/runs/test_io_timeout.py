@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import hpctrain
-from hpctrain.errors import WriteError
+from hpctrain.errors import WriteTimeoutError
 from hpctrain.runs import io_timeout
 from hpctrain.runs.checkpoint.background_tasks import CheckpointTaskRunner
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
@@ -94,7 +94,9 @@ def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs = threading.Event()
     with BackgroundFileWriter(lambda: None) as writer:
         writer.submit(hangs.wait)
-        with pytest.raises(WriteError, match=r"^writing the metrics.*the file system does not ans"):
+        with pytest.raises(
+            WriteTimeoutError, match=r"^writing the metrics.*the file system does not ans"
+        ):
             writer.wait_for_tasks()
         hangs.set()
     assert caplog.messages == ["still writing the metrics and status files"]
@@ -103,7 +105,9 @@ def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
 def test_a_checkpoint_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs, jobs = threading.Event(), CheckpointTaskRunner(0)
     jobs.start_task("writing the checkpoint of step 20", hangs.wait)
-    with pytest.raises(WriteError, match="^writing the checkpoint of step 20: not done after"):
+    with pytest.raises(
+        WriteTimeoutError, match="^writing the checkpoint of step 20: not done after"
+    ):
         jobs.wait_for_current_task()
     hangs.set()
     jobs.wait_for_current_task()

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+from pathlib import Path
+
 import pytest
 import torch.distributed as dist
 
-from hpctrain.runs.run_folder import RunFolder
+from hpctrain.errors import RendezvousTimeoutError
+from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.runs.status import read_status
 from hpctrain.transport.abort import exit_code_for_exception
 
@@ -38,6 +42,9 @@ def raised_in(module, error):
         RuntimeError("DataLoader worker (pid 17) is killed by signal: Killed. "),
         RuntimeError("DataLoader worker (pid(s) 17, 18) exited unexpectedly"),
         raised_in("torch.multiprocessing.reductions", ConnectionResetError(104, "reset by peer")),
+        RuntimeError("DataLoader timed out after 60 seconds"),
+        RendezvousTimeoutError("a rank is late"),
+        make_write_error(Path("run"), OSError(errno.ETIMEDOUT, "timed out")),
         raised_from(dist.DistStoreError("wait timeout after 600000ms")),
     ],
     ids=lambda error: str(error)[:40],

@@ -87,7 +87,8 @@ def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkey
     job = {compile_caches.CACHE_DIR_ENV: str(shared), "TRITON_CACHE_DIR": "/mine"}
     compile_caches.use_private_compile_caches(job)
     assert job.pop("TRITON_CACHE_DIR") == "/mine"
-    assert job.pop("XDG_CACHE_HOME") == str(folder)
+    assert "XDG_CACHE_HOME" not in job, "downloaded models are below it"
+    assert job["TORCH_EXTENSIONS_DIR"] == f"{folder}/extensions"
     assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
 
 

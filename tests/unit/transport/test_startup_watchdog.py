@@ -134,7 +134,7 @@ def start(body, abort_s=0.6, release=lambda: None):
 
 def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
     messages, codes = start(fifo.read_bytes, release=lambda: fifo.write_bytes(b""))
-    assert codes == [70]
+    assert codes == [71]
     first, where, ending = messages[-1].splitlines()
     assert first.startswith("no progress for ")
     assert where.startswith("  rank 0 (")
@@ -175,7 +175,7 @@ def run(comm):
     open({str(fifo)!r})
 run_threads(1, run)
 """
-    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 70
+    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 71
 
 
 def test_a_suspended_job_is_not_aborted(monkeypatch):
