@@ -136,8 +136,21 @@ def _section(label: str, key: Schema) -> list[str]:
         if kind.get("additionalProperties"):
             summary += " A custom class can define additional keys."
         blocks += [f"### {_kind_heading(label, kind)}", md.paragraph(summary)]
-        blocks.append(_key_table(kind, names))
+        blocks += _kind_keys(label, kind, names, kinds)
     return blocks
+
+
+def _kind_keys(label: str, kind: Schema, names: list[str], kinds: list[Schema]) -> list[str]:
+    """Render a kind's keys, with a link in place of those that an earlier kind describes."""
+    links = []
+    for earlier in kinds[: kinds.index(kind)]:
+        same = [key for key in names if earlier["properties"].get(key) == kind["properties"][key]]
+        if same:
+            heading = _kind_heading(label, earlier)
+            keys = md.paragraph(", ".join(f"`{key}`" for key in same) + ".")
+            links.append(f"As in [`{heading}`](#{md.anchor(heading)}):\n{keys}")
+            names = [key for key in names if key not in same]
+    return [_key_table(kind, names), *links]
 
 
 def _key_table(section: Schema, names: list[str]) -> str:
