@@ -291,7 +291,8 @@ class TopkSettings(Scoped):
     gives: Literal["update", "gradient"] = "update"
     """The quantity that is sparsified. With "update", each node applies its optimizer (sgd or
     adamw) and gradient clipping before the top-k selection, and the result is subtracted from the
-    parameters. With "gradient", the selected gradient elements are passed to any optimizer.
+    parameters. With "gradient", the selected gradient elements are passed to any optimizer. In a
+    custom training loop, "gradient" is the default and the only choice.
     """
     feedback: bool = True
     """Keep unsent elements in a residual for later steps (error feedback). With algorithm =

@@ -227,7 +227,7 @@ def sharded():
             "sparse=",
         ),
         (None, {"exchange": Delayed()}, "hpctrain.attach"),
-        (None, {"exchange": Topk()}, 'gives = "gradient"'),
+        (None, {"exchange": Topk(gives="update")}, 'gives = "gradient"'),
         (None, {"exchange": PAIRS}, "would drift apart"),
         (None, {"exchange": Dense}, "got the class Dense"),
         (None, {"exchange": "int4"}, r'Dense\(wire_dtype="int4"\)'),

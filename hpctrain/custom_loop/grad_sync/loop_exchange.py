@@ -17,7 +17,7 @@ from torch import nn
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.exchange import Auto, Dense, ExchangeConfig
+from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
@@ -48,6 +48,8 @@ def choose_exchange_config(
             config = config.for_loop(max(names - {"SGD"}, default="SGD"))
         except ValueError as error:
             raise UsageError(str(error)) from None
+    if isinstance(config, Topk) and "gives" not in config.model_fields_set:
+        config = config.model_copy(update={"gives": "gradient"})
     uses_lbfgs = any(isinstance(o, torch.optim.LBFGS) for o in unwrap_optimizers(optimizer))
     if uses_lbfgs and not config.exact:
         raise UsageError(
@@ -57,8 +59,8 @@ def choose_exchange_config(
         )
     if config.gives == "update":
         raise UsageError(
-            'the script\'s optimizer applies the update, but this exchange gives "update"; give it '
-            'gives = "gradient"'
+            'the script\'s optimizer applies the update, but this exchange gives "update"; leave '
+            'gives out, or set gives = "gradient"'
         )
     return config
 
