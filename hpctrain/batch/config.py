@@ -89,14 +89,20 @@ class BatchTable(KindConfig):
         return self.batch_global
 
     @model_validator(mode="after")
-    def _check_micro_batch(self) -> BatchTable:
+    def _check_given_size(self) -> BatchTable:
+        # Without batch_global, a script starts with the batch of its loader, which is unknown here.
+        if "batch_global" in self.model_fields_set:
+            self.check_initial_size()
+        return self
+
+    def check_initial_size(self) -> None:
+        """Raise `ValueError` if the other sizes contradict the initial batch size. Local."""
         if self.micro_batch is not None and self.micro_batch > self.largest:
             key = "batch_max" if self.adaptive else "batch_global"
             raise ValueError(
                 f"micro_batch = {self.micro_batch} is more than {key} = {self.largest}; a rank "
                 "never has so many samples at once"
             )
-        return self
 
     @model_validator(mode="after")
     def _check_measurement_enabled(self) -> BatchTable:
@@ -205,8 +211,9 @@ class AdaptiveTable(BatchTable):
         """Upper bound on the global batch size of any step: `batch_max`. Local."""
         return self.batch_max
 
-    @model_validator(mode="after")
-    def _check_batch_bounds(self) -> AdaptiveTable:
+    def check_initial_size(self) -> None:
+        """Raise `ValueError` if the initial batch size is outside the bounds. Local."""
+        super().check_initial_size()
         if self.batch_max < self.batch_global:
             raise ValueError(
                 f"batch_max = {self.batch_max} is below the start, batch_global = "
@@ -217,7 +224,6 @@ class AdaptiveTable(BatchTable):
                 f"batch_min = {self.batch_min} is above the start, batch_global = "
                 f"{self.batch_global}; lower batch_min or raise batch_global"
             )
-        return self
 
     def within(self, batch: float) -> int:
         """Clamp a batch size to the configured bounds and round it down to an integer. Local."""

@@ -39,7 +39,9 @@ def config(
     from hpctrain.config.loader import load_config
     from hpctrain.config.toml_write import config_to_toml
 
-    loaded = load_config(config, set_ or [])
+    # The built-in demo stays on CPUs, but a file that starts from it should use the GPUs of a job.
+    defaults = [] if config or origin else ["train.device=auto"]
+    loaded = load_config(config, [*defaults, *(set_ or [])])
     if not origin:
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins

@@ -90,7 +90,6 @@ VALUE_SYNONYMS = {
     "hdf5": "arrays",
     "allreduce": "dense",
     "ddp": "dense",
-    "diloco": 'average: DiLoCo is that with outer = {kind = "nesterov", lr = 0.7, momentum = 0.9}',
     **dict.fromkeys(("local_sgd", "local-sgd", "localsgd"), "average: That is local SGD"),
 }
 """Maps a foreign value to hpctrain's and an optional ": note", where spelling would mislead."""

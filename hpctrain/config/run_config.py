@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, Field, ValidationInfo, model_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
 from hpctrain.batch import BatchConfig, Fixed
 from hpctrain.batch.lr_schedule import LrConfig
@@ -18,6 +18,7 @@ from hpctrain.regularise import RegulariserConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
+from hpctrain.sync.config import expand_preset, is_preset
 from hpctrain.sync.rule_order import check_rule_order
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
@@ -95,6 +96,31 @@ class Run(Table):
             case {"train": {"budget": _}, "lr": dict(lr)}:
                 return {**tree, "lr": {"schedule": "wsd"} | lr}
         return tree
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_replicas_to_nodes(cls, tree: Any) -> Any:
+        """Make each node a replica if a [[sync]] preset is used and the exchange has no scope."""
+        match tree:
+            case {"sync": list(rules)} if any(map(is_preset, rules)):
+                exchange = tree.get("exchange", {})
+                if isinstance(exchange, dict) and exchange.get("kind") != "none":
+                    return {**tree, "exchange": {"scope": "node"} | exchange}
+        return tree
+
+    @field_validator("sync")
+    @classmethod
+    def _expand_presets(cls, rules: list[SyncConfig]) -> list[SyncConfig]:
+        return [expand_preset(rule) for rule in rules]
+
+    @model_validator(mode="after")
+    def _check_default_batch_size(self) -> Run:
+        """Check the default of `batch_global`; the section itself checks only a given value."""
+        try:
+            self.batch.check_initial_size()
+        except ValueError as error:
+            raise ValueError(f"[batch] {error}") from None
+        return self
 
     @model_validator(mode="after")
     def _check_section_compatibility(self, info: ValidationInfo) -> Run:

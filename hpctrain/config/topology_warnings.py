@@ -11,7 +11,7 @@ from functools import partial
 
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.exchange import ExchangeConfig, Topk
+from hpctrain.exchange import Dense, ExchangeConfig, Topk
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
@@ -92,6 +92,8 @@ def ineffective_exchange_warnings(
         return
     one_per_node = topology.n_nodes == topology.size
     if max(_count_group_members(ranks, replica_of)) == 1:
+        if exchange == Dense(scope="node"):
+            return  # it only makes each node a replica, and asks for no method
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
         remedy = f"{_MORE_RANKS}, or " * one_per_node
         layout = f"one rank per {'node' if one_per_node else 'replica'}"

@@ -13,6 +13,7 @@ from hpctrain.config_base import Table, TopologyConfig
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange.config import ExchangeSettings
 from hpctrain.sync import RuleTable
+from hpctrain.sync.config import expand_preset
 from hpctrain.sync.rule_order import check_rule_order
 
 RankGroups = str | list[list[int]]
@@ -79,7 +80,7 @@ def check_rules(rules: Any) -> tuple[RuleTable, ...]:
         check_rule_order(listed)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    return listed
+    return tuple(map(expand_preset, listed))
 
 
 def check_groups(groups: Any, scopes: list[str]) -> RankGroups:

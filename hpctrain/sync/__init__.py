@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from hpctrain.sync.config import (
     Average,
+    DiLoCo,
     Downpour,
     Elastic,
     FedAware,
@@ -38,12 +39,14 @@ from hpctrain.sync.config import (
     Leader,
     Qsparse,
     RuleTable,
+    SparseLoCo,
     SyncConfig,
 )
 from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
 
 __all__ = [
     "Average",
+    "DiLoCo",
     "Downpour",
     "Elastic",
     "FedAware",
@@ -53,5 +56,6 @@ __all__ = [
     "Qsparse",
     "RuleTable",
     "SlowMo",
+    "SparseLoCo",
     "SyncConfig",
 ]

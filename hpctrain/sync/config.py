@@ -13,7 +13,7 @@ from pydantic import Field, field_validator, model_validator
 
 from hpctrain.config_base import KindConfig, TaggedConfigUnion
 from hpctrain.errors import ConfigError
-from hpctrain.sync.outer_optimiser import OuterConfig
+from hpctrain.sync.outer_optimiser import Nesterov, OuterConfig
 from hpctrain.sync.sync_schedule import Unit
 
 if TYPE_CHECKING:
@@ -486,8 +486,61 @@ class Qsparse(RuleTable):
         return QsparseLocalSgdRule(self, context)
 
 
+class DiLoCo(Average):
+    """Preset of `Average` with the outer optimizer of DiLoCo: [[sync]] kind = "diloco"."""
+
+    kind: Literal["diloco"] = "diloco"  # type: ignore[assignment]
+    """Average the replicas' parameter changes, and apply them with Nesterov momentum (DiLoCo)."""
+    every: int = Field(default=32, ge=1)
+    outer: OuterConfig | None = Nesterov()
+
+
+class SparseLoCo(Qsparse):
+    """Preset of `Qsparse` with the settings of SparseLoCo: [[sync]] kind = "sparseloco"."""
+
+    kind: Literal["sparseloco"] = "sparseloco"  # type: ignore[assignment]
+    """Exchange the largest 1/64 of each replica's parameter changes every 4 steps (SparseLoCo)."""
+    every: int = Field(default=4, ge=1)
+    density: float = Field(default=1 / 64, gt=0.0, le=1.0)
+    chunk: int | None = Field(default=4096, ge=1)
+    """Select the largest elements within every chunk of this many consecutive parameters."""
+    mean_over: Literal["replicas", "senders"] = "senders"
+    residual_decay: float = Field(default=0.95, gt=0.0, le=1.0)
+    clip_to_median: bool = True
+
+
+_RULE_OF_PRESET: dict[type, type[RuleTable]] = {DiLoCo: Average, SparseLoCo: Qsparse}
+
+
+def is_preset(section: object) -> bool:
+    """Return True if a `[[sync]]` section, as a dictionary or an object, is a preset. Local."""
+    if isinstance(section, dict):
+        return section.get("kind") in ("diloco", "sparseloco")
+    return type(section) in _RULE_OF_PRESET
+
+
+def expand_preset(rule: RuleTable) -> RuleTable:
+    """Return the rule that a preset stands for, and any other rule unchanged. Local, pure.
+
+    Checkpoints and metrics are therefore the same whether or not the keys were spelled out.
+    """
+    if not is_preset(rule):
+        return rule
+    omitted = {"kind", "every"} if rule.schedule else {"kind"}
+    return _RULE_OF_PRESET[type(rule)](**rule.model_dump(exclude=omitted))
+
+
 SyncConfig = Annotated[
-    Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable,
+    Average
+    | Leader
+    | Elastic
+    | Downpour
+    | Gossip
+    | FedAware
+    | Qsparse
+    | DiLoCo
+    | SparseLoCo
+    | RuleTable,
     TaggedConfigUnion("sync"),
 ]
 """Type of one `[[sync]]` configuration section: the union of all rules, selected by `kind`."""

@@ -59,6 +59,13 @@ def stop_all_watchdogs() -> None:
         watchdog.stop_without_waiting()
 
 
+def mark_deliberate_wait() -> None:
+    """Reset the hang timers of the calling thread, which is waiting on purpose. Local."""
+    for watchdog in list(_ACTIVE):
+        if watchdog._main_thread == threading.get_ident():
+            watchdog._progress_at_s = time.monotonic()
+
+
 class Watchdog:
     """Background thread that detects stalled or unresponsive ranks, reports them, and can abort.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -47,9 +48,11 @@ def run(name: str, tmp_path: Path) -> Path:
     return shutil.copytree(RELEASED / name, tmp_path / "run")
 
 
-def resume(run: Path, size: int, per_node: int = 1) -> dict[str, float]:
+def resume(
+    run: Path, size: int, per_node: int = 1, overrides: Sequence[str] = ()
+) -> dict[str, float]:
     """Train to the end, and return the losses by "step 12" and, held out, "eval 13"."""
-    config = load_config(run / "config.toml")
+    config = load_config(run / "config.toml", overrides)
     outcomes = run_threads(
         size,
         lambda comm: run_training(
@@ -94,12 +97,21 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
     assert min(steps) > stopped, "the run started over instead of resuming"
 
 
-@pytest.mark.parametrize("name", V030_EXPECTED["runs"])
-def test_replicas_of_0_3_0_resume_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "overrides"),
+    [
+        *((name, []) for name in V030_EXPECTED["runs"]),
+        ("sparseloco", ['sync=[{kind="sparseloco"}]']),
+        ("diloco", ['sync=[{kind="diloco", every=8}]']),
+    ],
+)
+def test_replicas_of_0_3_0_resume_with_the_losses_of_an_uninterrupted_run(
+    name, overrides, tmp_path
+):
     run = shutil.copytree(V030 / name, tmp_path / "run")
     released = V030_EXPECTED["runs"][name]
     expected = released["losses"]
-    result = resume(run, released["ranks"], per_node=2)
+    result = resume(run, released["ranks"], per_node=2, overrides=overrides)
     same = rounds_alike(V030_EXPECTED)
     assert {key: result[key] for key in expected} == (expected if same else near(expected))
     steps = [line["step"] for line in lines(run) if line["attempt"] == 2]

@@ -38,11 +38,7 @@ METHODS = {
 """The methods to compare, each with the overrides that select it; other settings are kept."""
 ADAMW_METHODS = {
     "int4": ('exchange={kind="dense", wire_dtype="int4"}', "sync=[]"),
-    "sparseloco": (
-        'exchange={kind="dense", scope="node"}',
-        'sync=[{kind="qsparse", every=4, density=0.015625, chunk=4096, mean_over="senders", '
-        "residual_decay=0.95, clip_to_median=true}]",
-    ),
+    "sparseloco": ('exchange={kind="dense", scope="node"}', 'sync=[{kind="sparseloco"}]'),
 }
 """The methods that are also compared if the optimizer is AdamW."""
 _ADAMW_STEPS = {"dense": 1.0, "int4": 1.0, "sparseloco": 1.13}

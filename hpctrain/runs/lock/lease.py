@@ -51,6 +51,8 @@ class FolderLockTimeouts:
     """The time that a batch job waits for a running owner. An interactive launch fails at once."""
     poll_s: float = 0.5
     """The interval at which a waiting job polls the heartbeat."""
+    on_poll: Callable[[], None] = lambda: None
+    """Called at each such poll, so that a watchdog can tell the wait from a hang."""
 
 
 DEFAULT_TIMING = FolderLockTimeouts()
@@ -199,6 +201,7 @@ def acquire_folder_lock(
         # The whole folder was removed meanwhile, or this node's cached view is out of date.
         if poll == round(WARN_AFTER_S / timing.poll_s):
             notify(f"{run}: waiting for an existing lease to become visible on this node")
+        timing.on_poll()
         time.sleep(timing.poll_s)
     invisible = str(_lock_folder_path(run, number))
     raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT), invisible)
@@ -312,6 +315,7 @@ def _wait_for_lock_release(
             notify(f"{run}: {owner} has this run; waiting to see whether it ends or is dead")
             notified = True
         poll_start_s = time.monotonic()
+        timing.on_poll()
         time.sleep(timing.poll_s)
         before, last = last, _read_heartbeat(folder)
         if last != before:

@@ -20,6 +20,7 @@ from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.watchdog import mark_deliberate_wait
 
 
 @dataclass(frozen=True)
@@ -140,7 +141,8 @@ def _select_and_lock_folder(
     """
     # Wait for a running owner only if the user named the folder and allows resuming in it.
     is_explicit = resume != "never" and (out is not None or resume != "auto")
-    timing = DEFAULT_TIMING if is_explicit else replace(DEFAULT_TIMING, wait_s=0.0)
+    wait_s = DEFAULT_TIMING.wait_s if is_explicit else 0.0
+    timing = replace(DEFAULT_TIMING, wait_s=wait_s, on_poll=mark_deliberate_wait)
     busy: list[Path] = []
     while True:
         choice = select_run_folder(name, out, resume, base, busy)

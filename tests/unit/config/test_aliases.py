@@ -111,9 +111,9 @@ def test_the_schema_accepts_the_aliases():
 
 
 @pytest.mark.parametrize(
-    ("kind", "hint"), [("DiLoCo", 'outer = {kind = "nesterov"'), ("local_sgd", "local SGD")]
+    ("kind", "hint"), [("DiLoCo", '"diloco"?'), ("local_sgd", '"average"? That is local SGD')]
 )
 def test_diloco_and_local_sgd_as_sync_kinds_get_a_hint(write, kind, hint):
-    with pytest.raises(ConfigError, match='did you mean "average"') as error:
+    with pytest.raises(ConfigError, match="did you mean") as error:
         load_config(write(f'{COMMON}[[sync]]\nkind = "{kind}"'))
     assert hint in str(error.value)

@@ -11,11 +11,18 @@ import pytest
 
 from hpctrain.errors import UsageError, WriteError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.lock.lease import FolderLockLostError, RunLockedError, acquire_folder_lock
+from hpctrain.runs.lock import lock_owner, open_run
+from hpctrain.runs.lock.lease import (
+    FolderLockLostError,
+    FolderLockTimeouts,
+    RunLockedError,
+    acquire_folder_lock,
+)
 from hpctrain.runs.lock.open_run import LockedRunFolder, open_and_lock_run_folder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
+from hpctrain.transport.watchdog import Watchdog
 from tests.unit.runs.test_run_folder import make_run
 
 Made = TypeVar("Made")
@@ -105,3 +112,20 @@ def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):
 
     with pytest.raises(FolderLockLostError):
         start(tmp_path / "a", inside=lose)
+
+
+def test_the_wait_for_a_lock_to_expire_resets_the_hang_timer(tmp_path, monkeypatch):
+    timing = FolderLockTimeouts(heartbeat_s=3600, valid_s=0.0, expiry_s=0.05, poll_s=0.01)
+    silent = acquire_folder_lock(tmp_path, print, timing=timing)
+    monkeypatch.setattr(lock_owner.socket, "gethostname", lambda: "another-node")
+    monkeypatch.setattr(open_run, "DEFAULT_TIMING", timing)
+
+    def rank_main(comm):
+        watchdog = Watchdog(comm, (), 60, None, print, print, heartbeat_s=3600, startup_phase=str)
+        began_s = time.monotonic()
+        with open_and_lock_run_folder("x", tmp_path, "auto", comm):
+            watchdog.close()
+        return watchdog._progress_at_s > began_s
+
+    assert on_ranks(1, rank_main) == [True]
+    silent.release()
