@@ -44,6 +44,8 @@ class RunSummary:
     """Suggestions for what to try next, one command or sentence each."""
     after_step: int = 0
     """The step after which samples, seconds and bytes are counted, if earlier lines are missing."""
+    best_model: str = ""
+    """The file, step and value of the model that `evaluate.keep_best` has kept, if any."""
 
 
 class ProgressDisplay:
@@ -237,6 +239,8 @@ def _evaluation_summary_rows(results: Mapping[str, float]) -> list[tuple[str, st
 def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     """Return the label and value of each row in the run's final summary table. Local."""
     rows = _evaluation_summary_rows(summary.results)
+    if summary.best_model:
+        rows.append(("best model", summary.best_model))
     duration_s = summary.duration_s
     if summary.steps and duration_s > 0:
         speed = f"{summary.samples / duration_s:,.0f} samples/s, {summary.steps:,} steps"

@@ -9,8 +9,14 @@ from typing import Any
 
 from hpctrain.config_base import Evaluate
 from hpctrain.errors import ConfigError
+from hpctrain.runs.metrics.metrics_file import format_metric
+from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.status_text import read_last_metrics_record
+from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
+
+_KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
+"""The values of `evaluate.keep_best` whose sign cannot be a mistake."""
 
 
 class EarlyStopping:
@@ -31,6 +37,23 @@ class EarlyStopping:
         """The number of evaluations without improvement."""
         self._last_eval_step = -1
         """The step of the last evaluation, which a resumed run may repeat."""
+        self._lowest: tuple[float, float] | None = None
+        """The lowest validation loss so far, and the lowest value of the metric times its sign."""
+        self._contradicts_loss = False
+        """True if an evaluation since the best one had the lowest loss and the worst metric."""
+        self._has_warned = False
+
+    @property
+    def goal(self) -> str:
+        """What makes a model the best, such as "the highest accuracy"; "" if none is kept."""
+        return self._name and f"the {'highest' if self._sign > 0 else 'lowest'} {self._name}"
+
+    def describe_best_model(self) -> str:
+        """Return the best model's file, step and value for the summary; "" without one. Local."""
+        if self.value is None:
+            return ""
+        value = format_metric(self._name, self.value)
+        return f"{BEST_MODEL_FILE}: step {self.step}, with {self.goal} ({value})"
 
     def check_metric_exists(self, names: Collection[str]) -> None:
         """Raise ConfigError unless the metric that selects the best model is in `names`. Local."""
@@ -57,12 +80,52 @@ class EarlyStopping:
             step,
             self._configured_metric,
         )
+        self._compare_with_loss(results["loss"], self._sign * value)
         better = self.value is None or self._sign * value > self._sign * self.value
         if better and math.isfinite(value):
             self.value, self.step, self.evals_since_best = value, step, 0
+            self._contradicts_loss = False
             return True
         self.evals_since_best += 1
         return False
+
+    def _compare_with_loss(self, loss: float, score: float) -> None:
+        """Note whether the metric ranks the model with the lowest loss so far last."""
+        if self.metric in _KNOWN_DIRECTIONS or not math.isfinite(loss + score):
+            return
+        lowest_loss, lowest_score = self._lowest or (loss, score)
+        self._contradicts_loss |= loss < lowest_loss and score < lowest_score
+        self._lowest = min(loss, lowest_loss), min(score, lowest_score)
+
+    def pop_direction_warning(self, *, is_last: bool) -> str:
+        """Return a warning, once, if the sign of `keep_best` seems to be wrong; else "". Local.
+
+        One evaluation without improvement may be noise, so it suffices only if it `is_last`.
+        """
+        is_persistent = is_last or self.evals_since_best > 1
+        if self._has_warned or not (self._contradicts_loss and is_persistent):
+            return ""
+        self._has_warned = True
+        other, sign = ("lower", "-") if self._sign > 0 else ("higher", "")
+        stops = ", and early stopping counts from there" if self._patience else ""
+        return (
+            f'evaluate.keep_best = "{self.metric}" keeps {self.goal}, but {self._name} gets '
+            f"{other} while the validation loss falls. {BEST_MODEL_FILE} is still the model of "
+            f'step {self.step}{stops}. If {other} is better, write keep_best = "{sign}{self._name}"'
+        )
+
+    def state_dict(self) -> dict[str, Counter]:
+        """Return the counters for a checkpoint; the best value is in the metrics file. Local."""
+        counters: dict[str, Counter] = {"keep_best": self.metric}
+        if self._lowest:
+            counters["lowest_loss"], counters["lowest_score"] = self._lowest
+        return counters
+
+    def load_state_dict(self, counters: Mapping[str, Any]) -> None:
+        """Restore the counters of `state_dict`, which earlier releases may lack. Local."""
+        self.metric = counters.get("keep_best", self.metric)
+        if self.metric == self._configured_metric and "lowest_loss" in counters:
+            self._lowest = counters["lowest_loss"], counters["lowest_score"]
 
     @property
     def should_stop(self) -> bool:

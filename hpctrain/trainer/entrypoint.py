@@ -167,7 +167,8 @@ def run_training(
             _export_final_model(ctx)
         hints = _suggest_next_commands(loaded, folder, stop_reason, world)
         results, totals = trainer.evaluator.results, ctx.control_plane.allreduce_totals(ctx.totals)
-        logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints)
+        best = trainer.evaluator.early_stopping.describe_best_model()
+        logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints, best)
         try:
             logger.close()
         except WriteError as error:  # the run has failed, but its checkpoint may be usable

@@ -75,6 +75,8 @@ class Evaluator:
         ctx.logger.log_evaluation(
             ctx.clock, results, eval_s, custom, stopping.best_metric_log_fields()
         )
+        if warning := stopping.pop_direction_warning(is_last=is_last):
+            ctx.logger.warn(ctx.clock, warning)
 
     def schedule_state_dict(self) -> dict[str, Counter]:
         """Return the counters that decide when the next validation is due, for a checkpoint.
@@ -82,7 +84,7 @@ class Evaluator:
         The name of the metric that selects the best model is included. Local.
         """
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
-        return {**fired, "keep_best": self.early_stopping.metric}
+        return {**fired, **self.early_stopping.state_dict()}
 
     def load_schedule_state(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint the counters that decide when the next validation is due.
@@ -93,7 +95,7 @@ class Evaluator:
             int(counters["by_epochs"] or 0), self._ctx.clock.epoch
         )
         self._by_steps.restore_from_checkpoint(int(counters["by_steps"] or 0), self._ctx.clock.step)
-        self.early_stopping.metric = str(counters.get("keep_best", self.early_stopping.metric))
+        self.early_stopping.load_state_dict(counters)
 
 
 def compute_validation_metrics(

@@ -23,11 +23,13 @@ from hpctrain.errors import DataError
 from hpctrain.models.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.file_formats import add_version_header
+from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
 from hpctrain.runs.status import read_status
 from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
 from hpctrain.trainer.cpu_affinity import CpuAffinity
 from hpctrain.trainer.device_setup import describe_device, suggest_gpu_speedups
+from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.launcher_env import detect_launcher_from_env
@@ -139,6 +141,8 @@ def format_startup_summary(
         rules = ", ".join(rule.describe() for rule in run.sync)
         count = ctx.replicas.n_replicas
         lines.append(f"sync      {count} replica{'s' if count > 1 else ''}: {rules}")
+    if goal := EarlyStopping(run.evaluate).goal:
+        lines.append(f"best      keeps {goal} in {BEST_MODEL_FILE}")
     if faster := suggest_gpu_speedups(run.train, ctx.device):
         lines.append(f"speed     unused: {faster}")
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]

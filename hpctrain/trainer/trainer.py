@@ -58,7 +58,9 @@ class Trainer:
                 evaluator.run_validation()
                 if early_stopping.should_stop:
                     text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"
-                    ctx.logger.log_message(ctx.clock, f"early stopping: {text}")
+                    ctx.logger.log_message(
+                        ctx.clock, f"early stopping: {text} on {early_stopping.goal}"
+                    )
                     self._save_final_checkpoint(stopped=False)
                     return None
 

@@ -312,6 +312,7 @@ class RunLogger:
         attempt: SummedStepStats,
         source: BytesSource,
         next_steps: Sequence[str],
+        best_model: str = "",
     ) -> None:
         """Log and print the end-of-training summary: final metrics, total time and bytes sent.
 
@@ -340,6 +341,7 @@ class RunLogger:
             folder=str(self.folder),
             next_steps=next_steps,
             after_step=int(totals["after_step"]),
+            best_model=best_model,
         )
         self._progress.print_summary(summary)
 

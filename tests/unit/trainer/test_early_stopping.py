@@ -14,6 +14,8 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.config_base import Evaluate
+from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -66,6 +68,7 @@ def module(monkeypatch):
         (torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)
     ]
     user_module.endless = lambda outputs, targets: {"endless": float("inf")}
+    user_module.error = lambda *pair: {"error": nn.functional.cross_entropy(*pair).item()}
     monkeypatch.setitem(sys.modules, "users", user_module)
 
 
@@ -194,3 +197,43 @@ def test_metrics_are_names_and_numbers_and_a_mistake_at_the_end_costs_no_step(tm
     outcome, _ = train(tmp_path / "run", 1, 5, "auto", metrics="users:scores")
     assert outcome.complete
     assert {line["attempt"] for line in lines(tmp_path / "run")} == {1}
+
+
+@pytest.mark.parametrize(
+    ("keep_best", "patience", "goal", "step"),
+    [("error", 0, "highest", 5), ("error", 1, "highest", 5), ("-error", 0, "lowest", 20)],
+)
+def test_a_run_says_which_model_it_keeps(keep_best, patience, goal, step, tmp_path, capsys):
+    keys = {"metrics": "users:error", "keep_best": keep_best, "patience": patience}
+    train(tmp_path, 1, 20, tables={"record": {"progress": "plain"}}, **keys)
+    output = "".join(capsys.readouterr())
+    assert f"keeps the {goal} error in best.safetensors" in output
+    assert f"best.safetensors: step {step}, with the {goal} error" in output
+    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "' in n["text"]]
+    assert len(warnings) == (goal == "highest")
+
+
+@pytest.mark.parametrize(
+    ("keep_best", "losses", "values", "warns"),
+    [
+        ("f1", [4, 3, 2, 1], [0.2, 0.9, 0.8, 0.7], False),
+        ("f1", [1, 2, 3, 4], [0.9, 0.8, 0.7, 0.6], False),
+        ("f1", [4, 3, 2, 1], [0.2, 0.1, 0.8, 0.9], False),
+        ("-f1", [4, 3, 2, 1], [0.2, 0.1, 0.8, 0.9], True),
+    ],
+    ids=["plateau", "overfitting", "noisy start", "wrong sign"],
+)
+def test_only_a_metric_that_opposes_the_loss_causes_a_warning(keep_best, losses, values, warns):
+    stopping = EarlyStopping(Evaluate(keep_best=keep_best))
+    text = ""
+    for step, (loss, value) in enumerate(zip(losses, values, strict=True)):
+        stopping.update_best_metric({"loss": loss, "f1": value}, step)
+        text += stopping.pop_direction_warning(is_last=step == 3)
+    assert bool(text) == text.endswith('write keep_best = "f1"') == warns
+
+
+def test_the_wrong_sign_is_noticed_across_a_resume(tmp_path):
+    for steps in (6, 9):
+        train(tmp_path, 1, steps, "auto", metrics="users:error", keep_best="error")
+    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "-error"' in n["text"]]
+    assert warnings[-1]["step"] == 9
