@@ -164,6 +164,8 @@ class StepStatsAllreducer:
         self._in_flight = SummedStepStats()
         """This rank's contribution to the all-reduce in flight, which a checkpoint must keep."""
         self._must_resend = False
+        self.covered_steps: tuple[int, int] | None = None
+        """The first and last step of the newest sums, if these arrive an interval late."""
         self._poller = StopRequestAllreducer(self._world_message, synchronous=False)
 
     @property
@@ -228,16 +230,24 @@ class StepStatsAllreducer:
         self._accumulated = _add_interval_sums(self._accumulated, local)
         if self.asynchronous:
             return self._advance_async_allreduce()
-        sums = self._swap_sums_allreduce(done) if done or step % REDUCE_EVERY_STEPS == 0 else None
+        sums = None
+        if done or step % REDUCE_EVERY_STEPS == 0:
+            sums = self._swap_sums_allreduce(done)
+            first, last = _steps_in_flight_after(step - 1)
+            self.covered_steps = first, step if done else last
         return ReducedStepStats(sums, self._poller.allreduce_if_due(step, maxima, done=done))
 
-    def allreduce_remaining_sums(self) -> SummedStepStats | None:
+    def allreduce_remaining_sums(self, step: int) -> SummedStepStats | None:
         """All-reduce and return the loss and sample counts of steps that are not yet logged.
 
-        It is called when training ends early, and returns None if every step is all-reduced at once
-        anyway. Collective.
+        It is called when training ends early, after `step`, and returns None if every step is
+        all-reduced at once anyway. Collective.
         """
-        return None if self.reduces_every_step else self._swap_sums_allreduce(done=True)
+        if self.reduces_every_step:
+            return None
+        if not self.asynchronous:
+            self.covered_steps = _steps_in_flight_after(step)[0], step
+        return self._swap_sums_allreduce(done=True)
 
     def state(self) -> State:
         """Return this rank's not yet logged loss, accuracy and sample sums, for a checkpoint.
@@ -333,6 +343,12 @@ class StepStatsAllreducer:
         """Return the ranks on which `condition` is true. Collective."""
         self.wait_for_allreduces()
         return self._world_message.gather_ranks_where(condition)
+
+
+def _steps_in_flight_after(step: int) -> tuple[int, int]:
+    """Return the first and last step of the newest interval that is complete after `step`."""
+    last = step // REDUCE_EVERY_STEPS * REDUCE_EVERY_STEPS
+    return max(last - REDUCE_EVERY_STEPS, 0) + 1, last
 
 
 def _add_interval_sums(before: SummedStepStats, after: SummedStepStats) -> SummedStepStats:

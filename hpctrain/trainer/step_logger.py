@@ -44,6 +44,7 @@ class StepLogger:
             ctx.sync_rules.collect_metrics(),
             ctx.regularizers.collect_metrics(),
             ctx.measurement.collect_metrics,
+            ctx.control_plane.covered_steps,
         )
         for warning in self._find_training_warnings(sums, progress.step):
             if warning not in self._logged_warnings:

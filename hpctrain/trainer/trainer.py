@@ -179,10 +179,9 @@ class Trainer:
         self.step_runner.log_pending_step()
         ctx.send_watchdog_heartbeat("checkpoint")
         if not (stopped or ctx.clock.done):  # early stopping
+            sums = ctx.control_plane.allreduce_remaining_sums(ctx.clock.step)
             ctx.logger.log_final_step(
-                ctx.clock,
-                ctx.control_plane.allreduce_remaining_sums(),
-                ctx.measurement.collect_metrics,
+                ctx.clock, sums, ctx.measurement.collect_metrics, ctx.control_plane.covered_steps
             )
         ctx.control_plane.wait_for_allreduces()
         ctx.run_manager.save_final_checkpoint(ctx.clock, self._start_checkpoint, stopped=stopped)

@@ -121,7 +121,7 @@ def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit)
         last = np.searchsorted(steps["step"], at, side="right").clip(1) - 1
         columns |= {name: np.interp(at, steps["step"], steps[name]) for name in _AXIS_COLUMNS}
         columns |= {name: steps[name][last] for name in ("lr", "batch_global")}
-        row_of = np.searchsorted(at, steps["step"])
+        row_of = np.searchsorted(at, np.fmin(steps["step"], steps["loss_to_step"]))
         for name in ("loss", "accuracy"):
             columns[f"training_{name}"] = _mean_per_row(steps[name], row_of, len(at))
     else:

@@ -194,9 +194,9 @@ def _render_charts(
     """Yield the HTML of all charts: losses, custom metrics, speed, traffic and sync metrics."""
     unit, factor = sent
     per_axis = partial(_render_chart_per_x_axis, runs, sent=sent)
-    yield from per_axis("Training loss", "loss", lambda run: run.steps)
+    yield from per_axis("Training loss", "loss", RunHistory.training_curves)
     if not any("accuracy" in run.metrics for run in runs):
-        yield from per_axis("Training accuracy", "accuracy", lambda run: run.steps)
+        yield from per_axis("Training accuracy", "accuracy", RunHistory.training_curves)
     for name in EVAL_METRICS:
         yield from per_axis(f"Validation {name}", name, lambda run: run.evaluations)
     for position, (name, is_held_out) in enumerate(custom):

@@ -22,7 +22,7 @@ STEP_FIELDS = (
     "step", "samples", "epoch", "attempt", "time_s", "loss", "accuracy", "lr", "batch_global",
     "step_s", "compute_s", "exchange_s", "sync_s", "input_s", "bytes_sent_intra",
     "bytes_sent_inter", "density", "samples_per_s", "bs_bound", "bs_low", "bs_high",
-    "batch_suggested",
+    "batch_suggested", "loss_from_step", "loss_to_step",
 )  # fmt: skip
 _FIELDS_OF = itemgetter(*STEP_FIELDS)
 _PACK_ROWS = 10_000

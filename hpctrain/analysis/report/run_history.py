@@ -75,6 +75,19 @@ class RunHistory:
         """The names of the run's validation metrics."""
         return [name for name in self.evaluations if name not in POSITION_COLUMNS]
 
+    def training_curves(self) -> Columns:
+        """Return the training loss and accuracy, with their positions on the `AXES`. Local.
+
+        A mean that replicas reported late is placed in the middle of the steps that it covers.
+        """
+        steps = self.steps
+        middle = (steps["loss_from_step"] + steps["loss_to_step"]) / 2
+        columns = {name: steps[name] for name in ("loss", "accuracy")}
+        for axis in AXES:
+            earlier = np.interp(middle, np.append(0, steps["step"]), np.append(0, steps[axis]))
+            columns[axis] = np.where(np.isfinite(middle), earlier, steps[axis])
+        return columns
+
     def best_metric_value(self, metric: str, *, smallest: bool) -> float:
         """Return a metric's minimum or maximum over the run; NaN if it has no finite value."""
         values = self._metric_series(metric)[1]

@@ -34,9 +34,15 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "loss": (
             "",
             "mean training loss of this step's global batch, before the update. With "
-            "[[sync]], the mean covers the last 16 or more steps, and each replica computes "
+            "several replicas, the mean covers several steps, and each replica computes "
             "the loss with its own parameters",
         ),
+        "loss_from_step": (
+            "steps",
+            "first step that `loss` and `accuracy` cover, in a configured run with several "
+            "synchronous replicas, which report them 16 steps late; otherwise null",
+        ),
+        "loss_to_step": ("steps", "last step of the range that begins at `loss_from_step`"),
         "accuracy": ("", "fraction of this step's global batch that was classified correctly"),
         "lr": ("", "learning rate of this step"),
         "batch_global": ("samples", "global batch size of this step"),

@@ -142,6 +142,7 @@ class RunLogger:
         sync: dict[str, float],
         regulariser: dict[str, float],
         noise: NoiseFn,
+        covered: tuple[int, int] | None = None,
     ) -> None:
         """Report a finished step: log its metrics if due, and update the display and status.json.
 
@@ -157,6 +158,7 @@ class RunLogger:
             sync: The sync rules' metrics.
             regulariser: The regularizers' metrics.
             noise: Returns the gradient noise metrics. Called only if a line is written.
+            covered: The first and last step of the loss in `sums`, unless it is this step's.
         """
         if self._pending_config:
             self._save_config_after_resume(clock)
@@ -172,7 +174,7 @@ class RunLogger:
         if sums is not None:
             self._unlogged_sums = sums
             if self._log_trigger.should_fire(clock.step) or self._n_steps == 0 or clock.done:
-                self._write_step_metrics(clock, noise)
+                self._write_step_metrics(clock, noise, covered)
         self._n_steps += 1
         self._progress.update(clock.step, clock.progress)
         self.update_status(clock)
@@ -182,17 +184,23 @@ class RunLogger:
         self._log_record("step", clock, **fields)
 
     def log_final_step(
-        self, clock: TrainingProgress, sums: SummedStepStats | None, noise: NoiseFn
+        self,
+        clock: TrainingProgress,
+        sums: SummedStepStats | None,
+        noise: NoiseFn,
+        covered: tuple[int, int] | None = None,
     ) -> None:
         """Log the metrics of the last step when the run stops early.
 
-        `sums` holds the statistics not yet passed to `log_step`; `noise` is the same as there.
+        `sums` holds the statistics not yet passed to `log_step`; the rest is the same as there.
         """
         if self._n_steps:
             self._unlogged_sums = sums or self._unlogged_sums
-            self._write_step_metrics(clock, noise)
+            self._write_step_metrics(clock, noise, covered)
 
-    def _write_step_metrics(self, clock: TrainingProgress, noise: NoiseFn) -> None:
+    def _write_step_metrics(
+        self, clock: TrainingProgress, noise: NoiseFn, covered: tuple[int, int] | None
+    ) -> None:
         """Log a training step's loss, accuracy, timings and traffic to metrics.jsonl.
 
         The values come from the newest all-reduced sums. Nothing is written if these are already
@@ -205,6 +213,8 @@ class RunLogger:
                 clock,
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
+                loss_from_step=covered and covered[0],
+                loss_to_step=covered and covered[1],
                 **self._step_fields,
                 **noise(),
                 **self._mean_time_and_bytes(sums),

@@ -82,6 +82,11 @@ class TensorBoardWriter:
             self._disable_after_error(error)
 
     def _write_scalars(self, line: Line) -> None:
+        line = dict(line)
+        first, last = (line.pop(name, None) for name in ("loss_from_step", "loss_to_step"))
+        if first is not None:
+            late = {name: line.pop(name) for name in ("loss", "accuracy")}
+            self._write_scalars({"kind": line["kind"], "step": (first + last) // 2, **late})
         values = [
             self._summary.Value(tag=f"{line['kind']}/{field}", simple_value=value)
             for field, value in line.items()

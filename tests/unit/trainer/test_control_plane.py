@@ -6,6 +6,8 @@ import pytest
 from recorded import lines
 from trained import trained
 
+from hpctrain import read
+from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StepStatsAllreducer
@@ -92,9 +94,26 @@ def test_a_run_that_ends_early_has_a_line_for_its_last_step(rules):
     rows = lines(run.folder)
     assert rows[-1]["step"] == last
     assert rows[-1]["loss"] > 0
+    assert rows[-1]["loss_to_step"] == (last if rules else None)
 
 
 def test_the_bytes_of_the_start_are_of_no_step():
     sent = [line["bytes_sent_inter"] for line in lines(trained(tree(5), [0, 1]).folder)]
     assert sent[0] is None
     assert sent[1:] == [sent[1]] * 4
+
+
+def test_the_loss_of_replicas_is_shown_at_the_steps_that_it_covers():
+    """Averaging after every step is dense training, whose loss is logged step by step."""
+    config = tree(52, lr={"base": 0.05}, evaluate={"every_epochs": 0, "every_steps": 16})
+    dense = [line["loss"] for line in lines(trained(config, [0, 1]).folder)]
+    run = trained(config | APART | {"sync": [{"kind": "average", "every": 1}]}, [0, 1]).folder
+    covered = [(line["loss_from_step"], line["loss_to_step"]) for line in lines(run)]
+    assert covered == [(1, 16), (17, 32), (33, 52)]
+    means = [sum(dense[first - 1 : last]) / (last - first + 1) for first, last in covered]
+    curves = load_run_history(run).training_curves()
+    assert curves["loss"].tolist() == pytest.approx(means, rel=1e-4)
+    assert curves["step"].tolist() == [8.5, 24.5, 42.5]
+    assert curves["samples"].tolist() == [68, 196, 340]
+    exported = {row["step"]: row["training_loss"] for row in read(run)}
+    assert [exported[last] for _, last in covered] == pytest.approx(means, rel=1e-4)
