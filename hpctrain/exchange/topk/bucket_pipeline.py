@@ -56,6 +56,10 @@ class BucketPipeline:
     A bucket's GPU work is also a phase. It is queued for all buckets before the host waits for the
     first, so the host synchronizes once per step for any number of buckets.
 
+    The caller's CUDA stream need not be that of the tasks: under Lightning, DDP's hooks run on a
+    stream of their own. Events order a task after the GPU work queued before its `start`, and the
+    work queued after `finish` after all tasks.
+
     Args:
         threaded: Run the tasks in a background thread; otherwise they all run in `finish`.
         device: The device of the gradients.
@@ -73,6 +77,7 @@ class BucketPipeline:
         self._deferred: list[tuple[int, BucketTask]] = []
         self._queue: queue.SimpleQueue[tuple[int, BucketTask] | bool] = queue.SimpleQueue()
         self._drained = Event()
+        self._drained_on_gpu: torch.cuda.Event | None = None
         self._error: BaseException | None = None
         self._thread: Thread | None = None
         if threaded:
@@ -81,6 +86,7 @@ class BucketPipeline:
 
     def start(self, index: int, task: BucketTask) -> None:
         """Submit a bucket's communication task without waiting for it."""
+        task = self._run_after_event(self._record_event(), task)
         if self._thread and not self.sequential:
             self._queue.put((index, task))
         else:
@@ -99,6 +105,7 @@ class BucketPipeline:
             self._drained.clear()
             if self._error is not None:
                 raise self._error
+            self._wait_for_event(self._drained_on_gpu)
         else:
             for index, task in self._deferred:
                 began = time.perf_counter()
@@ -136,6 +143,7 @@ class BucketPipeline:
                     return
                 if item is True:
                     self._wait_for_all_tasks()
+                    self._drained_on_gpu = self._record_event()
                     self._drained.set()
                 elif item is not None:
                     self._start_task(*item)
@@ -145,6 +153,23 @@ class BucketPipeline:
                 self._error = error
                 self._drained.set()
                 return
+
+    def _record_event(self) -> torch.cuda.Event | None:
+        """Return an event after the work on this thread's CUDA stream; None on a CPU."""
+        if self._device is None or self._device.type != "cuda":
+            return None
+        event = torch.cuda.Event()
+        event.record(torch.cuda.current_stream(self._device))
+        return event
+
+    def _wait_for_event(self, event: torch.cuda.Event | None) -> None:
+        """Make this thread's CUDA stream wait for an event, without blocking the host."""
+        if event is not None:
+            torch.cuda.current_stream(self._device).wait_event(event)
+
+    def _run_after_event(self, event: torch.cuda.Event | None, task: BucketTask) -> BucketTask:
+        self._wait_for_event(event)
+        yield from task
 
     def _start_task(self, index: int, task: BucketTask) -> None:
         self.current = self._active[0].index if self._active else index

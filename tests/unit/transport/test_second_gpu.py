@@ -20,6 +20,10 @@ from hpctrain.transport.threads import run_threads
 SECOND = torch.device("cuda", 1)
 
 
+class Stream(tuple):
+    def wait_event(self, event): ...
+
+
 class Event:
     def record(self, stream=None):
         self.stream = stream or torch.cuda.current_stream()
@@ -30,7 +34,7 @@ def cuda(monkeypatch):
     state = threading.local()
 
     def current_stream(device=None):
-        return "stream of", device or getattr(state, "device", torch.device("cuda", 0))
+        return Stream(("stream of", device or getattr(state, "device", torch.device("cuda", 0))))
 
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: setattr(state, "device", device))
     monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
@@ -139,3 +143,30 @@ def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
     (totals,) = run_threads(1, rank_program)
     assert totals._copied.stream == ("stream of", SECOND)
     assert totals._host.tolist() == [2.0]
+
+
+@pytest.mark.parametrize("threaded", [True, False])
+def test_topk_orders_its_stream_after_the_gradients_and_before_the_update(threaded, monkeypatch):
+    class Work(set):
+        """A stream or an event, as the set of operations that are known to precede it."""
+
+        wait_event = record = set.update
+
+    default = Work()
+    state = threading.local()
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: getattr(state, "stream", default))
+    monkeypatch.setattr(torch.cuda, "Event", Work)
+
+    def task(bucket):
+        stream = torch.cuda.current_stream(SECOND)
+        assert f"gradient {bucket}" in stream
+        yield SimpleNamespace(test=lambda: True)
+        stream.add(f"sum {bucket}")
+
+    pipeline = BucketPipeline(threaded=threaded, device=SECOND)
+    for bucket in range(2):
+        state.stream = Work({f"gradient {bucket}"})
+        pipeline.start(bucket, task(bucket))
+    pipeline.finish()
+    pipeline.close()
+    assert {"sum 0", "sum 1"} <= state.stream
