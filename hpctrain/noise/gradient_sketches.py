@@ -51,6 +51,8 @@ class GradientRandomProjection:
         self._seed = self._pool_seed = seed
         self._signs = self._negated_signs = torch.empty(0)
         self.sums_M: Tensor | None = None
+        self._by_parameter = False
+        """True if the gradient is added parameter by parameter, not as slices of a flat vector."""
 
     def restart(self, seed: int) -> None:
         """Begin an empty sketch with other signs, which it reads from the same pool."""
@@ -59,9 +61,9 @@ class GradientRandomProjection:
     def add_parameter_gradient(self, position: int, grad_N: Tensor) -> None:
         """Add the gradient of the parameter with index `position`, in place of a flat gradient.
 
-        Each parameter has chunks of its own. The signs depend on the kind of device, which must
-        be the same on all ranks.
+        Each parameter has chunks of its own, whose signs are the same on every kind of device.
         """
+        self._by_parameter = True
         start = position * _PARAMETER_STRIDE
         if grad_N.is_cuda:
             self.add_gradient_slice(start, grad_N)
@@ -71,10 +73,9 @@ class GradientRandomProjection:
         values_N, pool = grad_N.numpy(), self._signs.numpy()
         for first in range(0, len(values_N), _CHUNK):
             values = values_N[first : first + _CHUNK]
-            digest = blake2b(f"{self._seed} {start + first}".encode(), digest_size=4).digest()
-            drawn = int.from_bytes(digest, "little") % (2 * _CHUNK)
-            signs = pool[drawn % _CHUNK :][: len(values)]
-            add = np.add if drawn // _CHUNK else np.subtract
+            sign, shift = self._random_sign_and_offset((start + first) // _CHUNK)
+            signs = pool[shift : shift + len(values)]
+            add = np.add if sign > 0 else np.subtract
             full = len(values) // SKETCH_SIZE * SKETCH_SIZE
             if full:
                 rows = (part[:full].reshape(-1, SKETCH_SIZE) for part in (values, signs))
@@ -140,7 +141,11 @@ class GradientRandomProjection:
         They are an overall sign, and the offset at which the chunk reads its elements' signs from a
         shared pool of random signs.
         """
-        drawn = int(self._seeded_randint(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
+        if self._by_parameter:  # these indices exceed the 32 bits that torch keeps of a seed
+            digest = blake2b(f"{self._seed} {chunk * _CHUNK}".encode(), digest_size=4).digest()
+            drawn = int.from_bytes(digest, "little") % (2 * _CHUNK)
+        else:
+            drawn = int(self._seeded_randint(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
         return 2 * (drawn // _CHUNK) - 1, drawn % _CHUNK
 
     @staticmethod

@@ -25,6 +25,7 @@ from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
+from tests.fake_gpu import one_gpu
 
 INPUTS_ND = torch.randn(30, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 TARGETS_N = torch.randn(30, 1, dtype=torch.float64, generator=torch.Generator().manual_seed(2))
@@ -213,3 +214,19 @@ def test_throttle_halves_the_rate_until_the_cost_is_small():
     assert every[0] == 1
     assert every[-1] == 16  # 10 % at every step
     assert throttle.cost_fraction < 0.01
+
+
+@pytest.mark.parametrize("size", [100, 2**17 + 1500])
+def test_parameters_have_their_own_signs_on_a_gpu_as_on_a_cpu(size, monkeypatch):
+    grad_N = torch.randn(size, generator=torch.Generator().manual_seed(0))
+
+    def sketch_on(device):
+        sketch = GradientRandomProjection(3)
+        for position, part_N in enumerate([grad_N, -grad_N]):
+            sketch.add_parameter_gradient(position, part_N.to(device))
+        return sketch.to_numpy()
+
+    with one_gpu(monkeypatch):
+        sketch_M = sketch_on("cuda")
+    np.testing.assert_allclose(sketch_M, sketch_on("cpu"), atol=1e-4)
+    assert sketch_M @ sketch_M == pytest.approx(2 * float(grad_N @ grad_N), rel=0.4)
