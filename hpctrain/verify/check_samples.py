@@ -24,7 +24,19 @@ def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Fin
             finding = _check_shard_coverage(step, epochs, reference)
             if finding := finding or _check_epoch_reshuffled(step, by_trace[0][:index], epochs[0]):
                 return finding
-    return _check_rank_inputs_differ(ranks, number)
+    finding = _check_rank_inputs_differ(ranks, number)
+    stream = next((e for trace in ranks for e in trace.epochs if e.stream_workers), None)
+    if stream is None or finding.level == "fault":
+        return finding
+    return Finding(
+        "samples",
+        "note",
+        f"not compared: {stream.line} ran without its {stream.stream_workers} workers. Each of "
+        "them iterates over its own copy of the IterableDataset, so every sample comes "
+        f"{stream.stream_workers} times unless the data set divides them",
+        "let __iter__ yield only the share of torch.utils.data.get_worker_info(), or use "
+        "num_workers=1",
+    )
 
 
 def _check_shard_coverage(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:

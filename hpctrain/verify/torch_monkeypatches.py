@@ -81,6 +81,7 @@ def _patch_data_loaders(recorder: ScriptRecorder) -> None:
     """Patch `DataLoader` to load in this process and report its length, indices and batches."""
 
     def without_workers(read: Any, loader: Any) -> Any:
+        recorder.on_workers_removed(loader.dataset, loader.num_workers)
         loader.num_workers = 0  # starting workers takes longer than a few batches
         return read(loader)
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import Subset
+from torch.utils.data import IterableDataset, Subset
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.grad_sync.loss_reduction_checks import is_sum_over_batch
@@ -81,8 +81,15 @@ class ScriptRecorder:
         """Hashes of the RNG states at the time when the loop received its batch."""
         self._pending_batch_sizes: list[int] = []
         """The sizes of the batches that no backward pass has followed yet; some loops prefetch."""
+        self._stream_workers: dict[int, tuple[Any, int]] = {}
+        """Each `IterableDataset` that several workers would read, with their number, by its id."""
 
     # Data.
+
+    def on_workers_removed(self, dataset: Any, workers: int) -> None:
+        """Record that a dataset is read in this process, instead of by `workers` processes."""
+        if isinstance(dataset, IterableDataset) and workers > 1:
+            self._stream_workers[id(dataset)] = dataset, workers
 
     def on_loader_len(self, get_length: Callable[[], int]) -> int:
         """Record and return the length of a data loader."""
@@ -123,7 +130,9 @@ class ScriptRecorder:
             line = user_code_location()
             epoch = EpochRecord(line, torch.is_grad_enabled(), len(self.trace.steps))
             if epoch.trains:
-                epoch.dataset_hash = _hash_dataset(torch_compat.iterator_dataset(iterator))
+                dataset = torch_compat.iterator_dataset(iterator)
+                epoch.dataset_hash = _hash_dataset(dataset)
+                _, epoch.stream_workers = self._stream_workers.get(id(dataset), (dataset, 0))
             sampler = torch_compat.index_sampler(iterator)
             epoch.has_set_epoch = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
             same = [e for e in self.trace.epochs if e.line == epoch.line]

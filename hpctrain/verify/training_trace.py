@@ -45,6 +45,8 @@ class EpochRecord:
     """True if a backward pass followed one of the epoch's batches."""
     has_set_epoch: bool = False
     """True if the sampler has a `set_epoch` method."""
+    stream_workers: int = 0
+    """The number of workers that were switched off, if several would read an `IterableDataset`."""
 
     def sample_indices(self) -> list[int]:
         """Return the dataset indices of the entire epoch, in the sampler's order."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from torch.utils.data import ChainDataset, DataLoader
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.data.nested_batch import concat_batches
@@ -19,6 +20,7 @@ from hpctrain.verify.check_samples import check_data_sharding
 from hpctrain.verify.compare_traces import compare_with_single_process
 from hpctrain.verify.mismatch_diagnoses import DIAGNOSES
 from hpctrain.verify.tensor_fingerprint import l2_norm, random_projection
+from hpctrain.verify.trace_recorder import ScriptRecorder
 from hpctrain.verify.training_trace import EpochRecord, StepRecord, TrainingTrace, save_atomic
 
 
@@ -228,3 +230,18 @@ def test_state_that_a_resume_changes_is_reported(cause, where, value):
     for item in again:
         setattr(item.steps[0], where, value)
     assert compare_with_single_process(runs, again)[-1].values.get("cause") == cause
+
+
+@pytest.mark.parametrize(
+    ("dataset", "workers", "level"),
+    [(ChainDataset([]), 3, "note"), (ChainDataset([]), 1, "ok"), ([1.0], 3, "ok")],
+)
+def test_samples_are_not_ok_if_the_workers_of_a_stream_were_switched_off(dataset, workers, level):
+    recorder = ScriptRecorder(2, 2, keep_values=False, end=lambda: None)
+    for remaining in (workers, 0):  # the loader has no workers left in its second pass
+        recorder.on_workers_removed(dataset, remaining)
+    recorder.on_next_batch(iter(DataLoader(dataset)), list)
+    ranks = [trace(0), trace(1)]
+    ranks[0].epochs += recorder.trace.epochs
+    finding = check_data_sharding(ranks, trace(), 0)
+    assert (finding.level, "without its 3 workers" in finding.text) == (level, level == "note")
