@@ -21,6 +21,7 @@ from hpctrain.custom_loop.loader.sampler_state import (
     ResumableSamplerIterator,
     SamplerAttributeState,
 )
+from hpctrain.custom_loop.loader.stream_state_check import warn_of_unsaved_stream_state
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
@@ -130,6 +131,10 @@ class ResumableLoader(PositionTrackingLoader):
         self._attributes.restore_attributes(before)
 
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
+        with warn_of_unsaved_stream_state(self._source, self._warn):
+            yield from self._read_pass(start)
+
+    def _read_pass(self, start: int) -> Iterator[tuple[Any, int]]:
         """Yield one epoch's batches after the first `start`, each with its global sample count.
 
         A resumed epoch first restores the sampler attributes and the RNG state of its beginning, so

@@ -385,3 +385,41 @@ with shield_workers_from_signals():
         [sys.executable, "-c", script], capture_output=True, text=True, check=False, timeout=60
     )
     assert "half of it" in done.stderr
+
+
+class Carrying(IterableDataset):
+    """A stream whose every pass changes its state."""
+
+    def __init__(self, state, advance):
+        self.state = copy.deepcopy(state)
+        self.advance = advance
+
+    def __iter__(self):
+        self.advance(self)
+        return iter(torch.ones(2, 4, dtype=torch.float64))
+
+
+def next_shard(stream):
+    stream.state += 1
+
+
+def test_a_stream_in_persistent_workers_is_named_at_the_first_batch(tmp_path):
+    options = {"num_workers": 1, "persistent_workers": True}
+    run(lambda: DataLoader(Carrying(0, next_shard), **options), tmp_path, stop_at=1)
+    ((category, text),) = read_resume_warnings(tmp_path)
+    assert (category, "Carrying in persistent workers" in text) == ("data", True)
+
+
+@pytest.mark.parametrize(
+    ("state", "advance"),
+    [
+        (0, next_shard),
+        (["a", "b"], lambda stream: stream.state.reverse()),
+        (random.Random(0), lambda stream: stream.state.random()),
+        (np.random.default_rng(0), lambda stream: stream.state.random()),
+    ],
+)
+def test_a_stream_that_carries_state_is_named_in_the_first_job(state, advance, tmp_path):
+    run(lambda: DataLoader(Carrying(state, advance)), tmp_path, stop_at=3)
+    ((_, text),) = read_resume_warnings(tmp_path)
+    assert "Carrying, which changes its attribute state" in text

@@ -1,0 +1,82 @@
+"""Warns of an `IterableDataset` that may carry state from one pass to the next.
+
+A resumed job builds the data set anew and replays only the interrupted pass. Whatever earlier
+passes have left in it, such as a shard counter or an advanced generator, is lost.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import IterableDataset
+
+_COMPARED_ITEMS = 64
+"""The number of a list's leading items that show whether it was reordered."""
+_REMEDY = (
+    "derive each pass from set_epoch(epoch) alone, or give the data set state_dict and "
+    "load_state_dict and use torchdata's StatefulDataLoader"
+)
+
+
+@contextmanager
+def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) -> Iterator[None]:
+    """Watch one pass over a `DataLoader`, and warn if a later one may not resume exactly. Local.
+
+    Persistent workers hide their copies of the data set, so they are reported at once. Other
+    workers discard their copies after each pass. Without workers, the data set's attributes are
+    compared before and after the pass.
+
+    Args:
+        loader: The `DataLoader`.
+        warn: Called with a warning's category and a text about the loader.
+    """
+    stream = loader.dataset
+    is_saved = hasattr(loader, "load_state_dict") and hasattr(stream, "load_state_dict")
+    if is_saved or not isinstance(stream, IterableDataset):
+        yield
+        return
+    subject = f"reads the stream {type(stream).__name__}"
+    if loader.persistent_workers:
+        warn(
+            "data",
+            f"{subject} in persistent workers, whose state is not saved. If a pass depends on "
+            "earlier ones, as with a shard counter, a resumed run gets other samples. Set "
+            f"persistent_workers=False and {_REMEDY}",
+        )
+    before = _summarize_attributes(stream)
+    yield
+    after = _summarize_attributes(stream)
+    if changed := [name for name, value in before.items() if after.get(name) != value]:
+        warn(
+            "data",
+            f"{subject}, which changes its attribute {changed[0]} in a pass. If the next pass "
+            f"depends on that, a resumed run gets other samples. To resume exactly, {_REMEDY}",
+        )
+
+
+def _summarize_attributes(stream: Any) -> dict[str, object]:
+    """Return small, comparable values for a data set's counters, lists and generators, by name."""
+    summary: dict[str, object] = {}
+    for owner in (*reversed(type(stream).__mro__), stream):
+        for name, value in vars(owner).items():
+            if isinstance(value, int | str):
+                summary[name] = value
+            elif isinstance(value, list):
+                summary[name] = [
+                    item if isinstance(item, int | str) else id(item)
+                    for item in value[:_COMPARED_ITEMS]
+                ]
+            elif type(value) is random.Random:
+                summary[name] = value.getstate()
+            elif isinstance(value, np.random.Generator):
+                summary[name] = repr(value.bit_generator.state)
+            elif isinstance(value, np.random.RandomState):
+                summary[name] = repr(value.get_state())
+            elif isinstance(value, torch.Generator):
+                summary[name] = value.get_state().tolist()
+    return summary
