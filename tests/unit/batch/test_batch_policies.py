@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from hpctrain.batch import AdaBatch, BatchConfig, Cosine, DiveBatch, Fixed, Goodput, NormTest
 from hpctrain.errors import ConfigError
@@ -329,8 +329,8 @@ def test_cosine_moves_by_its_factors_at_every_check():
     ],
 )
 def test_invalid_configurations_are_rejected(table, message):
-    with pytest.raises(ValidationError) as caught:
-        TABLES.validate_python(table)
+    with pytest.raises(ValueError) as caught:
+        TABLES.validate_python(table).check_initial_size()
     assert message in str(caught.value)
 
 
