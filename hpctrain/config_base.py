@@ -27,6 +27,8 @@ from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 from hpctrain.errors import ConfigError
 from hpctrain.units import parse_duration_s, parse_node_hour_budget
 
+SECTION_ALIASES = {"optimizer": "optimiser", "regularizer": "regulariser"}
+"""Maps the American spelling of a section's name to the canonical one."""
 IMPORT_PATH_RE = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
 """Regular expression for a `kind` that names user code: "module:function", "module:Class.method".
 """
@@ -238,15 +240,15 @@ class KindConfig(Table):
 _CALL_SIGNATURES = {
     "model": "spec, **args",
     "data": "**args",
-    "optimiser": "groups, lr=..., **args",
-    "optimiser.group.kind": "parameters, lr=..., **args",
+    "optimizer": "groups, lr=..., **args",
+    "optimizer.group.kind": "parameters, lr=..., **args",
     "batch": "table, **args",
     "data.collate": "items",
     "evaluate.metrics": "outputs, targets",
     "lr.schedule": "epoch, epochs",
 }
 """The arguments that hpctrain passes to a user-defined function, for error messages."""
-_CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regulariser")
+_CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regularizer")
 """Sections whose `kind` may name a user-defined class. [batch] may too; it is listed above."""
 
 
@@ -510,6 +512,7 @@ def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str
         A string with the key, the function and its file, for each such function.
     """
     _add_cwd_to_sys_path()
+    tree = {**tree, **{new: tree[old] for new, old in SECTION_ALIASES.items() if old in tree}}
     for key in map(_dotted_kind_key, (*_CALL_SIGNATURES, *_CUSTOM_CLASS_SECTIONS)):
         for kind in _values_at_key_path(tree, key.split(".")):
             if isinstance(kind, str) and re.fullmatch(IMPORT_PATH_RE, kind):

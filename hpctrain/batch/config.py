@@ -157,7 +157,7 @@ class BatchTable(KindConfig):
         if self.needs & {"epoch", "oracle"} and not exact:
             raise ValueError(
                 f'batch.kind = "{kind}" adds up the mean gradients of all ranks, which no rank has '
-                'here: set exchange.kind = "dense", scope = "world" and no optimiser.sharded, or '
+                'here: set exchange.kind = "dense", scope = "world" and no optimizer.sharded, or '
                 'batch.kind = "goodput", "normtest", "cosine", "adabatch" or "fixed"'
             )
         if self.adaptive and own_pace:

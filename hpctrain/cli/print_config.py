@@ -36,8 +36,9 @@ def config(
 
         print_escaped(render_example_config(example) if example else _format_example_list(), end="")
         return
+    from hpctrain.config.aliases import printed_spelling, with_printed_spelling
     from hpctrain.config.loader import load_config
-    from hpctrain.config.toml_write import config_to_toml
+    from hpctrain.config.toml_write import dict_to_toml
 
     # The built-in demo stays on CPUs, but a file that starts from it should use the GPUs of a job.
     defaults = [] if config or origin else ["train.device=auto"]
@@ -45,12 +46,13 @@ def config(
     if not origin:
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
-        print_escaped(config_to_toml(loaded.run, without=() if named else ["name"]), end="")
+        tree = loaded.run.model_dump(exclude_none=True, exclude=None if named else {"name"})
+        print_escaped(dict_to_toml(with_printed_spelling(tree)), end="")
         return
     rows = list(loaded.iter_values_with_sources())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
     for key, value, origin_name in rows:
-        print_escaped(f"{f'{key} = {value}':<{width}}  # {origin_name}")
+        print_escaped(f"{f'{printed_spelling(key)} = {value}':<{width}}  # {origin_name}")
 
 
 def _format_example_list() -> str:

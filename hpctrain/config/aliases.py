@@ -1,19 +1,34 @@
 """Translate alternative spellings and renamed keys of a configuration to their canonical names.
 
 Each layer (a file, its bases, `--set`, a dictionary) is translated before it is merged, so layers
-may use different spellings, and a run's saved config.toml always has the canonical ones.
+may use different spellings, and a run's saved config.toml always has the canonical ones. What
+hpctrain prints for the user has the American spelling.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
+from hpctrain.config_base import SECTION_ALIASES
 from hpctrain.errors import ConfigError
 
-SECTION_ALIASES = {"optimizer": "optimiser", "regularizer": "regulariser"}
-"""Maps the American spelling of a section's name to the canonical one."""
+_PRINTED = {name: alias for alias, name in SECTION_ALIASES.items()} | {"quantise": "quantize"}
 RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
 """Maps a (section, key) of release 0.1.0 to its current key and to its renamed values."""
+
+
+def printed_spelling(dotted: str) -> str:
+    """Return a section, a dotted key or a kind as hpctrain prints it: "optimizer.kind". Local."""
+    first, dot, rest = dotted.partition(".")
+    return _PRINTED.get(first, first) + dot + rest
+
+
+def with_printed_spelling(tree: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a complete configuration, spelled as hpctrain prints it. Local."""
+    printed = {printed_spelling(name): section for name, section in tree.items()}
+    if tree["exchange"]["kind"] == "quantise":
+        printed["exchange"] = tree["exchange"] | {"kind": "quantize"}
+    return printed
 
 
 def split_config_key(dotted: str) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import format_toml_value
 
@@ -28,7 +29,7 @@ class ConfigChange:
     after: str
 
     def __str__(self) -> str:
-        return f"{self.key} {self.before} -> {self.after}"
+        return f"{printed_spelling(self.key)} {self.before} -> {self.after}"
 
 
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:

@@ -12,12 +12,12 @@ from unicodedata import normalize
 
 from pydantic import BaseModel, ValidationError
 
-from hpctrain.config.aliases import SECTION_ALIASES
+from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.key_synonyms import KEY_SYNONYMS, LAUNCHER_KEYS, VALUE_SYNONYMS
 from hpctrain.config.size_limits import MAX_LISTED_MISTAKES, truncate_for_message
 from hpctrain.config.toml_read import find_key_line, read_config_text
 from hpctrain.config.toml_write import format_toml_value
-from hpctrain.config_base import IMPORT_PATH_RE, find_user_config_class
+from hpctrain.config_base import IMPORT_PATH_RE, SECTION_ALIASES, find_user_config_class
 from hpctrain.errors import ConfigError
 
 ConfigTree = dict[str, Any]
@@ -98,7 +98,7 @@ def format_validation_error(
     elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
         set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
     origin = _format_key_source(next(iter(set_by), label), at)
-    dotted = truncate_for_message(".".join(str(part) for part in path))
+    dotted = truncate_for_message(printed_spelling(".".join(map(str, path))))
     value = error["input"]
     message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
@@ -153,6 +153,7 @@ def _respell_as_import_path(name: str) -> str:
 def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
     """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name. Local."""
     value = normalize("NFKC", truncate_for_message(str(value))).strip(" .,;")
+    allowed = [printed_spelling(name) for name in allowed]
     by_casefold = {name.casefold(): name for name in allowed}
     word, spelling = value.casefold(), _respell_as_import_path(value)
     synonym, _, note = VALUE_SYNONYMS.get(word, "").partition(": ")
@@ -209,8 +210,10 @@ def _unknown_key_hint(
     if not (match := suggest_config_key(path, root, tree)):
         return format_did_you_mean(name, sorted(owner.model_fields) if owner else [])
     suggested, note = match
+    is_elsewhere = list(suggested[:-1]) != section
+    suggested = (printed_spelling(str(suggested[0])), *suggested[1:])
     hint = f'"{suggested[-1]}"'
-    if list(suggested[:-1]) != section:
+    if is_elsewhere:
         place = f"in [{suggested[0]}]" if suggested[1:] else "above all tables"
         hint = f'"{".".join(map(str, suggested))}"' if origin == "--set" else f"{hint} {place}"
     return f"; did you mean {hint}?" + (f" It is {note}" if note else "")

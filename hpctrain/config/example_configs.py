@@ -10,6 +10,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from hpctrain.config.aliases import split_config_key
 from hpctrain.config.loader import merge_config_layers
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.errors import ConfigError, UsageError
@@ -65,7 +66,7 @@ def render_example_config(name: str) -> str:
     blocks = []
     for section in sections:
         table: Any = tree
-        for part in filter(None, section.name.split(".")):
+        for part in filter(None, split_config_key(section.name)):
             table = table.get(part) if isinstance(table, dict) else table
         if table is not None:
             lines = [text for key, text in section.keys.items() if section.repeated or key in table]

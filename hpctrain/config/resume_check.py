@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 from unicodedata import is_normalized
 
+from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.diff import ConfigChange, diff_configs
 from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
@@ -112,7 +113,7 @@ def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> 
         UsageError: Settings that affect the result differ; the message names the keys.
     """
     conflicts = [
-        f"{change.key} = {change.before}, not {change.after}"
+        f"{printed_spelling(change.key)} = {change.before}, not {change.after}"
         for change in changed
         if change.key.partition(".")[0] in _RESULT_AFFECTING_SECTIONS
         and not (change.key.startswith(_INFERRED_DATA_KEYS) and change.after == "unset")

@@ -150,7 +150,7 @@ class Run(Table):
             self._check_replica_sync_settings()
         if self.optimiser.sharded and (self.exchange.kind != "dense" or self.sync):
             raise ValueError(
-                "optimiser.sharded = true shards the optimizer over ranks that train one model by "
+                "optimizer.sharded = true shards the optimizer over ranks that train one model by "
                 'dense all-reduce: set exchange.kind = "dense" and drop [[sync]], or drop the key'
             )
         if self.train.average and self.sync:
@@ -161,7 +161,7 @@ class Run(Table):
         if self.train.precision == "tf32" and self.train.device == "cpu":
             raise ValueError('train.precision = "tf32" needs train.device = "cuda" or "auto"')
         if self.lr.kind == "adascale" and self.optimiser.kind != "sgd":
-            problem = 'lr.kind = "adascale" is a rule for optimiser.kind = "sgd"'
+            problem = 'lr.kind = "adascale" is a rule for optimizer.kind = "sgd"'
             raise ValueError(f'{problem}; with "{self.optimiser.kind}" set lr.kind = "sqrt"')
         if self.batch.metric == "optimizer":
             self._check_optimizer_metric()
@@ -239,5 +239,5 @@ class Run(Table):
         if "mix" in modes and not self.optimiser.has_flat_state:
             raise ValueError(
                 'sync.momentum = "mix" cannot mix the state of an optimizer class, or of an '
-                '[[optimiser.group]]; set "keep" or "reset"'
+                '[[optimizer.group]]; set "keep" or "reset"'
             )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from hpctrain.config_base import Table
@@ -28,14 +28,9 @@ def format_toml_key(key: str) -> str:
     return key if bare else format_toml_value(key)
 
 
-def config_to_toml(run: Table, without: Collection[str] = ()) -> str:
-    """Serialize a validated configuration as TOML text that loads back unchanged. Local.
-
-    Args:
-        run: The configuration.
-        without: Top-level keys to leave out.
-    """
-    return dict_to_toml(run.model_dump(mode="python", exclude_none=True, exclude={*without}))
+def config_to_toml(run: Table) -> str:
+    """Serialize a validated configuration as TOML text that loads back unchanged. Local."""
+    return dict_to_toml(run.model_dump(mode="python", exclude_none=True))
 
 
 def dict_to_toml(tree: Mapping[str, Any]) -> str:

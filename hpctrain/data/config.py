@@ -337,7 +337,7 @@ class ImageFolder(OnDisk, Images):
     """
     every_folder: bool = False
     """Treat every folder as a class and include hidden image files, as hpctrain 0.1.0 did. Runs
-    started with 0.1.0 keep this behaviour automatically.
+    started with 0.1.0 keep this behavior automatically.
     """
 
     def with_default_workers(self, processes: int) -> Source:
@@ -509,7 +509,7 @@ class Text(OnDisk):
         return False
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the text as token sequences for language modelling. Collective over the node."""
+        """Load the text as token sequences for language modeling. Collective over the node."""
         from hpctrain.data.sources.text import load_text_dataset
 
         return load_text_dataset(self, node, seed)

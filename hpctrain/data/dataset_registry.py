@@ -89,7 +89,7 @@ DATASETS = {
     data_set.name: data_set
     for data_set in (
         DownloadableDataset("fashion-mnist", "70,000 images of clothes (Zalando)", _FASHION_MNIST),
-        DownloadableDataset("cifar10", "60,000 colour images (A. Krizhevsky)", (_CIFAR_10,)),
+        DownloadableDataset("cifar10", "60,000 color images (A. Krizhevsky)", (_CIFAR_10,)),
         DownloadableDataset(
             "tinyshakespeare", "plays by Shakespeare (A. Karpathy)", (_SHAKESPEARE,)
         ),

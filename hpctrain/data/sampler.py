@@ -285,14 +285,14 @@ class GlobalBatchSampler:
         Raises:
             ConfigError: A rank would; the message says what to change.
         """
-        why = "leaves a rank a single sample, and batch normalisation cannot normalise that"
+        why = "leaves a rank a single sample, and batch normalization cannot normalize that"
         if not self.never_single:
             return
         if self.n_samples == 1:
             raise ConfigError(f"a training set of one sample {why}; add data (data.limit_train)")
         if self._counts_P is not None and 1 in self._counts_P:
             raise ConfigError(
-                f'data.partition {why}: set data.partition = "iid", or choose another normalisation'
+                f'data.partition {why}: set data.partition = "iid", or choose another normalization'
             )
         if batch_global >= self.n_samples:
             return  # fewer ranks share it
@@ -302,7 +302,7 @@ class GlobalBatchSampler:
         if 1 in shares_P:
             raise ConfigError(
                 f"batch.batch_global = {batch_global} on {self._size} rank(s) {why}: set it to "
-                f"{2 * self._size} or more, start fewer ranks, or choose another normalisation"
+                f"{2 * self._size} or more, start fewer ranks, or choose another normalization"
             )
 
     def state(self) -> State:

@@ -94,7 +94,7 @@ class ExchangeSettings(KindConfig):
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Check that this gradient communication method suits the training and optimizer settings.
 
-        Those are the [train] and [optimiser] sections of the configuration. Local.
+        Those are the [train] and [optimizer] sections of the configuration. Local.
 
         Raises:
             ValueError: they are not; the message says what is allowed.
@@ -188,7 +188,7 @@ class Dense(ExchangeTable):
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Check that the all-reduce backend and dtype suit the training and optimizer settings.
 
-        Those are the [train] and [optimiser] sections of the configuration. Local.
+        Those are the [train] and [optimizer] sections of the configuration. Local.
 
         Raises:
             ValueError: they are incompatible; the message says what is allowed.
@@ -205,7 +205,7 @@ class Dense(ExchangeTable):
             )
         if self.dense_backend == "horovod" and optimiser.sharded:
             raise ValueError(
-                "optimiser.sharded = true needs a reduce-scatter, which exchange.dense_backend = "
+                "optimizer.sharded = true needs a reduce-scatter, which exchange.dense_backend = "
                 '"horovod" does not offer; use "auto" or "mpi"'
             )
         if self.dense_backend == "nccl" and train.device == "cpu":
@@ -396,19 +396,19 @@ class TopkSettings(Scoped):
             return
         if not isinstance(optimiser, Sgd | AdamW):
             raise ValueError(
-                f'exchange.gives = "update" needs optimiser.kind = "sgd" or "adamw", whose moments '
+                f'exchange.gives = "update" needs optimizer.kind = "sgd" or "adamw", whose moments '
                 f'can come before selection; got "{optimiser.kind}": set exchange.gives = '
                 '"gradient"'
             )
         if isinstance(optimiser, AdamW) and optimiser.group:
             raise ValueError(
-                'exchange.gives = "update" applies one optimiser to all parameters, and '
-                "[[optimiser.group]] gives some another: drop the groups, or set exchange.gives = "
+                'exchange.gives = "update" applies one optimizer to all parameters, and '
+                "[[optimizer.group]] gives some another: drop the groups, or set exchange.gives = "
                 '"gradient"'
             )
         if optimiser.half_life_batch is not None:
             raise ValueError(
-                'optimiser.half_life_batch does not apply with exchange.gives = "update"'
+                'optimizer.half_life_batch does not apply with exchange.gives = "update"'
                 '; drop it, or set exchange.gives = "gradient"'
             )
 
@@ -473,13 +473,13 @@ class Auto(TopkSettings):
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Check that automatic gradient compression suits the training and optimizer settings.
 
-        It raises ValueError if [train] or [optimiser] is incompatible with it. Local.
+        It raises ValueError if [train] or [optimizer] is incompatible with it. Local.
         """
         if not self._uses_dense_allreduce(optimiser):
             super().require_fit(train, optimiser)
             return
         check_dtype_is_float32(self.kind, train.dtype)
-        self._to_dense_config(f'optimiser.kind = "{optimiser.kind}"')
+        self._to_dense_config(f'optimizer.kind = "{optimiser.kind}"')
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback:
         """Create the object that times top-k against a dense all-reduce for each bucket. Local.

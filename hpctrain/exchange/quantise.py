@@ -56,7 +56,7 @@ class QuantiseExchange(CompressedExchange):
     """
 
     def __init__(self, config: Quantise, flat: FlatModel, comm: Communicator) -> None:
-        self.bucket_names = ["dense parameters", "quantised parameters"]
+        self.bucket_names = ["dense parameters", "quantized parameters"]
         super().__init__(config.kind, flat, comm)
         self._config = config
         is_quantized = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]

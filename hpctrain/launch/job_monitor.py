@@ -94,7 +94,7 @@ def stop_run(run: Path) -> str:
         for job in jobs:
             if try_query_scheduler(*scheduler.cancel_command(job.id, job.cluster)) is not None:
                 cancelled.append(job.id)
-    messages = [f"{run}: its job {id_} waited in the queue and is cancelled" for id_ in cancelled]
+    messages = [f"{run}: its job {id_} waited in the queue and is canceled" for id_ in cancelled]
     status = read_status(run)
     if cancelled and (not status or status.job_id in cancelled):
         return "\n".join(messages)

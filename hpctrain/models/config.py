@@ -217,7 +217,7 @@ class Gpt(ModelTable):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True if GPT suits the dataset: language modelling on token sequences. Local."""
+        """Return True if GPT suits the dataset: language modeling on token sequences. Local."""
         return spec.task == "language"
 
     def build(self, spec: Spec) -> nn.Module:

@@ -129,8 +129,8 @@ def _reject_single_sample(total: Tensor) -> None:
     """Raise `UsageError` if the all-reduced sample count of a batch normalization is 1."""
     if total[0] == 1:
         raise UsageError(
-            "batch normalisation got a single sample over all ranks and has nothing to "
-            "normalise it by: leave out such a last batch (DataLoader(..., drop_last=True))"
+            "batch normalization got a single sample over all ranks and has nothing to "
+            "normalize it by: leave out such a last batch (DataLoader(..., drop_last=True))"
         )
 
 

@@ -189,8 +189,8 @@ def check_no_batch_norm(module: nn.Module) -> None:
     for name, part in module.named_modules():
         if isinstance(part, torch_compat.BatchNormBase):
             raise ConfigError(
-                f'the layer "{name}" ({type(part).__name__}) is batch normalisation: a sample\'s '
+                f'the layer "{name}" ({type(part).__name__}) is batch normalization: a sample\'s '
                 "loss then depends on the others in its batch, and the gradient of one sample is "
-                "not defined. Take a model with group or layer normalisation (resnet20: model.norm "
+                "not defined. Take a model with group or layer normalization (resnet20: model.norm "
                 '= "group"); the estimate from groups of samples during training works with both'
             )

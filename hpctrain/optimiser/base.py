@@ -206,9 +206,9 @@ class Optimiser(ABC):
         counts, missed = stored.pop("counts", None), stored.pop("missed", None)
         if live.keys() != stored.keys():
             raise ConfigError(
-                "the stored optimiser state does not belong to this optimiser and model (it has "
+                "the stored optimizer state does not belong to this optimizer and model (it has "
                 f"{len(stored)} tensors, expected {len(live)}). Resume with the "
-                "[optimiser] and [model] tables the run was started with, or start afresh."
+                "[optimizer] and [model] tables the run was started with, or start afresh."
             )
         for name, placed in live.items():
             placed.tensor.copy_(stored[name].tensor)

@@ -1,4 +1,4 @@
-"""Configuration of the [optimiser] section: one class per `kind`, whose fields are its keys.
+"""Configuration of the [optimizer] section: one class per `kind`, whose fields are its keys.
 
 This module must not import torch, so each `build` imports its implementation lazily.
 """
@@ -30,7 +30,7 @@ def _reject_lr_in_args(args: dict[str, Any]) -> dict[str, Any]:
 
 
 class OptimiserTable(Table):
-    """Base class of the [optimiser] configurations, with the keys that all of them share."""
+    """Base class of the [optimizer] configurations, with the keys that all of them share."""
 
     clip_norm: float | None = Field(default=None, gt=0.0)
     """Gradient clipping: the maximum Euclidean norm of the gradient of all parameters together."""
@@ -54,11 +54,11 @@ class OptimiserTable(Table):
         Raises:
             ValueError: `batch.metric = "optimizer"` cannot work with this section.
         """
-        kinds = [("optimiser.kind", getattr(self, "kind", ""))]
-        kinds += [("optimiser.group.kind", group.kind) for group in getattr(self, "group", ())]
+        kinds = [("optimizer.kind", getattr(self, "kind", ""))]
+        kinds += [("optimizer.group.kind", group.kind) for group in getattr(self, "group", ())]
         for key, kind in kinds:
             if kind not in ("adamw", "muon", "same", *_ADAM_CLASSES):
-                builtin = "adamw" if key == "optimiser.kind" else "muon"
+                builtin = "adamw" if key == "optimizer.kind" else "muon"
                 raise ValueError(
                     'batch.metric = "optimizer" divides gradients by Adam\'s denominator, and none '
                     f'is known of {key} = "{kind}": drop batch.metric, or set {key} = "{builtin}" '
@@ -67,7 +67,7 @@ class OptimiserTable(Table):
         if self.sharded:
             raise ValueError(
                 'batch.metric = "optimizer" needs all second moments on every rank, and '
-                "optimiser.sharded = true leaves each a part: drop one of the two"
+                "optimizer.sharded = true leaves each a part: drop one of the two"
             )
 
     @abstractmethod
@@ -76,7 +76,7 @@ class OptimiserTable(Table):
 
 
 class Sgd(OptimiserTable):
-    """Configuration of stochastic gradient descent: [optimiser] kind = "sgd".
+    """Configuration of stochastic gradient descent: [optimizer] kind = "sgd".
 
         g <- grad + weight_decay * w
         v <- momentum * v + g;   d = g + momentum * v if nesterov else v
@@ -114,7 +114,7 @@ class Sgd(OptimiserTable):
 
 
 class Group(Table):
-    """Base configuration of a parameter group, [[optimiser.group]], selected by name patterns."""
+    """Base configuration of a parameter group, [[optimizer.group]], selected by name patterns."""
 
     match: list[str] = Field(min_length=1)
     """Patterns of parameter names, such as "*.bias". A parameter joins the first matching group."""
@@ -167,16 +167,16 @@ class ClassGroup(Group):
         from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimiser
 
         group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
-        return build_torch_optimiser("optimiser.group.kind", self.kind, self.args, [group], flat)
+        return build_torch_optimiser("optimizer.group.kind", self.kind, self.args, [group], flat)
 
 
 class SameGroup(Group):
     """Configuration of a group that uses the main `torch.optim` class with other arguments."""
 
     kind: Literal["same"] = "same"
-    """Use the optimizer of the [optimiser] section."""
+    """Use the optimizer of the [optimizer] section."""
     args: dict[str, Any] = {}
-    """Keyword arguments that override `optimiser.args` for this group."""
+    """Keyword arguments that override `optimizer.args` for this group."""
 
     _check_args = field_validator("args")(_reject_lr_in_args)
 
@@ -186,7 +186,7 @@ _Beta = Annotated[float, Field(ge=0.0, lt=1.0)]
 
 
 class AdamW(OptimiserTable):
-    """Configuration of Adam with decoupled weight decay: [optimiser] kind = "adamw".
+    """Configuration of Adam with decoupled weight decay: [optimizer] kind = "adamw".
 
         w <- w - lr * weight_decay * w         (parameters of two or more dimensions only)
         m <- b1 * m + (1 - b1) * grad;   v <- b2 * v + (1 - b2) * grad²
@@ -210,13 +210,13 @@ class AdamW(OptimiserTable):
     """The reference batch size for `betas[1]`. At other batch sizes, `betas[1]` is raised to the
     power batch / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
     """
-    group: list[Annotated[MuonGroup | ClassGroup, TaggedConfigUnion("optimiser.group")]] = []
+    group: list[Annotated[MuonGroup | ClassGroup, TaggedConfigUnion("optimizer.group")]] = []
     """Parameter groups that use another optimizer."""
 
     @model_validator(mode="after")
     def _check_no_sharded_groups(self) -> AdamW:
         if self.group and self.sharded:
-            raise ValueError("sharded = true shards one optimizer: drop it, or [[optimiser.group]]")
+            raise ValueError("sharded = true shards one optimizer: drop it, or [[optimizer.group]]")
         return self
 
     @property
@@ -242,7 +242,7 @@ class AdamW(OptimiserTable):
 
 
 class CustomOptimiser(OptimiserTable):
-    """Configuration of any `torch.optim.Optimizer`: [optimiser] kind = "package.module:Class".
+    """Configuration of any `torch.optim.Optimizer`: [optimizer] kind = "package.module:Class".
 
     Every rank creates its own instance as `Class(groups, lr=..., **args)`, which updates the
     parameters one by one. Its per-parameter state is checkpointed.
@@ -252,7 +252,7 @@ class CustomOptimiser(OptimiserTable):
     """The optimizer class: an importable module, a colon, and the class name."""
     args: dict[str, Any] = {}
     """The optimizer's keyword arguments, without the learning rate."""
-    group: list[Annotated[_AnyGroup, TaggedConfigUnion("optimiser.group", default="same")]] = []
+    group: list[Annotated[_AnyGroup, TaggedConfigUnion("optimizer.group", default="same")]] = []
     """Parameter groups with their own arguments or their own optimizer."""
 
     _check_args = field_validator("args")(_reject_lr_in_args)
@@ -282,6 +282,6 @@ class CustomOptimiser(OptimiserTable):
 
 
 OptimiserConfig = Annotated[
-    Sgd | AdamW | CustomOptimiser, TaggedConfigUnion("optimiser", default="sgd")
+    Sgd | AdamW | CustomOptimiser, TaggedConfigUnion("optimizer", default="sgd")
 ]
-"""The [optimiser] section: the union of all configuration classes, selected by `kind`."""
+"""The [optimizer] section: the union of all configuration classes, selected by `kind`."""

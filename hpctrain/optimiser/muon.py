@@ -205,12 +205,12 @@ def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
     Raises:
         ConfigError: some are not; the message names them.
     """
-    flat.refuse_complex("Muon", "Leave it out of `match` in [[optimiser.group]]", positions)
+    flat.refuse_complex("Muon", "Leave it out of `match` in [[optimizer.group]]", positions)
     embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
     params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
     if invalid := [name for name, shape, p in params if len(shape) != 2 or p in embeddings]:
         raise ConfigError(
             f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "
             f"parameter(s): {', '.join(invalid[:3])}{', ...' * (len(invalid) > 3)}. Let `match` of "
-            "[[optimiser.group]] name the matrices only, and another optimiser take the rest"
+            "[[optimizer.group]] name the matrices only, and another optimizer take the rest"
         )

@@ -46,7 +46,7 @@ def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) ->
         params = [flat.parameters[i] for i in rest.values()]
         groups.append({"params": params, "lr_scale": 1.0})
     if groups:
-        main = build_torch_optimiser("optimiser", config.kind, config.args, groups, flat, clip_norm)
+        main = build_torch_optimiser("optimizer", config.kind, config.args, groups, flat, clip_norm)
         if not others:
             return main
         others = {"rest": main} | others
@@ -62,7 +62,7 @@ def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     matches = [name for name in names if any(fnmatchcase(name, p) for p in group.match)]
     if not matches:
         raise ConfigError(
-            f"[[optimiser.group]] match = {group.match} fits none of the parameters that "
+            f"[[optimizer.group]] match = {group.match} fits none of the parameters that "
             f"are left: {', '.join(names[:4])}, ..."
         )
     return matches
@@ -125,9 +125,9 @@ class GroupedOptimiser(Optimiser):
         stored = {name.partition(".")[0] for name in (*state.tensors, *state.counters)}
         if unknown := sorted(stored - self._optimizers.keys()):
             raise ConfigError(
-                f"the stored optimiser state has {unknown[0]}, and this run has "
-                f"{', '.join(self._optimizers)}; resume with the [optimiser] and "
-                "[[optimiser.group]] tables the run was started with"
+                f"the stored optimizer state has {unknown[0]}, and this run has "
+                f"{', '.join(self._optimizers)}; resume with the [optimizer] and "
+                "[[optimizer.group]] tables the run was started with"
             )
         for name, optimizer in self._optimizers.items():
             optimizer.load_state(state.below(name))

@@ -54,11 +54,11 @@ def build_torch_optimiser(
     try:
         optimizer = cls(groups, lr=_PLACEHOLDER_LR, **args)
     except ValueError as error:
-        raise ConfigError(f'"{kind}" in [optimiser]: {error}') from error
+        raise ConfigError(f'"{kind}" in [optimizer]: {error}') from error
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is inspect.Parameter.empty:
         raise ConfigError(
-            f'"{kind}" in [optimiser] computes the loss itself, several times a step; '
+            f'"{kind}" in [optimizer] computes the loss itself, several times a step; '
             "train with it in a custom training loop (hpctrain.attach)"
         )
     return TorchOptimiserWrapper(flat, optimizer, clip_norm)
@@ -106,14 +106,14 @@ class TorchOptimiserWrapper(Optimiser):
             if not self._resumed:
                 raise
             raise ConfigError(
-                f"the stored optimiser state has no {error}, so it is another optimiser's; resume "
-                "with the [optimiser] table the run was started with"
+                f"the stored optimizer state has no {error}, so it is another optimizer's; resume "
+                "with the [optimizer] table the run was started with"
             ) from error
         except RuntimeError as error:
             if "complex" in str(error).lower():
                 self._flat.refuse_complex(
                     f"{type(self._optimizer).__name__} with these arguments",
-                    f"Give it another optimizer in [[optimiser.group]]. The error was: {error}",
+                    f"Give it another optimizer in [[optimizer.group]]. The error was: {error}",
                     [i for i, name in enumerate(self._flat.names) if name in self._named_params],
                 )
             raise
@@ -174,8 +174,8 @@ class TorchOptimiserWrapper(Optimiser):
             key, _, owner = name.partition(".")
             if owner not in params and owner not in shared:
                 raise ConfigError(
-                    f"the stored optimiser state has {name}, which this model does not; resume "
-                    "with the [optimiser] and [model] tables the run was started with"
+                    f"the stored optimizer state has {name}, which this model does not; resume "
+                    "with the [optimizer] and [model] tables the run was started with"
                 )
             if key.endswith(_AS_PAIRS):
                 key = key.removesuffix(_AS_PAIRS)

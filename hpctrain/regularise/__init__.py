@@ -55,11 +55,11 @@ def require_fit(regularisers: Sequence[RegulariserConfig], gives: str) -> None:
     """
     for kind, times in Counter(config.label for config in regularisers).items():
         if times > 1:
-            raise ValueError(f'[[regulariser]] kind = "{kind}" appears {times} times; keep one')
+            raise ValueError(f'[[regularizer]] kind = "{kind}" appears {times} times; keep one')
     for config in regularisers:
         if config.adjusts_gradient and gives == "update":
             raise ValueError(
-                f'[[regulariser]] kind = "{config.kind}" adds to the summed gradient before the '
-                'optimiser\'s step, and an exchange with gives = "update" has made its update by '
+                f'[[regularizer]] kind = "{config.kind}" adds to the summed gradient before the '
+                'optimizer\'s step, and an exchange with gives = "update" has made its update by '
                 'then: set exchange.gives = "gradient", or exchange.kind = "dense"'
             )

@@ -1,4 +1,4 @@
-"""Configuration classes of the `[[regulariser]]` sections: one class per `kind`.
+"""Configuration classes of the `[[regularizer]]` sections: one class per `kind`.
 
 This module does not import torch. Each class imports its implementation in `build`, and the
 implementation's module describes the algorithm.
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class RegulariserTable(KindConfig):
-    """Base class of the `[[regulariser]]` configuration sections."""
+    """Base class of the `[[regularizer]]` configuration sections."""
 
     adjusts_gradient: ClassVar[bool] = True
     """True if the regularizer adds to the all-reduced gradient, so the exchange must produce a
@@ -45,7 +45,7 @@ class RegulariserTable(KindConfig):
 
 
 class Sam(RegulariserTable):
-    """Configuration of sharpness-aware minimization (SAM): [[regulariser]] kind = "sam"."""
+    """Configuration of sharpness-aware minimization (SAM): [[regularizer]] kind = "sam"."""
 
     kind: Literal["sam"] = "sam"
     """Compute the gradient at perturbed parameters (sharpness-aware minimization)."""
@@ -72,7 +72,7 @@ class Sam(RegulariserTable):
 
 
 class Spectral(RegulariserTable):
-    """Configuration of spectral regularization: [[regulariser]] kind = "spectral"."""
+    """Configuration of spectral regularization: [[regularizer]] kind = "spectral"."""
 
     kind: Literal["spectral"] = "spectral"
     """Pull each layer's largest singular value towards one, so that later tasks can still be
@@ -96,7 +96,7 @@ class Spectral(RegulariserTable):
 
 
 class Wasserstein(RegulariserTable):
-    """Configuration of Wasserstein regularization: [[regulariser]] kind = "wasserstein"."""
+    """Configuration of Wasserstein regularization: [[regularizer]] kind = "wasserstein"."""
 
     kind: Literal["wasserstein"] = "wasserstein"
     """Keep each parameter tensor's values close to their initial distribution."""
@@ -114,7 +114,7 @@ class Wasserstein(RegulariserTable):
 
 
 class Noise(RegulariserTable):
-    """Configuration of Gaussian gradient noise: [[regulariser]] kind = "noise"."""
+    """Configuration of Gaussian gradient noise: [[regularizer]] kind = "noise"."""
 
     kind: Literal["noise"] = "noise"
     """Add Gaussian noise to the gradient."""
@@ -141,6 +141,6 @@ class Noise(RegulariserTable):
 
 
 RegulariserConfig = Annotated[
-    Sam | Spectral | Wasserstein | Noise | RegulariserTable, TaggedConfigUnion("regulariser")
+    Sam | Spectral | Wasserstein | Noise | RegulariserTable, TaggedConfigUnion("regularizer")
 ]
-"""Type of one `[[regulariser]]` configuration section: the union of all kinds."""
+"""Type of one `[[regularizer]]` configuration section: the union of all kinds."""

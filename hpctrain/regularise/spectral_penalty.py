@@ -52,7 +52,7 @@ class SpectralPenalty(Regulariser):
     """
 
     def __init__(self, config: Spectral, flat: FlatModel) -> None:
-        flat.refuse_complex("the spectral regularizer", "Remove this [[regulariser]] section")
+        flat.refuse_complex("the spectral regularizer", "Remove this [[regularizer]] section")
         self._config, self._flat = config, flat
         self._u = {
             name: _seeded_unit_vector(index, len(view)).to(flat.params_P)
@@ -110,9 +110,9 @@ class SpectralPenalty(Regulariser):
         """
         if {f"u.{name}" for name in self._u} != state.tensors.keys():
             raise ConfigError(
-                "the checkpoint has no state of the spectral regulariser for this model's "
+                "the checkpoint has no state of the spectral regularizer for this model's "
                 f"{len(self._u)} matrices (it has {len(state.tensors)}). Resume with the "
-                "[[regulariser]] and [model] tables the run was started with"
+                "[[regularizer]] and [model] tables the run was started with"
             )
         for name, u in self._u.items():
             u.copy_(state.tensors[f"u.{name}"].tensor)

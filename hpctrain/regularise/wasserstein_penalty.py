@@ -46,7 +46,7 @@ class WassersteinPenalty(Regulariser):
     """
 
     def __init__(self, config: Wasserstein, flat: FlatModel) -> None:
-        flat.refuse_complex("the wasserstein regularizer", "Remove this [[regulariser]] section")
+        flat.refuse_complex("the wasserstein regularizer", "Remove this [[regularizer]] section")
         self._config, self._flat = config, flat
         self._initial_P = torch.cat([flat.params_P[span].sort().values for span in flat.slices])
         self._last_penalty: Tensor | None = None
@@ -84,7 +84,7 @@ class WassersteinPenalty(Regulariser):
         if tensors.keys() != state.tensors.keys():
             raise ConfigError(
                 "the checkpoint does not have the initial values of this model's parameters that "
-                "the wasserstein regulariser compares with. Resume with the [[regulariser]] and "
+                "the wasserstein regularizer compares with. Resume with the [[regularizer]] and "
                 "[model] tables the run was started with"
             )
         for name, placed in tensors.items():

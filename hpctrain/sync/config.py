@@ -302,7 +302,7 @@ class Elastic(RuleTable):
     """Configuration of elastic averaging SGD (EASGD): [[sync]] kind = "elastic"."""
 
     kind: Literal["elastic"] = "elastic"
-    """Pull the replicas and a centre variable towards each other (EASGD)."""
+    """Pull the replicas and a center variable towards each other (EASGD)."""
     every: int = Field(default=10, ge=1)
     """Number of steps between two synchronization rounds."""
     beta: float = Field(default=0.9, gt=0.0, le=1.0)
@@ -353,7 +353,7 @@ class Gossip(RuleTable):
     """Configuration of decentralized SGD by gossip averaging: [[sync]] kind = "gossip"."""
 
     kind: Literal["gossip"] = "gossip"
-    """Average each replica with its neighbours in a communication graph (decentralized SGD)."""
+    """Average each replica with its neighbors in a communication graph (decentralized SGD)."""
     every: int = Field(default=1, ge=1)
     """Number of steps between two gossip rounds."""
     graph: Graph = "one_peer"

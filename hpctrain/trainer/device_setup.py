@@ -97,7 +97,7 @@ def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) ->
     names = sorted(set(comm.allgather_json(name)))
     if len(names) > 1:
         raise BackendError(
-            f'[[regulariser]] kind = "{kind}" needs the same random numbers on all ranks, and '
+            f'[[regularizer]] kind = "{kind}" needs the same random numbers on all ranks, and '
             f"these GPUs draw different ones: {', '.join(names)}. Ask for GPUs of one model, or "
             'set train.device = "cpu"'
         )

@@ -29,7 +29,7 @@ def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
     return {
         "parameters": state_bytes("model"),
         "gradients": vector_bytes,
-        "optimiser": state_bytes("optimiser"),
+        "optimizer": state_bytes("optimiser"),
         "exchange": state_bytes("exchange"),
         "average": vector_bytes if ctx.config.train.average else 0,
     }
@@ -54,8 +54,8 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
     sizes, peak_bytes, device = memory_by_component(ctx), peak_memory_bytes(ctx.device), ctx.device
     replica_ranks = ranks or ctx.replicas.replica_comm.size
     if ranks and ctx.config.optimiser.sharded:
-        peak_bytes -= sizes["optimiser"] - sizes["optimiser"] // ranks
-        sizes["optimiser"] //= ranks
+        peak_bytes -= sizes["optimizer"] - sizes["optimizer"] // ranks
+        sizes["optimizer"] //= ranks
     rest = max(0, peak_bytes - sum(sizes.values()))
     entries = [*sizes.items(), ("activations, batch, libraries", rest)]
     breakdown = ", ".join(f"{name} {format_bytes(size)}" for name, size in entries if size)
@@ -67,14 +67,14 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
         if peak_bytes > _NEARLY_FULL * capacity:
             savings = "; ".join(suggest_memory_savings(ctx))
             return [*lines, f"          that is nearly all. To use less: {savings}"]
-    saved_bytes = sizes["optimiser"] * (1 - 1 / replica_ranks)
+    saved_bytes = sizes["optimizer"] * (1 - 1 / replica_ranks)
     if (
         ctx.config.has_full_mean_gradient
         and ctx.optimizer.vectors
         and saved_bytes > peak_bytes / 20
     ):
         saving = format_bytes(saved_bytes)
-        lines.append(f"          optimiser.sharded = true would save {saving} on each rank")
+        lines.append(f"          optimizer.sharded = true would save {saving} on each rank")
     return lines
 
 
@@ -87,7 +87,7 @@ def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
     if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
         settings.append('train.precision = "bfloat16"')
     if run.has_full_mean_gradient and ctx.replicas.replica_comm.size > 1 and ctx.optimizer.vectors:
-        settings.append("optimiser.sharded = true")
+        settings.append("optimizer.sharded = true")
     micro_batch = run.batch.micro_for(ctx.comm.size) or -(-run.batch.batch_global // ctx.comm.size)
     if micro_batch > 1:
         settings.append(

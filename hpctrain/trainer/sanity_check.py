@@ -55,12 +55,12 @@ def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
     batch = ctx.config.batch
     if ctx.loader.avoids_batches_of_one and batch.micro_batch == 1:
         raise ConfigError(
-            "batch.micro_batch = 1 takes every sample by itself, and batch normalisation cannot "
-            "normalise that: set it to 3 or more, or choose another normalisation"
+            "batch.micro_batch = 1 takes every sample by itself, and batch normalization cannot "
+            "normalize that: set it to 3 or more, or choose another normalization"
         )
     if ctx.eval_needs_two_samples and len(ctx.data.test) == 1:
         raise ConfigError(
-            "batch normalisation without running statistics cannot be evaluated on a validation "
+            "batch normalization without running statistics cannot be evaluated on a validation "
             "set of one sample: give it more (data.limit_test, data.test_fraction)"
         )
     if ctx.clock.step == 0 or not batch.adaptive:

@@ -177,7 +177,7 @@ class StepRunner(ABC):
             raise NonFinite(
                 f"the loss or a gradient of an update up to step {ctx.clock.step} was inf or NaN "
                 "on some rank, which skipped the update. Lower lr.base, lengthen lr.warmup_epochs "
-                "or set optimiser.clip_norm; --resume auto starts again from the last checkpoint"
+                "or set optimizer.clip_norm; --resume auto starts again from the last checkpoint"
             )
         return control
 
@@ -204,7 +204,7 @@ class StepRunner(ABC):
             problem = f"a gradient of step {step} is inf or NaN (the losses are finite)"
         raise NonFinite(
             f"{problem}; stopped before the update. Lower lr.base, lengthen lr.warmup_epochs, set "
-            "optimiser.clip_norm, or check the data; --resume auto starts again from the last "
+            "optimizer.clip_norm, or check the data; --resume auto starts again from the last "
             "checkpoint"
         )
 

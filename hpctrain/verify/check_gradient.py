@@ -119,7 +119,7 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
             return _report_misscaled_gradient(step, factor, exact)
         return _report_unknown_cause(runs, step, exact)
     if first.has_sync_batch_norm:
-        reason = "batch normalisation over all ranks and random masks at once"
+        reason = "batch normalization over all ranks and random masks at once"
     elif has_all:
         mean = _weighted_mean_gradient(per_rank, _rank_loss_weights(runs, steps))
         return _report_unknown_cause(runs, step, mean)
@@ -159,7 +159,7 @@ def _compare_with_mean_gradient(
             return Finding("gradient", "note", text)
         if runs.ranks[0].has_batch_norm:
             text = (
-                "the mean over all samples, but batch normalisation sees those of each rank alone, "
+                "the mean over all samples, but batch normalization sees those of each rank alone, "
                 "and a checkpoint has the statistics of rank 0's"
             )
             fix = "nn.SyncBatchNorm.convert_sync_batchnorm(model), where ranks have few samples"

@@ -134,7 +134,7 @@ def test_a_waiting_job_is_shown_and_cancelled(pbs: OpenPbs, site: Site) -> None:
     job = submit(pbs, site, site.config(5), "--nodes=3")
     for command in ("status", "logs"):
         assert f"queue: {job} job" in pbs.call("hpctrain", command, "runs/job", cwd=site.folder)
-    assert "is cancelled" in pbs.call("hpctrain", "stop", "runs/job", cwd=site.folder)
+    assert "is canceled" in pbs.call("hpctrain", "stop", "runs/job", cwd=site.folder)
     assert not pbs.call("qselect").strip()
 
 

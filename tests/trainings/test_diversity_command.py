@@ -197,7 +197,7 @@ def test_invalid_arguments_are_rejected(run_folder, tmp_path):
     message(ConfigError, "not this model's", TREE | {"model": {"kind": "logistic"}},
          checkpoint=run_folder)  # fmt: skip
     message(UsageError, "has 150", samples=151)
-    message(ConfigError, "batch normalisation", TREE | {"model": {"kind": f"{__name__}:normed"}})
+    message(ConfigError, "batch normalization", TREE | {"model": {"kind": f"{__name__}:normed"}})
     damaged = tmp_path / "checkpoints" / "step-00000003"
     damaged.mkdir(parents=True)
     message(DataError, "is missing, so the checkpoint is not complete", checkpoint=damaged)

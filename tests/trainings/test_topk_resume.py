@@ -263,7 +263,7 @@ def test_another_kind_of_exchange_is_refused_clearly(first, second, optimiser, t
     start["sync"] = [{"kind": "average"}] if "scope" in first else []
     folder = trained(start, [0, 1]).left_at(2, tmp_path / "run")
     message = refused(start | {"exchange": second, "train": {"steps": 4}}, [0, 1], folder)
-    assert "[exchange]" in message or "[optimiser]" in message
+    assert "[exchange]" in message or "[optimizer]" in message
 
 
 def test_another_order_of_parameters_is_refused_clearly(tmp_path):

@@ -116,7 +116,7 @@ def test_dry_run_takes_one_batch_and_writes_no_file(tmp_path, capsys):
     assert not folder.exists()
     output = capsys.readouterr().out
     assert "one training batch of 50 samples" in output
-    assert re.search(r"at most .* on rank 0: parameters .*, gradients .*, optimiser ", output)
+    assert re.search(r"at most .* on rank 0: parameters .*, gradients .*, optimizer ", output)
 
 
 class FailsInEval(nn.Linear):
@@ -158,7 +158,7 @@ def test_out_of_memory_suggests_how_to_use_less(tmp_path):
     with pytest.raises(RankError) as caught:
         train_threads(tree, 2, tmp_path / "run")
     output = str(caught.value)
-    assert "Tried to allocate 2 GiB. What to do: optimiser.sharded = true; " in output
+    assert "Tried to allocate 2 GiB. What to do: optimizer.sharded = true; " in output
     assert (
         "batch.micro_batch = 12 (the same update by gradient accumulation); train.recompute"
         in output

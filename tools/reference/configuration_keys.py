@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
-from hpctrain.config.aliases import SECTION_ALIASES
 from hpctrain.config.loader import config_json_schema
+from hpctrain.config_base import SECTION_ALIASES
 from reference import markdown as md
 
 Schema = Mapping[str, Any]
@@ -23,8 +23,7 @@ the default column is empty, the key is unset by default. `hpctrain config my.to
 configuration with all defaults filled in.
 
 The spellings `[optimiser]`, `[[regulariser]]` and `"quantise"` are equivalent to `[optimizer]`,
-`[[regularizer]]` and `"quantize"`. hpctrain uses the British spellings when it prints a
-configuration."""
+`[[regularizer]]` and `"quantize"`. A run's saved `config.toml` has the British spellings."""
 
 SECTIONS = {
     "data": ("The training and validation data", "guides/data-and-models"),

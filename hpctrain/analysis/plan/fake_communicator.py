@@ -156,7 +156,7 @@ class FakeCommunicator(base.CommunicatorBase):
         """Skip the usual count of sent bytes, since this communicator logs every call's size."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        raise RuntimeError("a fake communicator lacks other ranks' colours; call split_by()")
+        raise RuntimeError("a fake communicator lacks other ranks' colors; call split_by()")
 
     def split_by(
         self, groups: Sequence[int], order: Sequence[int] | None = None

@@ -287,7 +287,7 @@ class TopkExchange(Exchange):
             if saved != value:
                 raise ConfigError(
                     f"the checkpoint holds no residuals for this exchange: {name} is {saved}, not "
-                    f"{value}. Resume with the [exchange], [optimiser] and [model] tables the run "
+                    f"{value}. Resume with the [exchange], [optimizer] and [model] tables the run "
                     "was started with"
                 )
         self.forget()

@@ -254,7 +254,7 @@ class MpiCommunicator(CommunicatorBase):
     def split(self, color: int | None, key: int = 0) -> MpiCommunicator | None:
         color_key = np.array([-1 if color is None else color, key], np.int64)
         if color is not None and color < 0:
-            raise ValueError(f"split colours are None or at least 0; got {color}")
+            raise ValueError(f"split colors are None or at least 0; got {color}")
         with time_communication(self.ledger):
             gathered = np.empty((self.size, 2), np.int64)
             self._comm.Allgather(color_key, gathered)

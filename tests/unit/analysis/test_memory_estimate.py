@@ -26,9 +26,9 @@ def parts(**overrides):
 def test_parts_are_those_of_the_formula():
     sizes = parts()
     assert sizes["parameters"] == sizes["gradients"] == pytest.approx(PARAMETERS_MB, abs=0.1)
-    assert sizes["optimiser"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
+    assert sizes["optimizer"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
     sharded = parts(optimiser={"kind": "adamw", "sharded": True})
-    assert sharded["optimiser"] == pytest.approx(PARAMETERS_MB / 2, abs=0.1)
+    assert sharded["optimizer"] == pytest.approx(PARAMETERS_MB / 2, abs=0.1)
 
 
 def test_a_replayed_batch_plan_gets_an_estimate_too(tmp_path):

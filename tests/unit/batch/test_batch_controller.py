@@ -71,7 +71,7 @@ def constant_controller(batch: int) -> BatchController:
 
 def test_an_oracle_refuses_batch_normalisation_at_the_start():
     table = DiveBatch(batch_max=256, estimator="oracle")
-    with pytest.raises(ConfigError, match="batch normalisation"):
+    with pytest.raises(ConfigError, match="batch normalization"):
         make_controller(table, flat=FlatModel(nn.BatchNorm1d(2)))
 
 

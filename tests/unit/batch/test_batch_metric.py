@@ -25,11 +25,11 @@ DIVEBATCH = METRIC | {"kind": "divebatch", "batch_max": 256}
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
-        ({"optimiser": {"kind": "sgd"}}, 'optimiser.kind = "sgd": drop batch.metric, or set'),
+        ({"optimiser": {"kind": "sgd"}}, 'optimizer.kind = "sgd": drop batch.metric, or set'),
         ({"optimiser": RMSPROP}, "RMSprop.*or one of torch.optim:Adam,"),
         (
             {"optimiser": {"kind": "adamw", "group": [RMSPROP | {"match": ["*"]}]}},
-            'set optimiser.group.kind = "muon"',
+            'set optimizer.group.kind = "muon"',
         ),
         ({"optimiser": {"kind": "adamw", "sharded": True}}, "sharded = true.*drop one"),
         ({"exchange": {"kind": "topk"}}, 'set exchange.gives = "gradient"'),

@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import (
     config_json_schema,
     load_config,
@@ -117,3 +118,11 @@ def test_diloco_and_local_sgd_as_sync_kinds_get_a_hint(write, kind, hint):
     with pytest.raises(ConfigError, match="did you mean") as error:
         load_config(write(f'{COMMON}[[sync]]\nkind = "{kind}"'))
     assert hint in str(error.value)
+
+
+def test_the_printed_configuration_is_american_and_loads_as_the_same_run(write, capsys):
+    path = write(COMMON + british(AMERICAN))
+    assert run_command_line(["config", str(path)]) == 0
+    printed = capsys.readouterr().out
+    assert sorted(ALIASES.findall(printed)) == ["optimizer", "quantize", "regularizer"]
+    assert load_config(write(printed, "b.toml")).run == load_config(path).run

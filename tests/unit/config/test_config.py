@@ -199,7 +199,7 @@ CASES = [
     ("[batch]\nbatch_global = 0", ["batch.batch_global", "0", "greater than or equal to 1"]),
     ("[exchange]\nkind = 'densee'", ["exchange.kind", '"densee"', "dense"]),
     ("[exchange]\nwire_dtype = 'float17'", ["exchange.wire_dtype", 'did you mean "float16"']),
-    ("[optimiser]\nkind = 'adamm'", ["optimiser", "adamm", "adamw"]),
+    ("[optimiser]\nkind = 'adamm'", ["optimizer", "adamm", "adamw"]),
     ("[checkpoint]\nevery_s = 'soon'", ["checkpoint.every_s", "soon", "30m"]),
     ("[watchdog]\nwarn_s = 60\nabort_s = 10", ["watchdog", "abort_s"]),
 ]
@@ -221,7 +221,7 @@ def test_unknown_key_inside_a_chosen_kind_lists_that_kind(write):
 
 def test_union_tags_do_not_show_in_keys(write):
     path = write(MINIMAL)
-    assert ": [optimiser] nesterov" in error_of(path, "optimiser.nesterov=true")
+    assert ": [optimizer] nesterov" in error_of(path, "optimiser.nesterov=true")
     assert ": [model] " in error_of(path, "model={kind = 'gpt', n_head = 3, d_model = 8}")
     custom = "model={kind = 'a.b:c', args = 3}"
     assert "model.args = 3: must be" in error_of(path, custom)
@@ -240,7 +240,7 @@ def test_a_missing_kind_and_a_scalar_for_a_section_are_reported(write):
         write(MINIMAL.replace('kind = "mlp"', "widths = [3]"))
     )
     of_group = 'optimiser={kind = "adamw", group = [{match = ["*"]}]}'
-    assert "optimiser.group.0.kind is missing (allowed: muon" in error_of(write(MINIMAL), of_group)
+    assert "optimizer.group.0.kind is missing (allowed: muon" in error_of(write(MINIMAL), of_group)
     assert "model = 3: must be a table" in error_of(write(MINIMAL), "model=3")
     assert "train = 3: must be a table" in error_of(write(MINIMAL), "train=3")
 
@@ -304,7 +304,7 @@ BATCH_CASES = [
     ([*GROWING, "batch.delta=1"], ["unknown key batch.delta", "efficiency_floor"]),
     ([*DIVERSE, "exchange.kind=topk"], ["divebatch", 'exchange.kind = "dense"', "goodput"]),
     ([*DIVERSE, *APART], ["divebatch", 'exchange.kind = "dense"']),
-    ([*DIVERSE, "optimiser.sharded=true"], ["divebatch", "no optimiser.sharded"]),
+    ([*DIVERSE, "optimiser.sharded=true"], ["divebatch", "no optimizer.sharded"]),
     ([*DIVERSE, "batch.estimator=oracle", *APART], ["divebatch", 'exchange.kind = "dense"']),
     ([*DIVERSE, "batch.rescale_lr=true", "lr.kind=linear", "lr.reference_batch=64"],
      ["rescale_lr", 'lr.kind = "linear"']),
@@ -317,7 +317,7 @@ BATCH_CASES = [
     (["optimiser={momentum = 0.9, half_life_batch = 64}", "exchange.kind=topk"],
      ["half_life_batch", 'exchange.gives = "gradient"']),
     (['optimiser={kind = "adamw", group = [{kind = "muon", match = ["*"]}]}', "exchange.kind=topk"],
-     ["[[optimiser.group]]", 'exchange.gives = "gradient"']),
+     ["[[optimizer.group]]", 'exchange.gives = "gradient"']),
 ]  # fmt: skip
 
 

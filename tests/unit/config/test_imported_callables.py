@@ -74,5 +74,5 @@ def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):
         "lr": {"schedule": "cosine"},
     }
     names = list(find_external_functions(tree, near))
-    assert names[0].startswith('optimiser.kind = "torch.optim:RMSprop" (/')
-    assert names[1:] == ['optimiser.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']
+    assert names[0].startswith('optimizer.kind = "torch.optim:RMSprop" (/')
+    assert names[1:] == ['optimizer.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']

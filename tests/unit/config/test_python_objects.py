@@ -56,7 +56,7 @@ def test_functions_and_classes_are_written_down_by_name(tmp_path):
     )
     assert run.model.kind == f"{__name__}:net"
     assert import_user_function("model", run.model.kind, None) is net
-    assert import_user_function("optimiser", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
+    assert import_user_function("optimizer", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
     assert run.lr.schedule == run.evaluate.metrics == f"{__name__}:half"
     (tmp_path / "run.toml").write_text(config_to_toml(run))
     assert load_config(tmp_path / "run.toml").run == run

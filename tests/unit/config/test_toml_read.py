@@ -49,8 +49,8 @@ TYPOS = [
     ("batch_global", "batch_size", 8, 'unknown key batch.batch_size; did you mean "batch_global"?'),
     ("base", "lr", 6, 'unknown key lr.lr; did you mean "base"?'),
     ("epochs", "max_epochs", 10, 'did you mean "epochs"?'),
-    ("[train]", "[optim]\n[train]", 9, 'did you mean "optimiser"?'),
-    (LAST, "epochs = 1\nmomentum = 0.9", 11, 'did you mean "momentum" in [optimiser]?'),
+    ("[train]", "[optim]\n[train]", 9, 'did you mean "optimizer"?'),
+    (LAST, "epochs = 1\nmomentum = 0.9", 11, 'did you mean "momentum" in [optimizer]?'),
     (LAST, "epochs = 1\nseed = 3", 11, 'did you mean "seed" above all tables?'),
     (LAST, "epochs = 1\ngpus = 4", 11, "the launcher says how many"),
     # values

@@ -181,7 +181,7 @@ def test_stop_takes_the_job_that_waits_for_the_run_out_of_the_queue(state, run, 
     scheduler(folder, "squeue", SQUEUE)
     scheduler(folder, "scancel", 'echo "$*" >cancelled')
     output = job_monitor.stop_run(Path("runs/fit"))
-    assert output == "runs/fit: its job 78 waited in the queue and is cancelled"
+    assert output == "runs/fit: its job 78 waited in the queue and is canceled"
     assert Path("cancelled").read_text() == "--clusters=wide 78\n"
     assert "--clusters=wide,cm4" in Path("asked").read_text()
 
@@ -220,7 +220,7 @@ def test_stop_cancels_under_pbs_too(run, monkeypatch):
     scheduler(Path(), "qselect", "echo 5.s")
     scheduler(Path(), "qstat", f"echo '{json.dumps({'Jobs': {'5.s': job}})}'")
     scheduler(Path(), "qdel", 'echo "$*" >cancelled')
-    assert "its job 5.s waited in the queue and is cancelled" in job_monitor.stop_run(
+    assert "its job 5.s waited in the queue and is canceled" in job_monitor.stop_run(
         Path("runs/fit")
     )
     assert Path("cancelled").read_text() == "5.s\n"

@@ -95,7 +95,7 @@ def test_the_state_of_another_optimiser_is_refused():
     before, after = build("Adam"), build("RMSprop")
     before.step(0.1)
     after.load_state(before.state())
-    with pytest.raises(ConfigError, match="has no 'square_avg', so it is another optimiser's"):
+    with pytest.raises(ConfigError, match="has no 'square_avg', so it is another optimizer's"):
         after.step(0.1)
 
 
@@ -229,7 +229,7 @@ def test_muon_and_adamw_resume(tmp_path, kind, muon):
     assert train(tmp_path / "parts", 12, **both) == uninterrupted
     assert train(tmp_path / "alone", 12, ranks=1, **both) == pytest.approx(uninterrupted, rel=1e-4)
     for group in ([], [{"kind": "torch.optim:SGD", "match": ["hidden*.weight"]}]):
-        with pytest.raises(RankError, match="stored optimiser state"):
+        with pytest.raises(RankError, match="stored optimizer state"):
             train(tmp_path / "parts", 18, **both | {"group": group})
 
 

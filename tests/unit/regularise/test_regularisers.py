@@ -355,9 +355,9 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
     [
         ([KINDS["noise"], KINDS["noise per step"]], "appears 2 times"),
         ([{"kind": "spectrl"}], 'did you mean "spectral"'),
-        ([{"kind": "spectral", "streng": 1.0}], "unknown key regulariser.0.streng"),
-        ([{"strength": 1.0}], "regulariser.0.kind is missing"),
-        ([{"kind": "noise"}], "regulariser.0.variance is missing"),
+        ([{"kind": "spectral", "streng": 1.0}], "unknown key regularizer.0.streng"),
+        ([{"strength": 1.0}], "regularizer.0.kind is missing"),
+        ([{"kind": "noise"}], "regularizer.0.variance is missing"),
         ([{"kind": "noise", "variance": 0.0}], "greater than 0"),
     ],
 )
