@@ -84,6 +84,11 @@ class StridedRange:
         """Return the range that covers every index in [start, stop)."""
         return StridedRange(start, stop, max(stop - start, 1), max(stop - start, 1))
 
+    def count_below(self, index: int) -> int:
+        """Return how many indices of this range are less than `index`. Local."""
+        blocks, rest = divmod(max(min(index, self.stop) - self.start, 0), self.stride)
+        return blocks * self.block + min(rest, self.block)
+
     def indices(self) -> torch.Tensor:
         """Return the indices of this range as an ascending (N,) int64 tensor. Local."""
         import torch
@@ -113,6 +118,18 @@ class FlatVectorLayout:
     """The vector ranges that the tensor's elements belong to, in order."""
     spare: int = 0
     """The number of trailing ranges that are restored as zeros if groups or ranges change."""
+
+    def locate(self, region: slice) -> list[slice]:
+        """Return the slices of the tensor that hold elements of a slice of the vector. Local."""
+        found = []
+        offset = 0
+        for span in self.spans:
+            start = span.count_below(region.start)
+            stop = span.count_below(region.stop)
+            if start < stop:
+                found.append(slice(offset + start, offset + stop))
+            offset += span.count_below(span.stop)
+        return found
 
 
 @dataclass(frozen=True)

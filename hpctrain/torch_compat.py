@@ -45,6 +45,29 @@ def queue_backward_callback(callback: Callable[[], None]) -> None:
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
+def queue_post_backward_callback(callback: Callable[[], None]) -> None:
+    """Run `callback` once the outermost running backward pass has accumulated all gradients.
+
+    Must be called from an autograd hook.
+    """
+
+    def end() -> None:
+        node = current_autograd_node()
+        if node is None:
+            # Queue again to run last: fully_shard finalizes its gradients in such a callback.
+            queue_backward_callback(callback)
+            return
+        # Only the inner pass of a reentrant activation checkpoint has ended: wait for the outer.
+
+        def requeue(*_: object) -> None:
+            handle.remove()
+            queue_post_backward_callback(callback)
+
+        handle = node.register_hook(requeue)
+
+    queue_backward_callback(end)
+
+
 def backward_root_tensors(frame: FrameType) -> tuple[Tensor, ...] | None:
     """Return the tensors that `backward()` was called on (usually the loss), from a stack frame.
 
@@ -145,9 +168,6 @@ def gpu_uuid_from_nvml(index: int) -> str | None:
 
 # Optimizers
 
-GRAD_SCALER_FILE = "grad_scaler.py"
-"""The file of the frame that is on the stack while `GradScaler.step` calls an optimizer."""
-
 
 def supports_step_hooks(optimizer: object) -> bool:
     """Return True if step hooks can be registered on the optimizer.
@@ -230,6 +250,11 @@ def ddp_option_that_bypasses_hooks(ddp: Any) -> str:
         "skip_all_reduce_unused_params": "skip_all_reduce_unused_params",
     }
     return next((option for option, name in options.items() if getattr(ddp, name, False)), "")
+
+
+def is_before_first_static_pass(ddp: nn.Module) -> bool:
+    """Return True if a DDP has a static graph, and has not run a backward pass yet."""
+    return bool(ddp.static_graph and not ddp._static_graph_delay_allreduce_enqueued)
 
 
 def is_ignored_by_ddp(parameter: Tensor) -> bool:

@@ -65,15 +65,15 @@ def run(script, comm, out, stop_at=None, *, batches=4, epochs=3, request=None):
             for epoch in track.epochs(epochs):
                 script.begin_epoch(epoch)
                 for (inputs,) in loader:
-                    script.batch(inputs, tracking.step)
-                    if tracking.step == stop_at and request:
+                    script.batch(inputs, tracking.position.step)
+                    if tracking.position.step == stop_at and request:
                         request(tracking._run_manager.stop)
-                    elif tracking.step == stop_at:
+                    elif tracking.position.step == stop_at:
                         tracking._run_manager.stop._stop_file_seen = True  # looked for every 2 s
     except SystemExit as stop:
         if stop.code != EXIT_STOPPED:
             raise
-        return tracking.step
+        return tracking.position.step
     return script.result()
 
 

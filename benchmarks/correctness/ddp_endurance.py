@@ -79,7 +79,7 @@ def train_case(methods: dict[str, Any], steps: int, out: Path) -> dict[str, Any]
     ddp_buckets: list[int] = []
     began = time.perf_counter()
     with hpctrain.track(model, optimizer, out=out, abort_s=120, **methods, **objects) as track:
-        reducer = track.model._reducer  # type: ignore[union-attr] # it is a DdpModel
+        reducer = track.model._reducer
         reduce_bucket = reducer.reduce_bucket
 
         def count_bucket(bucket: Any) -> Any:

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world, get_training_services
 from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.custom_loop.model_registration import (
-    CheckpointedModel,
     find_ddp_wrapper,
     find_grad_scaler,
 )
-from hpctrain.custom_loop.track import get_or_create_loop_handle
+from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.models.state_serialization import deserialize
 from hpctrain.state import CONTENT, State
@@ -49,6 +50,17 @@ def deserialize_state_dict(part: State) -> dict[str, Any]:
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
     state: dict[str, Any] = deserialize(str(part.counters[CONTENT]), tensors)
     return state
+
+
+def replace_method(
+    patches: ExitStack, owner: object, name: str, method: Callable[..., Any]
+) -> None:
+    """Replace a method of one of a framework's objects until `patches` is closed. Local."""
+    if name in vars(owner):
+        patches.callback(setattr, owner, name, vars(owner)[name])
+    else:
+        patches.callback(vars(owner).pop, name, None)
+    setattr(owner, name, method)
 
 
 def check_method_arguments(
@@ -93,20 +105,20 @@ class FrameworkCheckpointer:
         comm: Communicator | None,
         is_accumulating: Callable[[], bool],
         methods: DdpMethods | None,
-        scaler: Any,
+        scaler: GradScaler | None,
         **objects: Any,
     ) -> None:
-        self._handle = get_or_create_loop_handle(
+        with open_loop_handle(
             wrapper if methods else model,
             optimizer,
             comm,
             is_accumulating,
             methods,
             find_grad_scaler([scaler]),
-        )
-        self._handle.track(**objects)
-        if isinstance(self._handle.model, CheckpointedModel):
-            self._handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
+        ) as handle:
+            handle.track(**objects)
+        self._handle = handle
+        handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
         manager = get_training_services(communicator_or_world(comm)).resume_manager
         assert manager is not None
         self._manager = manager
@@ -120,7 +132,7 @@ class FrameworkCheckpointer:
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Add metric values to the next row of the metrics file. Local."""
-        self._manager.metrics.add_values(values, samples=1.0)
+        self._manager.reporter.metrics.add_values(values, samples=1.0)
 
     def record_training_loss(self, loss: Any) -> None:
         """Check this rank's loss of a batch for a spike, and keep it for leaders. Local."""
@@ -135,7 +147,7 @@ class FrameworkCheckpointer:
 
         The callback recreates them when it resumes from a checkpoint.
         """
-        self._manager._setup.pruning_suffix = "_orig"
+        self._manager.checkpoints.setup.pruning_suffix = "_orig"
 
     def reload_checkpoint_now(self) -> None:
         """Load the resumed checkpoint again now, instead of just before the first batch.
@@ -144,6 +156,10 @@ class FrameworkCheckpointer:
         hooks have changed since the first. Collective.
         """
         self._manager.on_batch_boundary()
+
+    def call_on_close(self, undo: Callable[[], object]) -> None:
+        """Call a function when the run closes, to remove a patch of the framework. Local."""
+        self._handle.model.cleanup.callback(undo)
 
     def mark_run_complete(self) -> None:
         """Mark the run as complete, so that a relaunch has nothing left to train. Collective."""

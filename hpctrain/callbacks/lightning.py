@@ -10,12 +10,17 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Literal
 
 from torch import Tensor
 
-from hpctrain.callbacks.framework_base import FrameworkCheckpointer, check_method_arguments
+from hpctrain.callbacks.framework_base import (
+    FrameworkCheckpointer,
+    check_method_arguments,
+    replace_method,
+)
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import COMPONENT_NAME, LightningTrainerState
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world
@@ -93,6 +98,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._tracker: FrameworkCheckpointer | None = None
         self._logged: dict[str, Tensor] = {}
         self._is_resumed = False
+        self._patches = ExitStack()
+        """Removes the patches of the trainer that `fit` has not reached."""
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Lock the output directory when `fit` starts, and prepare to resume from it. Collective.
@@ -126,9 +133,11 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             trainer.should_stop = False
 
         connector = trainer._checkpoint_connector
-        _run_after_next_call(connector, "_restore_modules_and_callbacks", call_load_hooks)
-        _run_after_next_call(trainer.strategy, "setup", save_schedulers)
-        _run_after_next_call(connector, "restore_training_state", keep_training)
+        _run_after_next_call(
+            self._patches, connector, "_restore_modules_and_callbacks", call_load_hooks
+        )
+        _run_after_next_call(self._patches, trainer.strategy, "setup", save_schedulers)
+        _run_after_next_call(self._patches, connector, "restore_training_state", keep_training)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Start checkpointing; when resuming, restore the model, optimizers and data loaders.
@@ -137,7 +146,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """
         if self._lock is None or self._state is None:
             return
-        lock, self._lock, state = self._lock, None, self._state
+        lock = self._lock
+        state = self._state
         fetcher = trainer.fit_loop._data_fetcher
         loaders = fetcher.combined_loader.flattened
         optimizer, *others = self._optimizers = list(trainer.optimizers)
@@ -160,6 +170,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             **objects,
             **self._options,
         )
+        self._lock = None
         tracker.allow_pruned_parameters()
         for hook_state in ddp_state.comm_hook_states(trainer.strategy.model):
             tracker.warn(
@@ -174,8 +185,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._is_resumed = state.saved is not None
         if self._is_resumed:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        start_fetcher = partial(_start_data_fetcher, trainer, state, tracker)
-        _run_after_next_call(trainer.strategy, "on_train_start", start_fetcher)
+        start_fetcher = partial(_start_data_fetcher, trainer, state, tracker, self._patches)
+        _run_after_next_call(self._patches, trainer.strategy, "on_train_start", start_fetcher)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Log the metrics that Lightning computed at the end of the previous epoch. Local."""
@@ -234,8 +245,9 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Release the lock on the output directory if `fit` ends before training starts. Local."""
+        self._patches.close()
         if self._lock:
-            self._lock.exit_stack.close()
+            self._lock.release_unused()
             self._lock = None
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
@@ -266,7 +278,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
 
 def _start_data_fetcher(
-    trainer: Any, state: LightningTrainerState, tracker: FrameworkCheckpointer
+    trainer: Any, state: LightningTrainerState, tracker: FrameworkCheckpointer, patches: ExitStack
 ) -> None:
     """Create Lightning's iterator over the training data, at the checkpoint's position if any.
 
@@ -279,7 +291,7 @@ def _start_data_fetcher(
             _patch_for_resume(callback, trainer, repeats_epoch_start=state.resumes_mid_epoch)
     if state.resumes_mid_epoch:
         # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
-        _run_after_next_call(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
+        _run_after_next_call(patches, trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
         tracker.reload_checkpoint_now()  # the next on_train_epoch_start is new: do not undo it
@@ -296,22 +308,23 @@ def _patch_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool)
         callback._accumulate_grad_batches = trainer.accumulate_grad_batches
 
 
-def _run_after_next_call(owner: Any, method: str, action: Callable[[], object]) -> None:
+def _run_after_next_call(
+    patches: ExitStack, owner: Any, method: str, action: Callable[[], object]
+) -> None:
     """Patch `owner.method` so that `action` runs once, right after its next call. Local.
 
-    This reaches points in Lightning's control flow for which there is no callback hook.
+    This reaches points in Lightning's control flow for which there is no callback hook. Closing
+    `patches` removes the patch if the method has not been called.
     """
-    original, patched = getattr(owner, method), method in vars(owner)
+    original = getattr(owner, method)
+    undo = patches.enter_context(ExitStack())
 
     def call_once(*args: Any, **kwargs: Any) -> None:
-        if patched:
-            setattr(owner, method, original)
-        else:
-            delattr(owner, method)
+        undo.close()
         original(*args, **kwargs)
         action()
 
-    setattr(owner, method, call_once)
+    replace_method(undo, owner, method, call_once)
 
 
 def _get_lr_schedulers(trainer: Any) -> list[Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial, wraps
 from pathlib import Path
@@ -21,6 +22,7 @@ from hpctrain.callbacks.framework_base import (
     FrameworkCheckpointer,
     check_method_arguments,
     import_framework,
+    replace_method,
 )
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world
@@ -110,8 +112,8 @@ def track(
     options |= {"ignore_warnings": ignore_warnings, "diversity": diversity}
     callback = _ResumeCallback(trainer, comm, methods, options)
     trainer.add_callback(callback)
-    trainer.training_step = callback.watch_losses(trainer.training_step)
-    trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
+    callback.patch("training_step", callback.watch_losses(trainer.training_step))
+    callback.patch("get_resumed_dataloader", lambda loader, batches: loader)  # it resumes itself
     if lock.run.checkpoint is None:
         return None
     stored = restore.load_checkpoint_scalars(lock.run.checkpoint.path)["trainer"]
@@ -120,7 +122,7 @@ def track(
     state = _transformers.TrainerState(**deserialize(text, placeholders)["state"])
     state.save_to_json(str(Path(callback.resume_dir.name, _TRAINER_STATE_FILE)))
     callback.resume_step = state.global_step
-    trainer._load_from_checkpoint = lambda *_: None  # on_train_begin restores the model
+    callback.patch("_load_from_checkpoint", lambda *_: None)  # on_train_begin restores the model
     return callback.resume_dir.name
 
 
@@ -169,12 +171,33 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
         self._attributes: AttributeCheckpointer | None = None
+        self._patches = ExitStack()
+
+    def patch(self, name: str, method: Callable[..., Any]) -> None:
+        """Replace a method of the Trainer until the run closes. Local."""
+        replace_method(self._patches, self._trainer, name, method)
+
+    def _leave_trainer(self) -> None:
+        """Remove this callback and its patches from the Trainer. Local."""
+        self._patches.close()
+        handler = self._trainer.callback_handler
+        # A new list, because the Trainer may be iterating over the present one.
+        handler.callbacks = [callback for callback in handler.callbacks if callback is not self]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start checkpointing, and restore the checkpoint if resuming. Collective.
 
         This waits until training begins because the optimizer does not exist before.
         """
+        try:
+            self._begin_run(args, state, control, kwargs)
+        except BaseException:
+            if self._tracker is None:
+                self._options["out"].release_unused()
+                self._leave_trainer()
+            raise
+
+    def _begin_run(self, args: Any, state: Any, control: Any, kwargs: dict[str, Any]) -> None:
         self.resume_dir.cleanup()
         if state.global_step != self.resume_step:
             raise UsageError(
@@ -195,6 +218,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             trainer=self,
             **self._options,
         )
+        self._tracker.call_on_close(self._leave_trainer)
         self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
         if self._ended:
@@ -205,7 +229,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             tracked.is_finished = True
         elif self.resume_step and not _transformers.trainer_utils.has_length(loader):
             run_epoch = self._trainer._run_epoch
-            self._trainer._run_epoch = partial(_resume_iterable_dataset_epoch, run_epoch, tracked)
+            self.patch("_run_epoch", partial(_resume_iterable_dataset_epoch, run_epoch, tracked))
 
     def _snapshot_attrs(self, model: Any, tracker: FrameworkCheckpointer) -> AttributeCheckpointer:
         attributes = AttributeCheckpointer(model, tracker.warn)
@@ -254,7 +278,6 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         assert self._tracker is not None
         self._stopped_early = state.global_step < state.max_steps
         self._ended = True
-        vars(self._trainer).pop("_run_epoch", None)
         self._tracker.mark_run_complete()
         self._tracker = None
 

@@ -50,6 +50,7 @@ class LowRankFactors:
         p_N, q_sum_N: The buffers that the caller all-reduces in place.
         q_N: All Q factors that the next step starts from. They are initialized with normal random
             numbers from a fixed seed, so they are identical on all ranks.
+        q_slices: The slice of each matrix in `q_N`.
     """
 
     def __init__(self, grads: Sequence[Tensor], ks: Sequence[int], p_N: Tensor) -> None:
@@ -61,10 +62,12 @@ class LowRankFactors:
         self.q_sum_N = p_N.new_zeros(n_q)
         self._q_local_N = p_N.new_zeros(n_q)
         self._matrices: list[_PowerSgdMatrixViews] = []
+        self.q_slices: list[slice] = []
         at, at_p, at_q = 0, 0, 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
             q_range = slice(at_q, at_q + columns * k)
+            self.q_slices.append(q_range)
             residual = self.residual_N[at : at + grad.numel()].view(rows, columns)
             p = p_N[at_p : at_p + rows * k].view(rows, k)
             qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_local_N, self.q_sum_N))

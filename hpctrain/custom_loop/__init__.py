@@ -13,13 +13,14 @@ returns a `LoopHandle` (`base_loop_handle.py`) for collectives, metrics and the 
   exchange, rules and an adaptive batch size. The handles of `attach` and `reconcile` have a `track`
   too.
 
-Five subpackages implement them:
+Six subpackages implement them:
 
 - `batch_size`: the measurement of gradient diversity, and the adaptive batch size.
 - `ddp`: the communication hook and the replicas behind `track(..., exchange=, sync=)`.
 - `grad_sync`: the autograd hooks and the gradient reducer behind `attach`.
 - `loader`: `DataLoader` wrappers that split batches across ranks and resume inside an epoch.
 - `resume`: checkpointing, stopping, restoring and metrics logging behind `track`.
+- `updates`: the hooks on the optimizers, whose events all the others subscribe to.
 
 In docstrings, "Collective" means that all ranks must make the call, in the same order. "Local"
 means that the call does not communicate.

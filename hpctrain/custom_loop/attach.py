@@ -9,10 +9,12 @@ process.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import DataLoader
 
 from hpctrain.custom_loop.base_loop_handle import (
@@ -22,12 +24,14 @@ from hpctrain.custom_loop.base_loop_handle import (
 )
 from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
-from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.grad_sync.loop_exchange import choose_exchange_config
 from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
-from hpctrain.custom_loop.multi_optimizer import as_single_optimizer, unwrap_optimizers
+from hpctrain.custom_loop.loop_exchange import choose_exchange_config
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.multi_optimizer import as_single_optimizer
 from hpctrain.custom_loop.rng import SameRngInOptimizerStep
+from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters
@@ -46,7 +50,7 @@ def attach(
     *,
     loss: Literal["mean", "sum"] = "mean",
     sync_batchnorm: bool = False,
-    scaler: Any = None,
+    scaler: GradScaler | None = None,
     warn_s: float = 60.0,
     abort_s: str | float | None = None,
 ) -> GradSyncHandle:
@@ -129,31 +133,38 @@ def attach(
         layout = fsdp.build_fsdp_communicators(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
-    if coordinator is None:
-        peers = layout.replica_comm if layout else comm
-        heartbeat = get_training_services(comm).heartbeat
-        coordinator = BackwardCoordinator(peers, heartbeat, comm, sums_grads=loss == "sum")
-        warn_about_idle_cores(comm)
-    elif any((other.shard_comm is None) != (layout is None) for other in coordinator.reducers):
+    if coordinator and any(
+        (r.shard_comm is None) != (layout is None) for r in coordinator.reducers
+    ):
         raise UsageError("either all attached models must be sharded by fully_shard, or none")
-    scale = scaler.get_scale if scaler else None
-    if layout is None:
-        reducer = GradientReducer(model, optimizer, config, comm, coordinator, scale)
-    else:
-        reducer = fsdp.FsdpGradientReducer(model, layout, coordinator, optimizer, config, scale)
-    reducer.manual_updates = manual_updates
-    reducer.broadcast_model_state(0)
-    coordinator.reducers.append(reducer)
-    handle = GradSyncHandle(comm, coordinator, reducer)
-    handle.watchdog.update_timeouts(warn_s, abort_s)
-    if sync_batchnorm:
-        from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
+    record = CheckpointedModel(model, optimizer, scaler)
+    with record.closed_on_error(), ExitStack() as on_error:
+        if coordinator is None:
+            peers = layout.replica_comm if layout else comm
+            heartbeat = get_training_services(comm).heartbeat
+            coordinator = BackwardCoordinator(peers, heartbeat, comm, sums_grads=loss == "sum")
+            on_error.callback(coordinator.close, collective=False)
+            warn_about_idle_cores(comm)
+        hooks = record.hooks
+        if layout is None:
+            reducer = GradientReducer(model, optimizer, config, comm, coordinator, hooks)
+        else:
+            reducer = fsdp.FsdpGradientReducer(model, layout, coordinator, optimizer, config, hooks)
+        record.add_exchange(reducer)
+        record.checkpoint_blockers.append(lambda: reducer.is_accumulating)
+        record.pending_checks.append(lambda: reducer.has_pending_grads)
+        reducer.manual_updates = manual_updates
+        reducer.broadcast_model_state(0)
+        if sync_batchnorm:
+            from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
-        handle.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
-    if comm.size > 1:
-        # Register these hooks after the handle's, which may raise before the RNG is swapped.
-        for member in unwrap_optimizers(optimizer):
-            handle.cleanup.callback(SameRngInOptimizerStep(member).remove_hooks)
+            record.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
+        if comm.size > 1:
+            SameRngInOptimizerStep(hooks)
+        handle = GradSyncHandle(comm, record, coordinator, reducer)
+        coordinator.reducers.append(reducer)
+        on_error.pop_all()
+    handle.watchdog.update_timeouts(warn_s, abort_s)
     return handle
 
 

@@ -12,17 +12,15 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, WeakMethod
 
-import torch
 from torch import nn
 
 from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
-from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
-from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.model_registration import CheckpointedModel, find_grad_scaler
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.step_observer import StepObserver
-from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
+from hpctrain.custom_loop.updates.counter import call_after_updates
+from hpctrain.custom_loop.updates.hooks import Stage
+from hpctrain.custom_loop.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
 from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
@@ -62,7 +60,7 @@ class LoopHandle:
         size: The number of ranks in the communicator.
     """
 
-    def __init__(self, comm: Communicator, model: CheckpointedModel | GradientReducer) -> None:
+    def __init__(self, comm: Communicator, model: CheckpointedModel) -> None:
         self.rank, self.size = comm.rank, comm.size
         self.has_samples = True
         """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
@@ -72,13 +70,13 @@ class LoopHandle:
         self.model = model
         self.called_model = model.user_model
         """The model as the script calls it, with its wrappers."""
-        self.scaler: Any = None
-        """The enabled `GradScaler` of a library that runs the loop."""
+        self.scaler = model.hooks.scaler
+        """The `GradScaler` that hpctrain got together with the model."""
         self._context = get_training_services(comm)
         self._context.handles.append(self)
         self.watchdog = self._context.get_or_start_watchdog(comm)
         if self._context.observer is None and not comm.is_simulated:
-            self._context.observer = StepObserver(comm, model.user_model, model.optimizer)
+            self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
             exit_code_tracking.patch_exit_to_record_code()
             atexit.register(self._finish_or_abort_at_exit)
@@ -89,7 +87,7 @@ class LoopHandle:
         The base class only reports the point to the watchdog. Collective.
         """
         manager = self._context.resume_manager
-        self.watchdog.mark_progress(manager.step if manager else 0, point.description)
+        self.watchdog.mark_progress(manager.position.step if manager else 0, point.description)
 
     def _record_batch_size(self, samples: int) -> None:
         """Note the size of this rank's batch, so that a larger one does not look slow. Local."""
@@ -113,18 +111,15 @@ class LoopHandle:
 
     def _no_sync(self) -> AbstractContextManager[Any]:
         """Return a context in which backward passes accumulate without communication."""
-        ddp = getattr(self.model, "ddp", None)
-        return nullcontext() if ddp is None else ddp.no_sync()
+        if self.model.ddp is None:
+            return nullcontext()
+        from hpctrain.custom_loop.ddp.comm_hook import keep_gradients_local
+
+        return keep_gradients_local(self.model.ddp)
 
     def _call_after_updates(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after each update, and return a function that stops that."""
-        hook = torch.compiler.disable(lambda *_: listener())
-        return unwrap_optimizers(self.model.optimizer)[-1].register_step_post_hook(hook).remove
-
-    @property
-    def _seconds_in_rounds(self) -> float:
-        """The seconds that this rank has spent synchronizing replicas."""
-        return 0.0
+        return call_after_updates(self.model.hooks, Stage.RECORDS, listener)
 
     def _plan_measurement(self, arguments: dict[str, Any], objects: dict[str, Any]) -> Any:
         """Check `batch=` and `diversity=`; return a builder for `ResumeManager`, or None. Local."""
@@ -139,7 +134,6 @@ class LoopHandle:
             self._context.observer,
             self._no_sync,
             self._call_after_updates,
-            lambda: self._seconds_in_rounds,
         )
         return plan_measurement(loop, arguments, n_models=len(self._context.handles))
 
@@ -286,7 +280,8 @@ class LoopHandle:
         )
         self._context.resume_manager = manager
         if observer := self._context.observer:
-            manager.observer, observer.manager = observer, manager
+            manager.observer = observer
+            observer.manager = manager.reporter
         if guard := self._context.abort_guard:
             # A weak reference, because the guard lives as long as the process.
             weak_check = WeakMethod(manager.is_harmless_rerun_error)
@@ -323,7 +318,7 @@ class LoopHandle:
                 "record writes into the run folder, and this training has none: call sync.track() "
                 "before the loop, or hpctrain.track(model, optimizer)"
             )
-        self._context.resume_manager.metrics.add_values(values, samples)
+        self._context.resume_manager.reporter.metrics.add_values(values, samples)
         if "loss" in values:
             self.record_training_loss(values["loss"])
 
@@ -432,7 +427,8 @@ class LoopHandle:
 
     def abandon(self) -> None:
         """Remove the hooks of a handle whose training could not start. Local."""
-        self._close(EXIT_USAGE, collective=False)
+        is_alone = self._context.handles == [self]  # else the others' training continues
+        self._close(EXIT_USAGE if is_alone else EXIT_COMPLETE, collective=False)
 
     def __enter__(self) -> Self:
         return self
@@ -552,7 +548,7 @@ class SharedTrainingServices:
         Collective if the exit code is 0.
         """
         if self.observer:
-            self.observer.close(collective=not code)
+            self.observer.flush(collective=not code)
             self.observer = None
         if self.resume_manager:
             if self.resume_manager.measurement:
@@ -562,6 +558,8 @@ class SharedTrainingServices:
         if self._watchdog:
             self._watchdog.stop_without_waiting() if code else self._watchdog.close()
             self._watchdog = None
+        if self.abort_guard and not self.handles:
+            exit_code_tracking.restore_exit()
 
     def log_job_abort(self, code: int) -> None:
         """Record in the output directory that this rank is aborting the job with `code`. Local.

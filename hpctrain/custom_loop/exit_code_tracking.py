@@ -11,6 +11,8 @@ from typing import NoReturn
 from hpctrain.transport.abort import exit_code_for_exception
 
 _exit_code: list[int] = []
+_ORIGINALS: list[tuple[object, str, object]] = []
+"""The module, the name and the original of each function that is wrapped."""
 
 
 class _ExitCodeRecorder:
@@ -36,13 +38,21 @@ def patch_exit_to_record_code() -> None:
 
     A plain `raise SystemExit` is recorded when it leaves a tracked loop; see `record_system_exit`.
     """
-    if _exit_code:
+    if _ORIGINALS:
         return
-    _exit_code.append(0)
-    sys.exit = _exit_and_record
-    for name in ("exit", "quit"):
-        if hasattr(builtins, name):  # not under `python -S`
-            setattr(builtins, name, _exit_and_record)
+    _exit_code[:] = [recorded_exit_code()]
+    for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
+        if hasattr(module, name):  # `python -S` lacks the last two
+            _ORIGINALS.append((module, name, getattr(module, name)))
+            setattr(module, name, _exit_and_record)
+
+
+def restore_exit() -> None:
+    """Undo `patch_exit_to_record_code`. Local."""
+    while _ORIGINALS:
+        module, name, original = _ORIGINALS.pop()
+        if getattr(module, name) is _exit_and_record:
+            setattr(module, name, original)
 
 
 def record_system_exit() -> None:

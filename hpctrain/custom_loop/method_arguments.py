@@ -6,6 +6,7 @@ names too. So a value that can be saved is still taken as an object to save.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -101,6 +102,25 @@ def check_groups(groups: Any, scopes: list[str]) -> RankGroups:
             'in sync=[Average(scope="group", every=4), Average(every=32)]'
         )
     return checked
+
+
+def list_ineffective_rules(
+    rules: Sequence[RuleTable], replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
+) -> Iterator[str]:
+    """Yield a warning for each rule whose groups have only one replica each. Local.
+
+    Args:
+        rules: The script's rules.
+        replica_of: Each rank's replica number.
+        by_rule: Each rank's group number under each rule.
+    """
+    for rule, group_of in zip(rules, by_rule, strict=True):
+        if len(set(zip(replica_of, group_of, strict=True))) == len(set(group_of)):
+            yield (
+                f'{type(rule).__name__}(scope="{rule.scope}") does nothing here: each of its '
+                'groups has one replica. Widen the scope, as with scope="group" and '
+                'groups="nodes:2"'
+            )
 
 
 @dataclass(frozen=True)

@@ -1,120 +1,29 @@
-"""A script's model and optimizer as the checkpointing code sees them.
-
-Also detects gradients that no optimizer step has applied yet, which a checkpoint would lose.
-"""
+"""The record of a script's model: its optimizers, hooks, exchange and rules."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.models.dtensor import is_dtensor, local_shard
+from hpctrain.custom_loop.updates.hooks import UpdateHooks
+from hpctrain.custom_loop.updates.unapplied_check import UnappliedGradDetector
+from hpctrain.models import dtensor
+from hpctrain.models.dtensor import is_dtensor
 from hpctrain.state import State
 
 if TYPE_CHECKING:
+    from hpctrain.custom_loop.loop_exchange import LoopExchange
+    from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer
+    from hpctrain.models.flat import FlatModel
     from hpctrain.sync.replica_layout import ReplicaLayout
-
-_NUM_SAMPLED_PARAMS = 16
-"""Approximate number of parameters to inspect; a backward pass reaches most parameters."""
-
-
-class UnappliedGradDetector:
-    """Detects gradients accumulated since the last `optimizer.step()`. All methods are local.
-
-    Args:
-        optimizer: The optimizer that applies them; gradients of other parameters are ignored.
-        module: The model. FSDP2 accumulates outside `.grad`, so its forward passes are watched.
-    """
-
-    def __init__(self, optimizer: torch.optim.Optimizer, module: nn.Module) -> None:
-        self._optimizer = optimizer
-        self._sampled = evenly_spaced_parameters(optimizer)
-        self._ran_forward = self._has_stepped = False
-        self._marked: Tensor | None = None
-        """The parameter whose gradient was marked by the last read of `has_unapplied_grads`."""
-        self._are_discarded = False
-        """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
-        self._hooks = [optimizer.register_step_post_hook(self._mark_grads_as_applied)]
-        for root in _fsdp2_root_modules(module):
-            self._hooks.append(root.register_forward_pre_hook(self._record_training_forward))
-
-    @property
-    def has_unapplied_grads(self) -> bool:
-        """True if a gradient has been computed that no `optimizer.step()` has applied yet.
-
-        Reading it may synchronize with the GPU.
-        """
-        has_stepped, self._has_stepped = self._has_stepped, False
-        self._detect_discarded_grads()
-        if has_stepped and self._are_discarded:
-            return False
-        if not any(p.grad is not None for p in self._sampled):
-            self._sampled = evenly_spaced_parameters(self._optimizer)
-        pending = (p for p in self._sampled if p.grad is not None and _is_unapplied_grad(p.grad))
-        self._marked = next(pending, None)
-        if self._marked is not None:
-            self._marked.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
-        return self._marked is not None or self._ran_forward
-
-    def close(self) -> None:
-        """Remove the optimizer and forward hooks."""
-        for hook in self._hooks:
-            hook.remove()
-
-    def _record_training_forward(self, module: nn.Module, args: Any) -> None:
-        if torch.is_grad_enabled():
-            self._ran_forward = True
-
-    def _mark_grads_as_applied(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        self._detect_discarded_grads()
-        self._ran_forward, self._has_stepped = False, self._marked is not None
-        self._marked = None
-        if not any(p.grad is not None for p in self._sampled):
-            self._sampled = evenly_spaced_parameters(optimizer)
-        for parameter in self._sampled:
-            if (gradient := parameter.grad) is not None:
-                gradient._hpctrain_used = torch_compat.tensor_version(gradient)  # type: ignore[attr-defined] # ours
-
-    def _detect_discarded_grads(self) -> None:
-        """Detect whether the training loop clears gradients without an optimizer step.
-
-        This is the case if the gradient that was tagged at the last check is gone.
-        """
-        if self._marked is not None and not hasattr(self._marked.grad, "_hpctrain_seen"):
-            self._are_discarded = True
-
-
-def evenly_spaced_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
-    """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
-
-    Parameters that have a gradient are preferred.
-    """
-    params = [p for p in optimizer_params(optimizer) if p.requires_grad]
-    params = [p for p in params if p.grad is not None] or params
-    return params[:: max(1, len(params) // _NUM_SAMPLED_PARAMS)]
-
-
-def _is_unapplied_grad(gradient: Tensor) -> bool:
-    """Return True if the gradient is nonzero and was modified since the last optimizer step."""
-    if getattr(gradient, "_hpctrain_used", None) == torch_compat.tensor_version(gradient):
-        return False
-    local = local_shard(gradient)
-    return bool((local.coalesce().values() if local.is_sparse else local).any())
-
-
-def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
-    """Return the outermost modules to which `fully_shard` was applied."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")
-    if isinstance(module, getattr(fsdp, "FSDPModule", ())):
-        return [module]
-    children = module.children() if fsdp else ()
-    return [root for child in children for root in _fsdp2_root_modules(child)]
 
 
 def fsdp2_modules(module: nn.Module) -> list[nn.Module]:
@@ -130,89 +39,179 @@ def is_sharded(module: nn.Module) -> bool:
     return has_fsdp1 or any(map(is_dtensor, module.parameters()))
 
 
-def find_grad_scaler(objects: Iterable[Any]) -> Any:
+def find_grad_scaler(objects: Iterable[object]) -> GradScaler | None:
     """Return the first enabled `GradScaler` among some objects, or None. Local."""
-    scalers = (value for value in objects if isinstance(value, torch.amp.GradScaler))
+    scalers = (value for value in objects if isinstance(value, GradScaler))
     return next((scaler for scaler in scalers if scaler.is_enabled()), None)
 
 
 class CheckpointedModel:
-    """A model and its optimizer, registered for checkpointing.
+    """A script's model and optimizer, with the exchange and the rules that an entry point adds.
 
-    The script synchronizes the gradients itself, for example with DDP. `GradientReducer` offers the
-    same interface for a model that was passed to `attach`.
+    Without these, the script synchronizes the gradients itself, for example with DDP.
 
     Args:
         user_model: The script's model, without DDP and `torch.compile` wrappers.
         optimizer: The optimizer of its parameters.
-        is_accumulating: Returns True while a step is in progress, which delays checkpoints.
+        scaler: The script's enabled `GradScaler`, if it has one.
         ddp: The `DistributedDataParallel` around the model, if there is one.
     """
-
-    algorithm = "the script's own"
-    """Description of how the ranks synchronize gradients or parameters, for env.json."""
-    replicas: ReplicaLayout | None = None
-    """The groups of ranks that hold equal parameters; None if all ranks do."""
-    may_recover = False
-    """True if a leader restores this replica when it contains inf or NaN."""
 
     def __init__(
         self,
         user_model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        is_accumulating: Callable[[], bool] = lambda: False,
-        ddp: nn.Module | None = None,
+        scaler: GradScaler | None = None,
+        ddp: DistributedDataParallel | None = None,
     ) -> None:
-        self.user_model, self.optimizer, self.ddp = user_model, optimizer, ddp
-        self._is_accumulating = is_accumulating
-        optimizers = unwrap_optimizers(optimizer)
-        self._detectors = [UnappliedGradDetector(member, user_model) for member in optimizers]
+        self.user_model = user_model
+        self.optimizer = optimizer
+        self.ddp = ddp
+        self.hooks = UpdateHooks(user_model, optimizer, scaler)
+        self.cleanup = ExitStack()
+        """Undoes the changes to the script's objects. Closing it is local."""
+        self.cleanup.callback(self.hooks.close)
+        self.collective_cleanup = ExitStack()
+        """Frees what all ranks must free together. After an error it is not closed."""
+        self.checkpoint_blockers: list[Callable[[], bool]] = []
+        """Each returns True while an update is in progress, which delays checkpoints."""
+        self.pending_checks: list[Callable[[], bool]] = []
+        """Each returns True if there are gradients that no optimizer step has applied yet."""
+        self.synchronizer: ReplicaSynchronizer | None = None
+        self.replicas: ReplicaLayout | None = None
+        """The groups of ranks that hold equal parameters; None if all ranks do."""
+        self._reducer: LoopExchange | None = None
+        self._flat: FlatModel | None = None
+        self._shard: int | None = None
 
-    def step_metrics(self) -> dict[str, Any]:
-        """Return this model's communication statistics for a row of metrics.jsonl. Local.
+    def add_exchange(self, reducer: LoopExchange) -> None:
+        """Include a gradient exchange in checkpoints and metrics, and close it with the model."""
+        self._reducer = reducer
 
-        The script does its own communication, so the counts of bytes sent are unknown (None).
+    def add_rules(
+        self, synchronizer: ReplicaSynchronizer, flat: FlatModel, shard: int | None = None
+    ) -> None:
+        """Include rules in checkpoints and metrics, and close them with the model.
+
+        Args:
+            synchronizer: Runs the rules.
+            flat: The parameters that they synchronize.
+            shard: The index of this rank's shard, if the model is sharded.
         """
-        return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
+        self.synchronizer = synchronizer
+        self._flat = flat
+        self._shard = shard
+        self.cleanup.callback(synchronizer.close)
+
+    def watch_unapplied_gradients(self) -> None:
+        """Let checkpoints look for unapplied gradients in `.grad`."""
+        detectors = [UnappliedGradDetector(member, self.hooks) for member in self.hooks.given]
+        for detector in detectors:
+            self.cleanup.callback(detector.close)
+        # A list, not a generator: every detector must see every check.
+        self.pending_checks.append(lambda: any([d.has_unapplied_grads for d in detectors]))
+
+    @property
+    def flat(self) -> FlatModel | None:
+        """The flat vector that the parameters are views of; None without an exchange or rules."""
+        return self._reducer.flat if self._reducer else self._flat
+
+    @property
+    def is_attached(self) -> bool:
+        """True if hpctrain takes the place of DDP, and keeps all parameters equal on all ranks."""
+        return self._reducer is not None and self.ddp is None
+
+    @property
+    def algorithm(self) -> str:
+        """Description of how the ranks synchronize gradients or parameters, for env.json."""
+        names = self.synchronizer.rules.sync_rule_names if self.synchronizer else []
+        if self._reducer:
+            names.insert(0, ("" if self.is_attached else "DDP with ") + self._reducer.algorithm)
+        return ", ".join(names) or "the script's own"
+
+    @property
+    def may_recover(self) -> bool:
+        """True if a leader restores this replica when it contains inf or NaN."""
+        return bool(self.synchronizer and self.synchronizer.rules.recovers_non_finite_params)
 
     @property
     def is_accumulating(self) -> bool:
-        """True while gradients are being accumulated, so that no checkpoint may be taken. Local."""
-        return self._is_accumulating()
+        """True while an update is in progress, so that no checkpoint may be taken. Local."""
+        return any(blocks() for blocks in self.checkpoint_blockers)
 
     @property
     def has_pending_grads(self) -> bool:
         """True if there are gradients that no optimizer step has applied yet. Local."""
-        # A list, not a generator: every detector must update its marks.
-        return any([detector.has_unapplied_grads for detector in self._detectors])
+        return any(check() for check in self.pending_checks)
+
+    def step_metrics(self) -> dict[str, Any]:
+        """Return this model's communication statistics for a row of metrics.jsonl. Local."""
+        if self.flat is None:  # the script communicates by itself
+            return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
+        metrics = self._reducer.step_metrics() if self._reducer else {}
+        if self.synchronizer:
+            metrics["sync"] = self.synchronizer.rules.collect_metrics()
+        return metrics
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the model's state for a checkpoint, without the optimizer state. Collective."""
+        """Return the state of the model, its exchange and its rules, by component. Collective."""
         from hpctrain.models.module_state import get_module_state  # `attach` alone does not need it
 
-        return {f"model.{name}": get_module_state(self.user_model)}
+        rules = self.synchronizer and self.synchronizer.state()  # first: it may complete a round
+        parts = {f"model.{name}": get_module_state(self.user_model)}
+        if self.flat:
+            parts[f"model.{name}"].counters |= self.flat.layout
+        if self._reducer:
+            parts[f"exchange.{name}"] = self._reducer.error_feedback_state()
+        if rules:
+            if self._shard is not None:
+                rules = dtensor.prefix_keys_with_shard_id(rules, self._shard)
+            parts[f"sync.{name}"] = rules
+        return parts
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model's parameters and buffers from a loaded checkpoint. Collective.
+        """Restore the model, its exchange and its rules from a loaded checkpoint. Collective.
 
         Raises:
-            ConfigError: The checkpoint belongs to another model.
+            ConfigError: The checkpoint belongs to another model or method.
         """
         from hpctrain.models.module_state import load_module_state
 
+        if self.flat:
+            self.flat.take_layout(parts[f"model.{name}"].counters)
         load_module_state(self.user_model, parts[f"model.{name}"])
+        if self._reducer:
+            self._reducer.load_error_feedback_state(parts[f"exchange.{name}"])
+        if self.synchronizer:
+            rules = parts[f"sync.{name}"]
+            if self._shard is not None:
+                rules = dtensor.select_shard_state(rules, self._shard)
+            self.synchronizer.load_state(rules)
 
     def close(self, *, collective: bool) -> None:
-        """Remove the hooks from the model and the optimizer; `collective` is ignored here."""
-        for detector in self._detectors:
-            detector.close()
+        """Remove all hooks and patches; with `collective`, all ranks end the communication too."""
+        self.cleanup.close()
+        self.checkpoint_blockers.clear()
+        if self._reducer:
+            self._reducer.close(collective=collective)
+        if collective:
+            self.collective_cleanup.close()
+
+    @contextmanager
+    def closed_on_error(self) -> Iterator[None]:
+        """Undo the setup of this model if a `with` block raises. Local."""
+        try:
+            yield
+        except BaseException:
+            self.close(collective=False)
+            raise
 
 
 def _model_wrapper_chain(model: Any) -> list[Any]:
     """Return a model's DDP and `torch.compile` wrappers, outermost first, then the model. Local."""
     layers = [model]
     while isinstance(model, nn.Module):
-        if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
+        if isinstance(model, (DistributedDataParallel, nn.DataParallel)):
             model = model.module
         else:
             model = torch_compat.child_dict(model).get(torch_compat.COMPILE_WRAPPER_CHILD)
@@ -225,7 +224,7 @@ def unwrap_model(model: Any) -> Any:
     return _model_wrapper_chain(model)[-1]
 
 
-def find_ddp_wrapper(model: nn.Module) -> nn.Module | None:
+def find_ddp_wrapper(model: nn.Module) -> DistributedDataParallel | None:
     """Return the `DistributedDataParallel` among a model's wrappers, if there is one. Local."""
-    kind = nn.parallel.DistributedDataParallel
+    kind = DistributedDataParallel
     return next((layer for layer in _model_wrapper_chain(model) if isinstance(layer, kind)), None)

@@ -7,10 +7,8 @@ from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import UsageError
-from hpctrain.models.memory_format import match_optimizer_state_strides
 
 
 class MultiOptimizer(Optimizer):
@@ -67,18 +65,3 @@ def unwrap_optimizers(optimizer: Optimizer) -> tuple[Optimizer, ...]:
 def optimizer_params(optimizer: Optimizer) -> list[nn.Parameter]:
     """Return the parameters of all of an optimizer's groups, in order. Local."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
-def match_optim_state_strides(optimizer: Optimizer) -> list[RemovableHandle]:
-    """Give the optimizer state its parameters' memory format, now and after every load. Local.
-
-    Parameters that are views of a flat vector may have other strides than when the script saved its
-    optimizer state.
-
-    Returns:
-        The `load_state_dict` hooks that were registered.
-    """
-    optimizers = unwrap_optimizers(optimizer)
-    for member in optimizers:
-        match_optimizer_state_strides(member)
-    return [o.register_load_state_dict_post_hook(match_optimizer_state_strides) for o in optimizers]

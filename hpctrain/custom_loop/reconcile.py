@@ -8,32 +8,33 @@ shard.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.base_loop_handle import LoopHandle, finish_previous_training
+from hpctrain.custom_loop.base_loop_handle import finish_previous_training
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
 from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
-from hpctrain.custom_loop.grad_sync.backward_hooks import SyncPoint
 from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule, build_fsdp_communicators
-from hpctrain.custom_loop.method_arguments import RankGroups, check_groups, check_rules
+from hpctrain.custom_loop.method_arguments import (
+    RankGroups,
+    check_groups,
+    check_rules,
+    list_ineffective_rules,
+)
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
+from hpctrain.custom_loop.replica_handle import ReplicaHandle
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.custom_loop.rng import seed_per_rank
-from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE
-from hpctrain.errors import UsageError
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.models import dtensor
 from hpctrain.models.flat import FlatModel
-from hpctrain.state import State
 from hpctrain.sync import RuleTable, SyncConfig
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
@@ -58,9 +59,8 @@ def reconcile(
     Args:
         model: Any module whose trainable parameters share one dtype and device.
         optimizer: The PyTorch optimizer that updates the model. Each rank keeps its own optimizer
-            state. If you pass a list of optimizers, call `step()` once on each optimizer, in the
-            order of the list. The replicas synchronize their parameters after the last optimizer in
-            the list has stepped.
+            state. You can also pass a list of optimizers, which may step at different times. One
+            update then consists of at most one step of each optimizer.
         *rules: One or more synchronization methods from `hpctrain.sync`, such as `Average(every=8)`
             or `Leader(every=8)`. Pass the methods as separate arguments or as one list. If you
             combine several synchronization methods, put the method that spans the fewest ranks
@@ -102,7 +102,7 @@ def reconcile(
     return handle
 
 
-class LocalSgdHandle(LoopHandle, CheckpointedModel):
+class LocalSgdHandle(ReplicaHandle):
     """The handle that `reconcile` returns for local SGD and related methods.
 
     Each rank normally trains its own copy of the model, which is called a replica. If the model is
@@ -111,6 +111,13 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
     the synchronization methods. The methods for checkpointing and for communication between ranks
     are inherited from `LoopHandle`.
     """
+
+    _name = "sync"
+    _loss_remedy = "call sync.observe(loss) before every optimizer.step()"
+    _scaler_remedy = (
+        "train in bfloat16, which needs no scaler, or wrap the model in DDP and use "
+        "hpctrain.track(..., sync=[...], scaler=scaler)"
+    )
 
     def __init__(
         self,
@@ -121,67 +128,43 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
         comm: Communicator,
     ) -> None:
         layout = build_fsdp_communicators(model, comm)
-        self._shard_comm, peers = layout.shard_comm, layout.replica_comm
-        self._shards = shards = LocalShardModule(model)
-        self._flat = FlatModel(self._shards.module)
-        for parameter in self._flat.parameters:
+        peers = layout.replica_comm
+        self._shard_comm = layout.shard_comm
+        shards = LocalShardModule(model)
+        self._is_sharded = bool(shards.sharded_params)
+        flat = FlatModel(shards.module)
+        for parameter in flat.parameters:
             parameter.grad = None
-        self._flat.broadcast(peers)
-        self._shards.copy_params_to_fsdp()
-        if not self._shards.sharded_params:
+        flat.broadcast(peers)
+        shards.copy_params_to_fsdp()
+        if not self._is_sharded:
             broadcast_optimizer_state(comm, optimizer)
         replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
         scopes = make_scope_resolver(peers, groups)
-        self._sync = ReplicaSynchronizer(
-            rules, model, optimizer, self._flat, peers, replicas, scopes, shards, self._shard_comm
-        )
-        self.algorithm = ", ".join(self._sync.rules.sync_rule_names)
-        of_rank = tuple(comm.allgather_json(peers.rank))
-        self.replicas = ReplicaLayout(of_rank, self._shard_comm, comm.rank)
+        record = CheckpointedModel(model, optimizer)
+        with record.closed_on_error():
+            synchronizer = ReplicaSynchronizer(
+                rules, model, optimizer, flat, peers, replicas, scopes, shards, self._shard_comm
+            )
+            record.add_rules(
+                synchronizer, flat, self._shard_comm.rank if self._is_sharded else None
+            )
+            of_rank = tuple(comm.allgather_json(peers.rank))
+            record.replicas = ReplicaLayout(of_rank, self._shard_comm, comm.rank)
+            record.watch_unapplied_gradients()
+            record.hooks.match_state_strides()
+            record.hooks.subscribe(Stage.CHECKS, {Event.BEFORE_UPDATE: self._skip_empty_batch})
+            record.cleanup.enter_context(forbid_ddp_wrapping(record.hooks))
+            super().__init__(comm, record)
         self._restore_rng = seed_per_rank(comm)
-        self._loss: tuple[float, float] | None = None
-        self._optimizers = multi_optimizer.unwrap_optimizers(optimizer)
-        self._mid_update = False
-        """True between the first optimizer's step and the last one's."""
-        self._hooks = [
-            self._optimizers[0].register_step_pre_hook(self._before_optimizer_step),
-            self._optimizers[-1].register_step_post_hook(self._sync_replicas_if_due),
-            torch_optimizer.register_optimizer_step_pre_hook(self._clear_grads_if_empty_batch),
-            *multi_optimizer.match_optim_state_strides(optimizer),
-        ]
-        CheckpointedModel.__init__(self, model, optimizer)
-        LoopHandle.__init__(self, comm, self)
-        self.watchdog.has_replicas = True
-        self.may_recover = self._sync.rules.recovers_non_finite_params
-        self._ddp_guard = forbid_ddp_wrapping(model, self._optimizers[-1])
-
-    def step_metrics(self) -> dict[str, Any]:
-        """Return statistics of the periodic parameter synchronization, for logging. Local."""
-        return {"sync": self._sync.rules.collect_metrics()}
-
-    def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the state of the model and of its periodic synchronization, for a checkpoint.
-
-        Parameter synchronizations that are still in flight are completed first. Collective.
-        """
-        rules = self._sync.state()
-        if self._shards.sharded_params:
-            rules = dtensor.prefix_keys_with_shard_id(rules, self._shard_comm.rank)
-        parts = super().checkpoint_states(name)
-        parts[f"model.{name}"].counters |= self._flat.layout
-        return parts | {f"sync.{name}": rules}
-
-    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model, its synchronization state and the step count from a checkpoint.
-
-        Collective.
-        """
-        self._flat.take_layout(parts[f"model.{name}"].counters)
-        super().load_checkpoint_states(name, parts)
-        rules = parts[f"sync.{name}"]
-        if self._shards.sharded_params:
-            rules = dtensor.select_shard_state(rules, self._shard_comm.rank)
-        self._sync.load_state(rules)
+        self._observed: tuple[float, int] | None = None
+        """The loss sum and the samples that `observe` has reported for the running update."""
+        self._observes = False
+        """True once the script has called `observe`; the losses of `record` are then ignored."""
+        if comm.rank == 0 and comm.size > 1:
+            by_rule = synchronizer.rules.sync_group_indices
+            for warning in list_ineffective_rules(rules, replicas.replica_of_rank, by_rule):
+                warn_user(f"warning: {warning}")
 
     def backward(self, loss: Tensor | None, samples: int) -> None:
         """Call `loss.backward()` on this replica, without averaging gradients over replicas.
@@ -213,104 +196,44 @@ class LocalSgdHandle(LoopHandle, CheckpointedModel):
             samples: The number of samples from which this rank computed `loss`.
         """
         mean = float(loss.detach() if isinstance(loss, Tensor) else loss)
-        sums = torch.tensor([mean * samples, samples], dtype=torch.float64, device="cpu")
-        self._loss = tuple(allreduce_tensor(self._shard_comm, sums).tolist())
+        self._new_losses = self._observed = self._sum_over_shards(mean * samples, samples)
+        self._observes = True
 
-    @contextmanager
-    def average(self) -> Iterator[None]:
-        """Temporarily set the model's weights to their average over all replicas. Collective.
+    def _sum_over_shards(self, loss_sum: float, samples: int) -> tuple[float, int]:
+        """Return a loss sum and its samples for the whole replica. Collective over its shards."""
+        sums = torch.tensor([loss_sum, samples], dtype=torch.float64, device="cpu")
+        total, count = allreduce_tensor(self._shard_comm, sums).tolist()
+        return total, int(count)
 
-        To validate or export the averaged model, put that code inside a `with handle.average():`
-        block. When the `with` block ends, each replica gets its own weights back.
-        """
-        self.watchdog.mark_progress(self._sync.step, "sync.average()")
-        with self._sync.temporarily_averaged():
-            yield
+    def _takes_recorded_loss(self) -> bool:
+        return not self._observes and self.has_samples and super()._takes_recorded_loss()
 
-    @property
-    def _seconds_in_rounds(self) -> float:
-        return self._sync.elapsed_s
+    def _take_loss(self) -> tuple[float, int]:
+        if self._has_empty_batch or (self._observed and not self._observed[1]):
+            return 0.0, 0
+        if self._sync.election_period and not self._observes:
+            self._new_losses = self._sum_over_shards(*self._new_losses)
+        return super()._take_loss()
 
-    def _sync_ranks_at(self, point: SyncPoint) -> None:
-        self.watchdog.mark_progress(self._sync.step, point.description)
+    def _after_update(self) -> None:
+        super()._after_update()
+        self._observed = None
 
     def _remove_model_hooks(self, *, collective: bool) -> None:
         """Remove the hooks; with `collective`, leave the average of all replicas in the model."""
-        super()._remove_model_hooks(collective=collective)
-        for hook in self._hooks:
-            hook.remove()
-        self._sync.close()
-        self._ddp_guard.close()
         if collective:
-            self._sync.rules.finish_pending()
-            self._sync.average_replicas()
+            self._average_replicas()
+        super()._remove_model_hooks(collective=collective)
         self._restore_rng(collective)
-
-    def _before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Before the optimizer step, check for misuse and notify the replica synchronization.
-
-        This runs the `before_update` phase of the synchronization methods. With several optimizers
-        it precedes the first one's step.
-        """
-        if optimizer_step_checks.called_from_grad_scaler():
-            raise UsageError(
-                "a GradScaler skips different steps on each rank, so the others would hang in a "
-                "synchronization round; train in bfloat16, which needs no scaler, or wrap the "
-                "model in DDP and use hpctrain.track(..., sync=[...], scaler=scaler)"
-            )
-        self._check_optimizer_order(self._mid_update)
-        self._mid_update = len(self._optimizers) > 1
-        if self._sync.election_period and self._loss is None:
-            raise UsageError(
-                "a leader is elected by the training loss, which only the loop knows: call "
-                "sync.observe(loss) before every optimizer.step()"
-            )
-        if self._has_empty_batch:
-            self._loss = 0.0, 0.0
-        self.watchdog.mark_progress(self._sync.step + 1, SYNC_ROUND_PHASE)
-        loss_sum, samples = self._loss or (0.0, 1.0)
-        self._sync.before_update(loss_sum, int(samples))
-
-    def _sync_replicas_if_due(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """After the optimizer step, synchronize the replicas' parameters if that is due.
-
-        This runs the `after_update` phase of the synchronization methods. With several optimizers
-        it follows the last one's step.
-        """
-        self._check_optimizer_order(len(self._optimizers) > 1 and not self._mid_update)
-        self._mid_update = False
-        self._sync.after_update()
-        self.watchdog.mark_progress(self._sync.step, "the loop")
-        self._loss = None
 
     @property
     def _has_empty_batch(self) -> bool:
         """True if this replica has no samples in this step and so must not update. Local."""
-        no_samples = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
-        return no_samples and not self._shards.sharded_params
+        no_samples = not self.has_samples or (self._observed is not None and not self._observed[1])
+        return no_samples and not self._is_sharded
 
-    def _clear_grads_if_empty_batch(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        """Clear the gradients before any optimizer's step if this replica has no samples.
-
-        Torch's optimizers skip parameters without a gradient, so the step changes nothing.
-        """
-        updated = multi_optimizer.optimizer_params(optimizer)
-        if not self._has_empty_batch or not self._sync.parameters.intersection(updated):
-            return None
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-
-        def drop_gradients() -> Any:
-            loss = closure() if closure else None
-            for parameter in updated:
+    def _skip_empty_batch(self, step: OptimizerStep) -> None:
+        """Clear the gradients if this replica has no samples, so that the step changes nothing."""
+        if self._has_empty_batch:
+            for parameter in multi_optimizer.optimizer_params(step.optimizer):
                 parameter.grad = None
-            return loss
-
-        return ((args[0],), {"closure": drop_gradients}) if closure else drop_gradients()
-
-    def _check_optimizer_order(self, out_of_order: bool) -> None:
-        """Raise `UsageError` if the loop steps several optimizers out of order."""
-        if out_of_order:
-            raise UsageError(
-                "hpctrain.reconcile got several optimizers, and replicas synchronize after the "
-                "last one's step: step each of them once, in the order of the list"
-            )

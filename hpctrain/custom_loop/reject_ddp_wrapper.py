@@ -17,6 +17,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
+from hpctrain.custom_loop.updates.hooks import Event, Stage, UpdateHooks
 from hpctrain.errors import UsageError
 
 _DDP_ERROR_MESSAGE = (
@@ -35,7 +36,7 @@ def check_no_ddp_wrapper(model: nn.Module) -> None:
         raise UsageError(_DDP_ERROR_MESSAGE)
 
 
-def forbid_ddp_wrapping(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
+def forbid_ddp_wrapping(updates: UpdateHooks) -> ExitStack:
     """Install hooks that raise `UsageError` if a DDP wrapper is put around the model. Local.
 
     A wrapper that is created later is refused in its constructor. One that exists already cannot be
@@ -44,6 +45,7 @@ def forbid_ddp_wrapping(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
     Returns:
         A stack whose `close` removes the hooks.
     """
+    model = updates.model
 
     def on_new_child(parent: nn.Module, name: str, child: nn.Module | None) -> None:
         wraps = child is not None and _is_multi_rank_ddp(parent)
@@ -58,8 +60,7 @@ def forbid_ddp_wrapping(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
             if not isinstance(module, torch.jit.ScriptModule):  # TorchScript modules take no hooks
                 hook = module.register_forward_pre_hook(_raise_if_inside_ddp)
                 until_first_step.callback(hook.remove)
-        hook = optimizer.register_step_post_hook(lambda *_: until_first_step.close())
-        hooks.callback(hook.remove)
+        updates.subscribe(Stage.CHECKS, {Event.AFTER_UPDATE: lambda _: until_first_step.close()})
     return hooks
 
 

@@ -11,11 +11,9 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.custom_loop import multi_optimizer
@@ -26,7 +24,7 @@ from hpctrain.errors import UsageError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import NoOpOptimiser
 from hpctrain.state import State
-from hpctrain.sync import Leader, RuleTable
+from hpctrain.sync import Average, Leader, RuleTable
 from hpctrain.sync.parameter_payload import FlatParameterPacker, ShardedParameterCopy
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
@@ -35,9 +33,6 @@ from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
-
-_MAX_FOREIGN_STEPS = 100
-"""Consecutive steps of other optimizers after which the registered one counts as replaced."""
 
 
 def make_scope_resolver(comm: Communicator, groups: RankGroups) -> ScopeResolver:
@@ -94,12 +89,13 @@ class ReplicaSynchronizer:
         periods = [r.every for r in rules if isinstance(r, Leader) and r.score == "train_loss"]
         self.election_period = min(periods, default=0)
         """The shortest period of a rule that elects a leader by the loss; 0 if there is none."""
+        self.averages_every_step = list(rules) == [Average(every=1)]
+        """True if the rules stand for synchronous training, so that no step may go unaveraged."""
         self.step = 0
         """Number of updates so far, including those before a resume."""
         self.elapsed_s = 0.0
         """Seconds that this rank has spent in the rules."""
-        self._start_s, self._foreign_steps = time.monotonic(), 0
-        self._hook = register_optimizer_step_post_hook(self._detect_replaced_optimizer)
+        self._start_s = time.monotonic()
 
     def before_update(self, loss_sum: float, samples: int) -> None:
         """Count an update, and run the rules that act before it. Collective.
@@ -134,7 +130,6 @@ class ReplicaSynchronizer:
         self.elapsed_s += time.monotonic() - began_s
         if self._norm is not None:
             self._norm.reset()
-        self._foreign_steps = 0
 
     @torch.no_grad()
     def average_replicas(self) -> None:
@@ -167,26 +162,8 @@ class ReplicaSynchronizer:
 
     def close(self) -> None:
         """Remove the hooks. Local."""
-        self._hook.remove()
         if self._norm is not None:
             self._norm.close()
-
-    def _detect_replaced_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        """Raise if the loop keeps stepping another optimizer than the one that hpctrain got.
-
-        Only that one triggers the synchronization of the replicas, so consecutive steps of other
-        optimizers over the same parameters are counted.
-        """
-        if optimizer in multi_optimizer.unwrap_optimizers(self._optimizer):
-            return
-        updated = multi_optimizer.optimizer_params(optimizer)
-        self._foreign_steps += any(p in self.parameters for p in updated)
-        if self._foreign_steps == _MAX_FOREIGN_STEPS:
-            raise UsageError(
-                f"another optimizer has made {_MAX_FOREIGN_STEPS} steps since the last step of "
-                "the one given to hpctrain, which alone synchronizes the replicas. Call join(), "
-                "and hpctrain.reconcile or track with the new optimizer"
-            )
 
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its shards."""

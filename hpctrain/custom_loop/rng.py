@@ -14,17 +14,15 @@ for example, is identical again.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack
-from types import FrameType
-from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, RankSyncedRng, patch_rng_functions
 from hpctrain.errors import UsageError
 from hpctrain.state import Placed, State
@@ -45,7 +43,6 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
     """
     if comm.size == 1 or ACTIVE_RNG.shared is not None:  # or already done for another model
         return lambda collective: None
-    patch_rng_functions()
     local_state = GLOBAL_RNGS.state()
     # Python's and NumPy's RNGs may be unseeded and differ, so the shared RNG starts from rank 0's.
     shared_state = broadcast_object(comm, local_state, "the random state")
@@ -59,10 +56,12 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
             # Derive the seed from this library's state only: the others may be unseeded.
             bits = int.from_bytes(hashes[comm.rank], "little")
             set_seed(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
+    unpatch = patch_rng_functions()
     ACTIVE_RNG.shared = RankSyncedRng(shared_state)
 
     def restore_rng(collective: bool) -> None:
         ACTIVE_RNG.shared = None
+        unpatch()
         if collective:
             rng = RngState(0, comm.rank)
             tensors = {name: placed.tensor for name, placed in rng.state().tensors.items()}
@@ -96,76 +95,43 @@ def broadcast_new_parameters(comm: Communicator, parameters: list[nn.Parameter])
 
 
 class SameRngInOptimizerStep:
-    """Hooks that make `optimizer.step()` draw the same random numbers on all ranks.
+    """Makes `optimizer.step()` draw the same random numbers on all ranks.
 
     The step uses an RNG state that all ranks share, and its closure uses the rank's own. A
     stochastic optimizer then makes the same update on all ranks.
 
     Args:
-        optimizer: An optimizer of parameters that are replicated on all ranks.
+        hooks: Those of a model whose parameters are replicated on all ranks.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, hooks: UpdateHooks) -> None:
         self._local_rng = ExitStack()
-        """Restores this rank's RNG state when closed; non-empty while the shared RNG is active."""
-        self._step_frame: FrameType | None = None
-        """The frame of the outermost running `step`, which may call that of its base class."""
-        self._hooks = [
-            optimizer.register_step_pre_hook(self._swap_rng_before_step),
-            optimizer.register_step_post_hook(self._restore_rng_after_step),
-        ]
+        """Restores this rank's RNG state when closed."""
+        self._is_shared = False
+        starts = Event.STEP_CALLED, Event.BEFORE_UPDATE
+        ends = Event.BEFORE_CLOSURE, Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
+        hooks.subscribe(Stage.OVERRIDE, dict.fromkeys(starts, self._use_shared_rng))
+        hooks.subscribe(Stage.RESTORE, dict.fromkeys(ends, self._use_local_rng))
 
-    def remove_hooks(self) -> None:
-        """Remove the hooks from the optimizer, and switch back to this rank's own RNG state."""
-        for hook in self._hooks:
-            hook.remove()
-        self._local_rng.close()
-
-    def _swap_rng_before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Before an optimizer step, switch to the RNG state that is identical on all ranks.
-
-        The step's closure is wrapped so that it still uses this rank's own RNG state.
-        """
-        outer: FrameType | None = sys._getframe(1)
-        while outer is not None and outer is not self._step_frame:
-            outer = outer.f_back
-        if outer is not None:  # a subclass's step is calling super().step()
-            return None
-        self._local_rng.close()  # restores the local RNG if the previous step raised
-        self._step_frame = sys._getframe(1)
-        self._use_shared_rng()
-        if (closure := kwargs.get("closure")) is None:
-            return None
-
-        def closure_with_local_rng() -> Any:
-            self._use_local_rng()
-            try:
-                return closure()
-            finally:
-                self._use_shared_rng()
-
-        return args, kwargs | {"closure": closure_with_local_rng}
-
-    def _restore_rng_after_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if sys._getframe(1) is self._step_frame:
-            self._use_local_rng()
-            self._step_frame = None
-
-    def _use_shared_rng(self) -> None:
+    def _use_shared_rng(self, step: OptimizerStep) -> None:
         """Save torch's global RNG state, and replace it with one that is equal on all ranks."""
-        if (shared := ACTIVE_RNG.shared) is None:
+        if (shared := ACTIVE_RNG.shared) is None or self._is_shared or not step.is_given:
             return
+        self._is_shared = True
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
         self._local_rng.enter_context(torch.random.fork_rng(gpus))
         if gpus:
             torch.cuda.set_rng_state(shared.generator_for_device(torch.device("cuda")).get_state())
         torch.default_generator.set_state(shared.torch.get_state())
 
-    def _use_local_rng(self) -> None:
+    def _use_local_rng(self, step: OptimizerStep) -> None:
         """Switch from the RNG state that is equal on all ranks back to this rank's own.
 
         The shared CPU state is stored first, so that its next use continues the sequence.
         """
+        if not (self._is_shared and step.is_given):
+            return
+        self._is_shared = False
         if ACTIVE_RNG.shared is not None:
             ACTIVE_RNG.shared.torch.set_state(torch.default_generator.get_state())
         self._local_rng.close()

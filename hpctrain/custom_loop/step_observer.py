@@ -16,9 +16,12 @@ from collections import deque
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.updates.counter import call_after_updates
+from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import warn_user
 from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
 from hpctrain.transport.communicator import Communicator
@@ -26,7 +29,7 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 
 class TrackedRun(Protocol):
-    """What `StepObserver` needs of a run that has a folder, which is a `ResumeManager`."""
+    """What `StepObserver` needs of a run that has a folder, which is its `RunReporter`."""
 
     @property
     def running_step(self) -> int:
@@ -52,13 +55,11 @@ class StepObserver:
         samples: The size of this rank's batch, if the script states it.
     """
 
-    def __init__(
-        self, comm: Communicator, model: nn.Module, optimizer: torch.optim.Optimizer
-    ) -> None:
+    def __init__(self, comm: Communicator, model: CheckpointedModel) -> None:
         self.manager: TrackedRun | None = None
         self.share = 1.0
         self.samples: int | None = None
-        self._monitor, self._model = AnomalyMonitor(comm, self._warn), model
+        self._monitor, self._model = AnomalyMonitor(comm, self._warn), model.user_model
         self._start: Any = None
         self._end: Any = None
         """The time or CUDA event of the latest gradient; `_start` is that of the step's start."""
@@ -70,17 +71,13 @@ class StepObserver:
         self._timed_passes: deque[tuple[Any, Any]] = deque()
         self._has_trained = False
         """True if a gradient or an update was made since the last loss."""
-        params = [p for p in optimizer_params(optimizer) if p.requires_grad and p.is_leaf]
+        params = [p for p in optimizer_params(model.optimizer) if p.requires_grad and p.is_leaf]
         self._gpu = params[0].device if params and params[0].device.type == "cuda" else None
-        last_optimizer = unwrap_optimizers(optimizer)[-1]
+        call_after_updates(model.hooks, Stage.TIMING, self._end_step)
         # The first parameter's gradient comes last, unless it is unused or gets frozen.
-        self._hooks = [
-            last_optimizer.register_step_post_hook(torch.compiler.disable(self._end_step)),
-            *(
-                p.register_post_accumulate_grad_hook(torch.compiler.disable(self._mark_gradient))
-                for p in params[:1] + params[1:][-1:]
-            ),
-        ]
+        for parameter in params[:1] + params[1:][-1:]:
+            mark = torch.compiler.disable(self._mark_gradient)
+            model.cleanup.enter_context(parameter.register_post_accumulate_grad_hook(mark))
 
     def restart_timer(self) -> None:
         """Start timing anew, after this rank may have waited for others."""
@@ -115,12 +112,6 @@ class StepObserver:
             self._read_gpu_losses(wait=True)
         self._monitor.flush(collective=collective)
 
-    def close(self, *, collective: bool) -> None:
-        """Remove the hooks and give the remaining warnings, as `flush` does."""
-        for hook in self._hooks:
-            hook.remove()
-        self.flush(collective=collective)
-
     @property
     def _batch_size(self) -> float:
         """The size of this rank's batch, in a unit that is the same on all ranks."""
@@ -132,7 +123,7 @@ class StepObserver:
         self._end, self._has_trained = self._record_time_or_event(), True
         self._monitor.end_own_work()
 
-    def _end_step(self, *_: Any) -> None:
+    def _end_step(self) -> None:
         """After an update, pass on the latest step whose time is known."""
         if self._gpu and torch.cuda.is_current_stream_capturing():
             return

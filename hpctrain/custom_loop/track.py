@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch.distributed as dist
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hpctrain import torch_compat
@@ -22,7 +24,6 @@ from hpctrain.config_base import Table
 from hpctrain.custom_loop import model_registration, multi_optimizer
 from hpctrain.custom_loop.base_loop_handle import (
     LoopHandle,
-    communicator_or_world,
     finish_previous_training,
     get_training_services,
 )
@@ -156,19 +157,16 @@ def track(
             "batch= chooses how many batches an update accumulates, so leave Accelerate's "
             "gradient_accumulation_steps at 1, and give the policy the initial size: batch_global=N"
         )
-    n_handles = len(get_training_services(finish_previous_training(comm)).handles)
-    handle = get_or_create_loop_handle(
+    with open_loop_handle(
         model,
         combined,
         comm,
         lambda: not getattr(gradient_state, "sync_gradients", True),
         methods,
         find_grad_scaler(objects.values()),
-    )
-    is_new = get_training_services(communicator_or_world(comm)).handles[n_handles:] == [handle]
-    with ExitStack() as on_error:
-        if is_new:  # a refused call must leave no hooks on the model
-            on_error.callback(handle.abandon)
+    ) as handle:
+        if methods and handle.rank == 0 and handle.size > 1:
+            _warn_of_other_ddp_models(model, objects)
         handle.track(
             batch=batch,
             lr_scaling=lr_scaling,
@@ -181,21 +179,22 @@ def track(
             ignore_warnings=ignore_warnings,
             **objects,
         )
-        on_error.pop_all()
     return handle
 
 
-def get_or_create_loop_handle(
+@contextmanager
+def open_loop_handle(
     model: nn.Module,
     optimizer: Optimizer,
     comm: Communicator | None,
     is_accumulating: Callable[[], bool],
     methods: DdpMethods | None = None,
-    scaler: Any = None,
-) -> LoopHandle:
-    """Return the `LoopHandle` through which a model is checkpointed, creating it if needed.
+    scaler: GradScaler | None = None,
+) -> Iterator[LoopHandle]:
+    """Yield the `LoopHandle` through which a model is checkpointed, creating it if needed.
 
-    Without `methods`, a new handle leaves the gradients to the script, as with DDP. Collective.
+    Without `methods`, a new handle leaves the gradients to the script, as with DDP. If the `with`
+    block raises, a new handle is removed from the model again. Collective.
 
     Args:
         model: The model, possibly wrapped by DDP or `torch.compile`.
@@ -219,7 +218,8 @@ def get_or_create_loop_handle(
                     "hpctrain has this model already, so exchange= and sync= come too late. Give "
                     "them to the first call: hpctrain.attach, reconcile or track"
                 )
-            return handle
+            yield handle
+            return
     if comm is None:
         _check_process_group(ranks)
     optimizers = multi_optimizer.unwrap_optimizers(optimizer)
@@ -229,22 +229,42 @@ def get_or_create_loop_handle(
     ddp = model_registration.find_ddp_wrapper(model)
     if methods and methods.rules:
         _check_optimizers_are_local(optimizers)
-    if methods and _can_use_methods(inner, ddp, ranks):
-        from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
-        from hpctrain.custom_loop.ddp.model import DdpModel
+    record = model_registration.CheckpointedModel(inner, plain, scaler, ddp)
+    with record.closed_on_error():
+        record.checkpoint_blockers.append(is_accumulating)
+        record.watch_unapplied_gradients()
+        kind = LoopHandle
+        if methods and _can_use_methods(inner, ddp, ranks):
+            from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
+            from hpctrain.custom_loop.ddp.setup import add_ddp_methods
 
-        hooked = DdpModel(ddp, plain, methods, ranks, is_accumulating, scaler)
-        handle = (
-            DdpReplicaHandle(ranks, hooked, scaler) if methods.rules else LoopHandle(ranks, hooked)
-        )
-    else:
-        checkpointed = model_registration.CheckpointedModel(inner, plain, is_accumulating, ddp)
-        handle = LoopHandle(ranks, checkpointed)
-    handle.called_model, handle.scaler = model, scaler
-    warn_about_idle_cores(ranks)
-    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-        handle.watchdog.adopt_process_group_timeout()
-    return handle
+            add_ddp_methods(record, methods, ranks)
+            kind = DdpReplicaHandle if methods.rules else LoopHandle
+        handle = kind(ranks, record)
+    try:
+        handle.called_model = model
+        warn_about_idle_cores(ranks)
+        if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+            handle.watchdog.adopt_process_group_timeout()
+        yield handle
+    except BaseException:
+        handle.abandon()
+        raise
+
+
+def _warn_of_other_ddp_models(model: nn.Module, objects: dict[str, Any]) -> None:
+    """Warn of further DDP wrappers, which `exchange=` and `sync=` do not take over. Local."""
+    own = model_registration.find_ddp_wrapper(model)
+    for name, value in objects.items():
+        members = value.values() if isinstance(value, dict) else [value]
+        parts = (part for m in members if isinstance(m, nn.Module) for part in m.modules())
+        if any(isinstance(part, DistributedDataParallel) and part is not own for part in parts):
+            warn_user(
+                f"warning: exchange= and sync= apply only to the first model, so DDP still "
+                f"all-reduces the full gradients of {name} over all ranks in every step. To "
+                "include it, put both networks into one module with one wrapper "
+                "(find_unused_parameters=True), and give track both optimizers as a list"
+            )
 
 
 def _can_use_methods(model: nn.Module, ddp: nn.Module | None, comm: Communicator) -> bool:

@@ -7,6 +7,7 @@ responding, if a timeout that the user has set expires, or if the replicas are c
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 
 import torch.distributed as dist
@@ -27,6 +28,31 @@ _UNEVEN_WARN_S, _UNEVEN_ABORT_S = 10.0, 30.0
 """Seconds that all replicas must have waited before unequal step counts warn, and abort."""
 
 
+class SyncPoint(enum.IntEnum):
+    """A place in the training loop where the ranks wait for each other, such as `backward()`.
+
+    Each rank sends its place in an all-reduce, which reveals ranks that are out of step.
+    """
+
+    description: str
+    """Human-readable name of the point, for error messages and the watchdog."""
+
+    def __new__(cls, description: str) -> SyncPoint:
+        """Create an enum member from its description, numbering the members from 0."""
+        point = int.__new__(cls, len(cls.__members__))
+        point._value_, point.description = int(point), description
+        return point
+
+    BACKWARD = "backward()"
+    STEP = "sync.step()"
+    JOIN = "sync.join()"
+    COLLECTIVE = "sync.mean(), sum(), gather() or broadcast()"
+    PARAM_CHECK = "optimizer.step()"
+    NEXT_BATCH = NEXT_BATCH_PHASE
+    GATHER_BACKWARD = "the gradient of sync.gather()"
+    DOUBLE_BACKWARD = "a derivative of the gradients"
+
+
 class TrainingLoopWatchdog(Watchdog):
     """Background watchdog that reports late ranks of a custom training loop and aborts hangs.
 
@@ -38,8 +64,8 @@ class TrainingLoopWatchdog(Watchdog):
     """
 
     def __init__(self, comm: Communicator, abort: Callable[[int], object]) -> None:
-        self.has_replicas = False
-        """True if ranks train independently between synchronization rounds."""
+        self.replica_handle_name = ""
+        """The handle's name in messages if ranks train independently between rounds, else empty."""
         self._group_timeout_s: float | None = None
         self._report_from_s = _WARN_S
         self._reported_s = 0.0
@@ -76,7 +102,7 @@ class TrainingLoopWatchdog(Watchdog):
     def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn that some ranks make no progress, or abort the job once a timeout has expired."""
         positions = [position for position, _ in self._statuses if position is not None]
-        if self.has_replicas and len(positions) == self._comm.size:  # on rank 0 only
+        if self.replica_handle_name and len(positions) == self._comm.size:  # on rank 0 only
             self.detect_uneven_step_deadlock(positions)
         if stall is None:
             # An evaluation that recurs in every epoch is reported once, and a real hang later.
@@ -116,7 +142,9 @@ class TrainingLoopWatchdog(Watchdog):
         text = (
             "the replicas wait for each other: they have made different numbers of steps "
             f"({steps}), and rank {behind[0]} is in {ranks[behind[0]].phase}. All ranks need the "
-            "same number of batches, as from hpctrain.share(loader), and none may skip a step"
+            "same number of batches, as from hpctrain.share(loader), and none may skip a step. "
+            "Each replica also has its own validation loss, so for early stopping, validate inside "
+            f"`with {self.replica_handle_name}.average():`"
         )
         if waited_s >= _UNEVEN_ABORT_S:
             self._report_and_abort(EXIT_USAGE, f"{text}; ending all ranks")

@@ -146,8 +146,12 @@ ACTIVE_RNG = _ThreadLocalSyncedRng()
 """Holds the calling thread's `RankSyncedRng`; if that is None, shuffles use the global RNGs."""
 
 
-@functools.cache
-def patch_rng_functions() -> None:
+_PATCH_USERS: set[object] = set()
+_PATCH_LOCK = threading.Lock()
+_SAMPLERS = RandomSampler, WeightedRandomSampler
+
+
+def patch_rng_functions() -> Callable[[], None]:
     """Monkey-patch the shuffle and weight-init functions to give equal results on all ranks.
 
     They then draw from the calling thread's active `RankSyncedRng` instead of the global RNGs.
@@ -156,7 +160,38 @@ def patch_rng_functions() -> None:
     `random.sample` of a whole population, `shuffle` and `permutation` of `numpy.random`, and the
     random samplers of a `DataLoader`, under whatever name a module has imported them. Seeding a
     global RNG also seeds the shared one.
+
+    Returns:
+        A function that restores the originals, once all callers have called theirs.
     """
+    user = object()
+    with _PATCH_LOCK:
+        if not _PATCH_USERS:
+            _replace_everywhere({id(old): new for old, new in _build_replacements()})
+        _PATCH_USERS.add(user)
+
+    def unpatch() -> None:
+        with _PATCH_LOCK:
+            _PATCH_USERS.discard(user)
+            if not _PATCH_USERS:
+                _replace_everywhere({id(new): old for old, new in _build_replacements()})
+
+    return unpatch
+
+
+def _replace_everywhere(by_id: Mapping[int, Any]) -> None:
+    """Replace the functions with these ids in all loaded modules and in the random samplers."""
+    for owner in (*sys.modules.values(), *_SAMPLERS):
+        members = getattr(owner, "__dict__", {})
+        if not by_id.keys().isdisjoint(map(id, members.values())):
+            for name, value in list(members.items()):
+                if id(value) in by_id:
+                    setattr(owner, name, by_id[id(value)])
+
+
+@functools.cache
+def _build_replacements() -> list[tuple[Any, Any]]:
+    """Return each function that `patch_rng_functions` replaces, with its replacement."""
     fills = [fill for name, fill in vars(nn.init).items() if name.endswith("_") and name[0] != "_"]
     fills = [fill for fill in fills if "generator" in inspect.signature(fill).parameters]
     numpy: Any = np.random
@@ -168,15 +203,10 @@ def patch_rng_functions() -> None:
     ):
         patches += [(func, _wrap_shuffle_function(func, library)) for func in shuffles]
         patches.append((seed, _wrap_seed_function(seed, library)))
-    by_id = {id(original): function for original, function in patches}
-    for module in list(sys.modules.values()):
-        for name, value in list(getattr(module, "__dict__", {}).items()):
-            if id(value) in by_id:
-                setattr(module, name, by_id[id(value)])
-    for sampler in (RandomSampler, WeightedRandomSampler):
-        sampler.__iter__ = _wrap_sampler_iter(sampler.__iter__)  # type: ignore[method-assign]
+    patches += [(kind.__iter__, _wrap_sampler_iter(kind.__iter__)) for kind in _SAMPLERS]
     # A DataLoader worker has its own seeds.
     os.register_at_fork(after_in_child=_deactivate_synced_rng)
+    return patches
 
 
 def _redirect_to_synced_rng(

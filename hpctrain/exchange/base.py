@@ -107,6 +107,17 @@ class Exchange:
         """
         self.load_state(self.state().times(factor))
 
+    def replace_residual(self, state: State) -> None:
+        """Take back the result of `state`, in which some parameters were rolled back. Local."""
+        self.load_state(state)
+
+    def parameter_state(self, position: int) -> dict[str, slice]:
+        """Return a parameter's slice of each 1-D tensor of `state` that is no residual. Local.
+
+        These are rolled back with its residual if a loop discards the parameter's gradient.
+        """
+        return {}
+
     def spread(self) -> None:
         """All-gather the parameter shards after a sharded optimizer's step. Collective."""
 
@@ -116,6 +127,9 @@ class Exchange:
         They are identical on all ranks.
         """
         return {}
+
+    def remove_hooks(self) -> None:
+        """Remove the gradient hooks after an error, when `close` cannot be called. Local."""
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the communication threads. Collective."""

@@ -67,6 +67,15 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
     return exchange
 
 
+def find_quantization_groups(comm: Communicator) -> list[tuple[int, ...]]:
+    """Return the GPU ranks that sum their gradients before quantizing: those of each node. Local.
+
+    On a single node, each rank quantizes its own gradient.
+    """
+    nodes = [comm.topology.ranks_on_node(node) for node in range(comm.topology.n_nodes)]
+    return nodes if len(nodes) > 1 else [(rank,) for rank in nodes[0]]
+
+
 def _build_quantized_reducer(
     config: Dense, buckets: Sequence[GradientBucket], context: ExchangeContext, *, scatter: bool
 ) -> QuantizedReducer | GpuQuantizedReducer:
@@ -77,11 +86,9 @@ def _build_quantized_reducer(
     """
     from hpctrain.exchange.int4_allreduce import QuantizedReducer
 
-    formats, topology = config.wire_bits, context.comm.topology
+    formats = config.wire_bits
     names = [bucket.name for bucket in buckets]
-    nodes = [topology.ranks_on_node(node) for node in range(topology.n_nodes)]
-    if len(nodes) == 1:
-        nodes = [(rank,) for rank in nodes[0]]
+    nodes = find_quantization_groups(context.comm)
     if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
         reducer = context.make_reducer(config.dense_backend, "native", names, scatter=False)
         if reducer and reducer.name == "nccl":
@@ -168,6 +175,10 @@ class DenseExchange(Exchange):
         if self._residual is not None:
             self._residual.residual_N.mul_(factor)
 
+    def replace_residual(self, state: State) -> None:
+        if self._residual is not None:
+            self._residual.copy_residual_from(state.tensors["residual"].tensor)
+
     def remember(self) -> None:
         """Snapshot the stored quantization error, so that `undo` can roll later steps back. Local.
 
@@ -207,6 +218,9 @@ class DenseExchange(Exchange):
     def tally(self) -> dict[str, float]:
         """Return the all-reduce backend's metrics of the last step, for metrics.jsonl. Local."""
         return horovod_step_metrics(self._reducer)
+
+    def remove_hooks(self) -> None:
+        self._bucket_hooks.close()
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the reducer's threads. Collective."""

@@ -146,13 +146,16 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         if state.tensors:
             live = self.state()
             copy_checkpoint_into_state("dense", live, state)
-            parts = [self.residual_N[packed] for _, packed in self._regions]
-            loaded = live.tensors["residual"].tensor.split([len(part) for part in parts])
-            for part, values in zip(parts, loaded, strict=True):
-                part.copy_(values)
+            self.copy_residual_from(live.tensors["residual"].tensor)
             if self._tuner:
                 self._tuner.restore_chosen_bits(int(state.counters["wire_bits"] or 0))
                 self._next_bits = None
+
+    def copy_residual_from(self, residual_N: Tensor) -> None:
+        """Overwrite the residual with (N,) values in the layout of `state`. Local."""
+        parts = [self.residual_N[packed] for _, packed in self._regions]
+        for part, values in zip(parts, residual_N.split([len(p) for p in parts]), strict=True):
+            part.copy_(values)
 
 
 class QuantizedReducer(QuantizationResidual):

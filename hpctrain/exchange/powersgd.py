@@ -133,6 +133,10 @@ class PowerSgdExchange(CompressedExchange):
         residual = self._residual_checkpoint(self._factors.residual_N, self._matrices)
         return State({"residual": residual, "q": Placed(self._factors.q_N)}, {"steps": self._steps})
 
+    def parameter_state(self, position: int) -> dict[str, slice]:
+        matrix = self._matrix_index.get(position)
+        return {} if matrix is None else {"q": self._factors.q_slices[matrix]}
+
     @property
     def _is_uncompressed_step(self) -> bool:
         """True if this step all-reduces the uncompressed gradient."""

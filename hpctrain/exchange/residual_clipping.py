@@ -134,6 +134,10 @@ class CustomLoopResidualClipping(ResidualClipping):
             norm = norm / loss_scale
         self.record_gradient_clipping(self._unclipped_norm, norm)
 
+    def forget_clipping_factor(self) -> None:
+        """Leave the residual unscaled, because the measured gradient was not applied as a whole."""
+        self._factor = None
+
     def replace_exchange(self, exchange: Exchange) -> None:
         """Point to the new gradient communication object, rebuilt after parameters were added."""
         self.exchange, self._unclipped_norm = exchange, None

@@ -286,6 +286,7 @@ def _copy_saved_tensors(live: _Tensors, stored: _SavedTensors) -> list[str]:
                     "0.3.0, configured runs lost imaginary parts; such a run must be trained again"
                 )
             view_complex128_as_real(tensor.detach()).copy_(saved)
+            del saved  # before the next one is read
     return resized
 
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Hashable, Sequence
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
 from hpctrain.transport.communicator import Communicator, DenseReducer
 from hpctrain.transport.half_allreduce import WireDtype
+
+if TYPE_CHECKING:
+    from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _NO_TIMEOUT_S = 1e8
 
@@ -25,6 +28,7 @@ def make_gradient_reducer(
     *,
     scatter: bool = False,
     torch_ranks: Sequence[int] | None = None,
+    script_groups: ScriptProcessGroups | None = None,
 ) -> DenseReducer | None:
     """Create the object that all-reduces gradient buckets with MPI, NCCL or Horovod.
 
@@ -40,8 +44,8 @@ def make_gradient_reducer(
         abort_s: Timeout of an NCCL collective; None means no timeout.
         scatter: Reduce-scatter instead of all-reduce; `all_gather` later distributes the updated
             shards. Horovod does not support this, so MPI takes its place.
-        torch_ranks: The ranks of `comm` in the script's torch.distributed, if NCCL is to run in a
-            new process group beside the script's own.
+        torch_ranks: The ranks of `comm` in the script's torch.distributed, if NCCL is to use that.
+        script_groups: The process groups for these ranks; see `NcclReducer`.
 
     Raises:
         BackendError: The backend is not available here.
@@ -66,6 +70,7 @@ def make_gradient_reducer(
             scatter=scatter,
             timeout_s=abort_s or _NO_TIMEOUT_S,
             torch_ranks=torch_ranks,
+            script_groups=script_groups,
         )
     if chosen == "horovod" and not scatter:
         from hpctrain.transport.horovod_reducer import HorovodReducer

@@ -27,6 +27,7 @@ from hpctrain.transport.half_allreduce import (
     cast_to_cached_buffer,
 )
 from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address
+from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _RankGroups = Sequence[Sequence[int]]
 
@@ -53,7 +54,9 @@ class NcclReducer:
             torch.cuda.set_device), or "gloo" for CPU buckets.
         timeout_s: Timeout of NCCL collectives, and of the rendezvous (at most half an hour).
         torch_ranks: The ranks of `comm` in a torch.distributed that the script has initialized,
-            ascending. The reducer then adds a process group, and leaves the script's untouched.
+            ascending.
+        script_groups: With `torch_ranks`, the process groups that all of the script's ranks have
+            created for this reducer. If `comm` has all ranks, the reducer can create them itself.
 
     Raises:
         BackendError: torch lacks the backend, the store cannot be reached, or torch.distributed
@@ -72,6 +75,7 @@ class NcclReducer:
         backend: str = "nccl",
         timeout_s: float = 1800.0,
         torch_ranks: Sequence[int] | None = None,
+        script_groups: ScriptProcessGroups | None = None,
     ) -> None:
         if not dist.is_available() or not dist.is_backend_available(backend):
             raise BackendError(
@@ -94,10 +98,14 @@ class NcclReducer:
         self._works: list[dist.Work] = []
         """Work handles of the last step, which may still be queued on the GPU after the wait."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
-        self._timeout_s, self._backend, self._torch_ranks = timeout_s, backend, torch_ranks
+        self._timeout_s = timeout_s
+        self._torch_ranks = torch_ranks
+        self._creates_groups = script_groups is None
         if torch_ranks is None:
             self._group = _acquire_process_group(backend, comm, timeout_s)
         else:
+            assert dist.group.WORLD is not None
+            self._script_groups = script_groups or ScriptProcessGroups(dist.group.WORLD, backend)
             self._group = self._create_subgroup([range(comm.size)])
         network = nccl_network.describe_internode_network(comm.topology.n_nodes)
         self.algorithm = f"chosen by {backend} (torch.distributed){network}"
@@ -171,13 +179,12 @@ class NcclReducer:
         own = next(index for index, ranks in enumerate(groups) if self._comm.rank in ranks)
         if self._torch_ranks is None:  # every rank takes part in creating every group
             subgroup = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups][own]
-        else:  # the script has further ranks if there are several replicas
-            subgroup = dist.new_group(
-                [self._torch_ranks[rank] for rank in groups[own]],
-                timeout=timeout,
-                backend=self._backend,
-                use_local_synchronization=True,
-            )
+        else:
+            members = [[self._torch_ranks[rank] for rank in ranks] for ranks in groups]
+            if self._creates_groups:
+                assert self._comm.size == dist.get_world_size(), "the other ranks would be missed"
+                self._script_groups.create(members)
+            subgroup = self._script_groups.find(members[own])
         assert isinstance(subgroup, dist.ProcessGroup)
         _warm_up_process_group(subgroup)
         return subgroup
@@ -190,8 +197,8 @@ class NcclReducer:
             self._comm.barrier()
             if self._torch_ranks is None:
                 _release_process_group(self._group)
-            else:
-                dist.destroy_process_group(self._group)
+            elif self._creates_groups:
+                self._script_groups.destroy()
 
     def _uses_reduce_scatter(self, wire: torch.Tensor) -> bool:
         """Return whether this tensor is reduce-scattered instead of all-reduced. Local."""

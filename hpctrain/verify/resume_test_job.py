@@ -209,7 +209,10 @@ class ResumeJobRecorder:
         if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
             return
         update, self._update, walk = self._update, ResumeStepRecord(), self._snapshot_script_state()
-        update.epoch, update.line = self._manager.epoch, training_trace.user_code_location()
+        update.epoch, update.line = (
+            self._manager.position.epoch,
+            training_trace.user_code_location(),
+        )
         update.state = walk.snapshot
         update.learning_rates = _summarize_values(g.get("lr") for g in optimizer.param_groups)
         for number, parameter in enumerate(optimizer_parameters(optimizer)):

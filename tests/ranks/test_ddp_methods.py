@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+from datetime import timedelta
 
 import pytest
 import torch
@@ -15,11 +16,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
+from hpctrain import torch_compat
+from hpctrain.batch import Fixed
+from hpctrain.custom_loop.ddp.setup import list_nccl_groups
 from hpctrain.data.sampler import GlobalBatchSampler
-from hpctrain.errors import UsageError
+from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Leader, Nesterov, Qsparse
 from hpctrain.transport.nccl_reducer import NcclReducer
+from hpctrain.transport.script_process_groups import ScriptProcessGroups
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, dataset, step_lines, vector
 
@@ -176,16 +181,24 @@ def test_a_model_is_trained_twice_and_saved_whole(world, folder):
     torch.save(copy.deepcopy(model), io.BytesIO())
 
 
-def test_the_torch_reducer_runs_beside_the_scripts_process_group(world):
+@pytest.mark.parametrize("training", ["first", "second"])
+def test_the_torch_reducer_runs_beside_the_scripts_process_group(world, training):
+    scripts_own = dist.new_group([0])  # the ranks now have different numbers of groups
     pair = world.split_by([0, 0, 1, 1])
     ranks = [world.rank // 2 * 2, world.rank // 2 * 2 + 1]
-    reducer = NcclReducer(pair, names=["one"], backend="gloo", torch_ranks=ranks)
+    groups = ScriptProcessGroups(dist.group.WORLD)
+    groups.create(list_nccl_groups(INT4, world, pair, ranks))
+    reducer = NcclReducer(
+        pair, names=["one"], backend="gloo", torch_ranks=ranks, script_groups=groups
+    )
     bucket = torch.full((4,), float(world.rank))
     reducer.start_bucket_reduce(0, bucket)
     reducer.wait_for_all_buckets()
     levels = reducer.make_two_level_collectives([(0,), (1,)])
     assert levels.all_to_all(torch.full((2, 1), float(world.rank))).flatten().tolist() == ranks
     reducer.close()
+    groups.destroy()
+    dist.destroy_process_group(scripts_own)
     assert bucket.tolist() == [sum(ranks)] * 4
     dist.all_reduce(bucket)
     assert bucket.tolist() == [12.0] * 4
@@ -277,3 +290,61 @@ def test_rules_refuse_an_optimizer_that_is_sharded_over_all_ranks(world, folder)
 def test_rules_on_one_node_say_that_they_do_nothing(world, folder, capfd):
     Script({"sync": [SPARSE]}, epochs=1).run(world, folder)
     assert ("exchange=NoExchange()" in capfd.readouterr().err) == (world.rank == 0)
+
+
+def test_replicas_keep_the_timeout_and_a_refused_track_can_be_repeated(world, folder, capfd):
+    model, critic = DistributedDataParallel(Net()), DistributedDataParallel(Net())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with pytest.raises(HpctrainError):
+        hpctrain.track(model, optimizer, out=__file__, **alone(SPARSE))
+    n_groups = len(dist.distributed_c10d._world.pg_map)
+    with hpctrain.track(model, optimizer, out=folder, critic=critic, **alone(SPARSE)):
+        assert model.process_group.size() == 1
+        assert torch_compat.process_group_timeouts(model.process_group) == {timedelta(seconds=60)}
+    assert len(dist.distributed_c10d._world.pg_map) == n_groups
+    assert ("gradients of critic" in capfd.readouterr().err) == (world.rank == 0)
+
+
+def test_a_static_graph_may_begin_with_several_buckets(world, folder):
+    results = []
+    for methods in ({}, {"exchange": Dense(dense_backend="mpi")}):
+        model = DistributedDataParallel(Net(), find_unused_parameters=True, **SMALL_BUCKETS)
+        with pytest.warns(UserWarning, match="find_unused_parameters"):
+            model._set_static_graph()
+        assert torch_compat.is_before_first_static_pass(model)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with hpctrain.track(model, optimizer, out=folder / str(len(methods)), **methods) as track:
+            for _ in track.steps(3):
+                optimizer.zero_grad()
+                model(torch.full((4, 12), 1.0 + world.rank)).square().mean().backward()
+                optimizer.step()
+        assert not torch_compat.is_before_first_static_pass(model)
+        results.append(vector(model))
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("methods", [{}, {"exchange": TOPK}], ids=["ddp", "topk"])
+def test_a_static_graph_accumulates_for_a_batch_size(world, folder, methods):
+    methods = methods | {"batch": Fixed(batch_global=48)}
+    options = {"static_graph": True, "gradient_as_bucket_view": True}
+    static = Script(methods, options, epochs=1, sgd=True).run(world, folder / "static")
+    plain = Script(methods, epochs=1, sgd=True).run(world, folder / "plain")
+    torch.testing.assert_close(vector(static), vector(plain))
+
+
+def test_each_update_of_the_scaler_counts_once(world, folder):
+    """The model is called between two optimizers, and the second overflows on one replica."""
+    net = Net()
+    model, scaler = DistributedDataParallel(net), torch.amp.GradScaler("cpu", 4.0)
+    optimizers = [torch.optim.SGD(part.parameters(), lr=0.1) for part in (net.body, net.head)]
+    with hpctrain.track(
+        model, optimizers, out=folder, scaler=scaler, **alone(Average(every=2))
+    ) as track:
+        for step in track.steps(4):
+            assert track.model.synchronizer.step == step
+            for number, optimizer in enumerate(optimizers):
+                model.zero_grad()
+                factor = torch.inf if step == number == world.rank == 1 else 1.0
+                scaler.scale(model(torch.ones(4, 12)).mean() * factor).backward()
+                scaler.step(optimizer)
+            scaler.update()

@@ -209,7 +209,7 @@ def apart_by_time(comm, sync, loader):
 def apart_by_a_sample(comm, sync, loader):
     for x, _ in loader:
         if loader.batch != 2 or comm.rank == 0:
-            sync.model.module(x).mean().backward()
+            sync.model.user_model(x).mean().backward()
 
 
 def apart_by_an_evaluation(comm, sync, loader):
@@ -219,7 +219,7 @@ def apart_by_an_evaluation(comm, sync, loader):
             for x, _ in loader:
                 sync.sum(len(x))
         for x, _ in loader:
-            sync.model.module(x).mean().backward()
+            sync.model.user_model(x).mean().backward()
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,15 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
-from torch.optim import Optimizer
+from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.collectives import grad_as_dense_real
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
+from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
 
 LOOP_FORM = "if track.update_due(): optimizer.step(); optimizer.zero_grad()"
@@ -28,15 +30,16 @@ class GradientAccumulator:
     `optimizer.step()`, so schedulers and checkpoints see the script's own value. Local.
 
     Args:
-        optimizer: The script's optimizer.
+        model: The script's model and optimizer.
         no_sync: Returns a context in which backward passes do not communicate.
-        ddp: The DDP wrapper, if there is one.
     """
 
     def __init__(
-        self, optimizer: Optimizer, no_sync: Callable[[], AbstractContextManager[Any]], ddp: Any
+        self, model: CheckpointedModel, no_sync: Callable[[], AbstractContextManager[Any]]
     ) -> None:
-        self._optimizer, self._no_sync = optimizer, no_sync
+        self._optimizer = model.optimizer
+        self._gradients = model.hooks.gradients
+        self._no_sync = no_sync
         self.passes = 1
         """The number of backward passes of the running update."""
         self._lr_factor = 1.0
@@ -49,25 +52,25 @@ class GradientAccumulator:
         self._checks_clearing = True
         self._grad_nodes: list[Any] = []
         """The parameters' `AccumulateGrad` nodes, which torch holds only weakly."""
-        self._marked: tuple[nn.Parameter, int] | None = None
-        """A parameter with an accumulated gradient, and that tensor's version after its pass."""
         self._script_lrs: list[tuple[dict[str, Any], Any]] = []
         self._without_sync, self._gradient_hooks = ExitStack(), ExitStack()
-        self._step_hooks = []
-        if ddp is not None:
+        self._cleanup = ExitStack()
+        if model.ddp is not None:
             note = torch.compiler.disable(self._note_sync_mode)
-            self._step_hooks.append(ddp.register_forward_pre_hook(note))
-        for member in unwrap_optimizers(optimizer):
-            before, after = map(torch.compiler.disable, (self._scale_lr, self._restore_lr))
-            self._step_hooks += [
-                member.register_step_pre_hook(before),
-                member.register_step_post_hook(after),
-            ]
+            self._cleanup.enter_context(model.ddp.register_forward_pre_hook(note))
+        ends = Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
+        subscribe = model.hooks.subscribe
+        self._cleanup.callback(subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_due}))
+        self._cleanup.callback(subscribe(Stage.OVERRIDE, {Event.BEFORE_UPDATE: self._scale_lr}))
+        self._cleanup.callback(subscribe(Stage.RESTORE, dict.fromkeys(ends, self._restore_lr)))
+        for member in model.hooks.given:
             torch_compat.mark_optimizer_stepped(member)  # a scheduler may now step before it
 
     def begin_update(self, passes: int, lr_factor: float) -> None:
         """Start an update of `passes` backward passes, with this factor on the learning rate."""
-        self.passes, self._lr_factor, self.passes_done, self._marked = passes, lr_factor, 0, None
+        self.passes = passes
+        self._lr_factor = lr_factor
+        self.passes_done = 0
         self._gradient_hooks.close()
         self._without_sync.close()
         if passes == 1:
@@ -98,12 +101,11 @@ class GradientAccumulator:
                     "loop's own accumulation"
                 )
             return True
-        if self.passes_done == self.passes - 1:
-            self._without_sync.close()
-        for parameter in optimizer_params(self._optimizer):
-            if parameter.grad is not None:
-                self._marked = parameter, torch_compat.tensor_version(parameter.grad)
-                break
+        self._without_sync.close()  # the first pass of a static graph has a context of its own
+        if self.passes_done < self.passes - 1:
+            self._without_sync.enter_context(self._no_sync())
+        self._gradients.record()
+        self._gradients.changed.clear()
         return False
 
     def check_gradients_cleared(self) -> None:
@@ -115,8 +117,7 @@ class GradientAccumulator:
         """
         if self._is_due and self._checks_clearing:
             self._checks_clearing = False
-            gradients = [p.grad for p in optimizer_params(self._optimizer) if p.grad is not None]
-            if any(grad_as_dense_real(gradient).any() for gradient in gradients):
+            if not have_zero_gradients(optimizer_params(self._optimizer)):
                 raise UsageError(
                     "with batch=, an update accumulates several batches, so clear the gradients "
                     f"after the update and nowhere else: {LOOP_FORM}"
@@ -126,14 +127,14 @@ class GradientAccumulator:
         """Remove all hooks, and let every backward pass communicate again."""
         self._gradient_hooks.close()
         self._without_sync.close()
-        for hook in self._step_hooks:
-            hook.remove()
+        self._cleanup.close()
 
     def _divide(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor, ...] | None:
         """Divide a new gradient by the number of passes, if the earlier ones are still there."""
-        if self._marked is not None:
-            (parameter, version), self._marked = self._marked, None
-            if parameter.grad is None or torch_compat.tensor_version(parameter.grad) != version:
+        self._gradients.on_gradient()
+        if self.passes_done and self._gradients.changed:
+            changed, self._gradients.changed = self._gradients.changed, set()
+            if not changed.isdisjoint(optimizer_params(self._optimizer)):
                 raise UsageError(
                     "the loop has cleared or changed gradients that batch= is still accumulating. "
                     f"Clip and clear them only when an update is due: {LOOP_FORM}"
@@ -143,23 +144,25 @@ class GradientAccumulator:
             (gradient / self.passes,) if self.divides_gradients and gradient is not None else None
         )
 
-    def _note_sync_mode(self, ddp: Any, _: Any) -> None:
+    def _note_sync_mode(self, ddp: DistributedDataParallel, _: object) -> None:
         """Note whether DDP will average the gradients of this forward pass (a pre-hook)."""
         if torch.is_grad_enabled():
             self._is_synced = ddp.require_backward_grad_sync
 
-    def _scale_lr(self, optimizer: Optimizer, *_: Any) -> None:
-        if not self._is_due:
+    def _check_due(self, step: OptimizerStep) -> None:
+        if step.is_given and not self._is_due:
             raise UsageError(
                 "with batch=, the optimizer may step only when an update is due. After "
                 f"backward(), write: {LOOP_FORM}"
             )
-        if self.last_lr_factor != 1.0:
-            self._script_lrs = [(group, group["lr"]) for group in optimizer.param_groups]
+
+    def _scale_lr(self, step: OptimizerStep) -> None:
+        if step.is_given and self.last_lr_factor != 1.0 and not self._script_lrs:
+            self._script_lrs = [(group, group["lr"]) for group in step.optimizer.param_groups]
             for group, lr in self._script_lrs:
                 group["lr"] = lr * self.last_lr_factor
 
-    def _restore_lr(self, *_: Any) -> None:
-        while self._script_lrs:
+    def _restore_lr(self, step: OptimizerStep) -> None:
+        while step.is_given and self._script_lrs:
             group, lr = self._script_lrs.pop()
             group["lr"] = lr

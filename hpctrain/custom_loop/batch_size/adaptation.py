@@ -52,9 +52,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._losses: list[Any] = []
         self._last_passes = 0
         self._log_decision: Callable[[int, Decision, bool], None] | None = None
-        self.accumulator = GradientAccumulator(
-            model.optimizer, loop.no_sync, getattr(model, "ddp", None)
-        )
+        self.accumulator = GradientAccumulator(model, loop.no_sync)
         self._cleanup.callback(self.accumulator.close)
 
     @property
@@ -127,7 +125,9 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     @property
     def _script_lr(self) -> float:
-        return float(self._loop.model.optimizer.param_groups[0]["lr"])
+        """The learning rate of the first parameter group that is not held still by a rate of 0."""
+        rates = (float(group["lr"]) for group in self._loop.model.optimizer.param_groups)
+        return next(filter(None, rates), 0.0)
 
     def _build_controller(self, policy: BatchTable) -> BatchController:
         reference = max(self._reference_batch // self._n_replicas, 1)

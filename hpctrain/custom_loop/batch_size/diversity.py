@@ -13,17 +13,16 @@ Source: the tensor hooks and the consecutive updates follow AdaptDL (Qiao et al.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from hpctrain.custom_loop.model_registration import fsdp2_modules
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.models.dtensor import is_dtensor
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
@@ -36,13 +35,31 @@ _INTERVAL_WITH_REPLICAS = 8
 """Fewest updates between two sketches if there are replicas, which must not wait for each other."""
 
 
+class _OptimizerSketch:
+    """The sketch of the gradients that one optimizer gets in an update. Local."""
+
+    def __init__(self) -> None:
+        self.sketch = GradientRandomProjection(0)
+        self.restart(0)
+
+    def restart(self, seed: int) -> None:
+        """Forget all gradients, and use the signs of this seed."""
+        self.sketch.restart(seed)
+        self.seen: set[Tensor] = set()
+        """The parameters that the latest backward pass has reached."""
+        self.passes: list[np.ndarray] = []
+        """On a single rank, the sketches of the earlier backward passes."""
+        self.is_applied = False
+
+
 class LoopDiversityMonitor(NoiseHistory):
     """Estimates the gradient diversity from a script's backward passes. Collective to create.
 
     Args:
         comm: All ranks.
-        model: The model.
-        optimizer: The gradients of its parameters are measured.
+        hooks: Those of the model. The gradients of the given optimizers are measured.
+        follows_steps: True if `end_update` follows the optimizers' steps. Only the gradients that
+            each has applied are then measured.
         scaled: Measure in the optimizer's metric instead of the Euclidean one.
         throttled: Measure less often if that takes over 1 % of the time.
         has_replicas: True if ranks do not wait for each other at every update.
@@ -52,25 +69,23 @@ class LoopDiversityMonitor(NoiseHistory):
     def __init__(
         self,
         comm: Communicator,
-        model: nn.Module,
-        optimizer: Optimizer,
+        hooks: UpdateHooks,
         *,
+        follows_steps: bool,
         scaled: bool,
         throttled: bool,
         has_replicas: bool,
         on_discard: Callable[[], None],
     ) -> None:
         super().__init__("sketch", comm, throttled=throttled, scaled=scaled)
-        self._optimizers, self._on_discard = unwrap_optimizers(optimizer), on_discard
+        model = hooks.model
+        self._optimizers = hooks.given
+        self._gradients = hooks.gradients
+        self._on_discard = on_discard
         self._min_interval = _INTERVAL_WITH_REPLICAS if has_replicas else 1
-        self._sketch = GradientRandomProjection(0)
         self._seed: int | None = None
         """The seed of the running update's sketch; None if that update is not measured."""
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
-        self._seen: set[int] = set()
-        """The parameters that the running backward pass has reached."""
-        self._passes: list[np.ndarray] = []
-        """On a single rank, the sketches of the running update's earlier backward passes."""
         self._first_of_pair: tuple[int, np.ndarray] | None = None
         """On a single rank, the seed and the sketch of an update that awaits the next one."""
         self._measuring_s = 0.0
@@ -79,6 +94,13 @@ class LoopDiversityMonitor(NoiseHistory):
         find = torch.compiler.disable(partial(self._find_unsharded_parameters, model))
         self._fsdp_hooks = [unit.register_forward_pre_hook(find) for unit in fsdp2_modules(model)]
         self._is_sharded = bool(self._fsdp_hooks)
+        separates = follows_steps and not self._is_sharded
+        self._by_optimizer = {member: _OptimizerSketch() for member in hooks.given if separates}
+        self._parts = list(self._by_optimizer.values()) or [_OptimizerSketch()]
+        self._unsubscribe = hooks.subscribe(
+            Stage.RECORDS,
+            {Event.GRADIENTS_DISCARDED: self._drop_gradients, Event.BEFORE_UPDATE: self._on_update},
+        )
 
     @property
     def elapsed_s(self) -> float:
@@ -94,12 +116,12 @@ class LoopDiversityMonitor(NoiseHistory):
         """Start measuring the update with this number, from 0, if it is due. Local."""
         began = time.perf_counter()
         self._remove_gradient_hooks()
-        self._seen, self._passes = set(), []
         number = update if self.comm.size > 1 else update // 2
         too_early = self._scaled and update < optimizer_metric.WARMUP_STEPS
         self._seed = None if number % self._interval or too_early else number
         if self._seed is not None:
-            self._sketch.restart(self._seed)
+            for part in self._parts:
+                part.restart(self._seed)
             add = torch.compiler.disable(self._add_gradient)
             self._hooks = [
                 parameter.register_hook(partial(add, position, parameter, *owner))
@@ -122,11 +144,18 @@ class LoopDiversityMonitor(NoiseHistory):
         assert self._reducer is not None
         self._add_last_sketch()  # not timed: it may wait for a slower rank
         began = time.perf_counter()
-        samples = samples if self._sketch.sums_M is not None else 0.0
+        parts = [p for p in self._parts if p.is_applied or not self._by_optimizer]
+        parts = [part for part in parts if part.sketch.sums_M is not None]
+        samples = samples if parts else 0.0
         if self.comm.size > 1:
-            self._reducer.start_allreduce(self._sketch, samples / loss_scale(), samples)
+            total, *others = (part.sketch for part in parts or self._parts[:1])
+            for other in others:
+                assert total.sums_M is not None
+                assert other.sums_M is not None
+                total.sums_M += other.sums_M
+            self._reducer.start_allreduce(total, samples / loss_scale(), samples)
         elif samples:
-            self._compare_on_one_rank(samples, loss_scale())
+            self._compare_on_one_rank(parts, samples, loss_scale())
         self._measuring_s += time.perf_counter() - began
 
     def state(self) -> State:
@@ -146,6 +175,7 @@ class LoopDiversityMonitor(NoiseHistory):
 
     def close(self) -> None:
         """Remove all hooks. Local."""
+        self._unsubscribe()
         self._hooks += self._fsdp_hooks
         self._remove_gradient_hooks()
 
@@ -183,37 +213,54 @@ class LoopDiversityMonitor(NoiseHistory):
         """Add one parameter's gradient of one backward pass to the sketch (a tensor hook)."""
         if grad is None:  # DDP's search for unused parameters passes such gradients
             return
+        self._gradients.on_gradient(None if self._is_sharded else parameter)
+        part = self._by_optimizer.get(optimizer, self._parts[0])
+        if part.is_applied:
+            return
         began = time.perf_counter()
-        if position in self._seen:
-            self._begin_pass(is_discarded=parameter.grad is None and not self._is_sharded)
-        self._seen.add(position)
+        if parameter in part.seen:
+            self._begin_pass(part)
+        part.seen.add(parameter)
         grad = grad.detach().to_dense() if grad.is_sparse else grad.detach()
         grad = torch.view_as_real(grad) if grad.is_complex() else grad
         grad = grad.float() if grad.element_size() < 4 else grad
         if not self._scaled:
-            self._sketch.add_parameter_gradient(position, grad.reshape(-1))
+            part.sketch.add_parameter_gradient(position, grad.reshape(-1))
         elif moment := _read_second_moment(optimizer.state.get(parameter, {}), group):
             scaled = grad / moment.compute_denominator(moment.compute_floor())
-            self._sketch.add_parameter_gradient(position, scaled.reshape(-1))
+            part.sketch.add_parameter_gradient(position, scaled.reshape(-1))
         self._measuring_s += time.perf_counter() - began
 
-    def _begin_pass(self, *, is_discarded: bool) -> None:
-        """Begin a further backward pass of this update, after the loop may have dropped some."""
+    def _begin_pass(self, part: _OptimizerSketch) -> None:
+        """Begin a further backward pass of this update."""
         assert self._seed is not None
-        self._seen.clear()
-        if is_discarded:
-            self._passes.clear()
-            self._on_discard()
-        elif self.comm.size == 1 and self._sketch.sums_M is not None:
-            self._passes.append(self._sketch.to_numpy())
-        if is_discarded or self.comm.size == 1:
-            self._sketch.restart(self._seed)
+        part.seen.clear()
+        if self.comm.size == 1 and part.sketch.sums_M is not None:
+            part.passes.append(part.sketch.to_numpy())
+            part.sketch.restart(self._seed)
 
-    def _compare_on_one_rank(self, samples: float, loss_scale: float) -> None:
+    def _drop_gradients(self, parameters: Set[Tensor]) -> None:
+        """Restart the sketches of the optimizers whose gradients the loop has discarded."""
+        for part in self._parts:
+            is_dropped = self._is_sharded or part.seen <= parameters
+            if self._seed is not None and part.seen and is_dropped and not part.is_applied:
+                part.restart(self._seed)
+                self._on_discard()
+
+    def _on_update(self, step: OptimizerStep) -> None:
+        if part := self._by_optimizer.get(step.optimizer):
+            part.is_applied = True
+
+    def _compare_on_one_rank(
+        self, parts: Sequence[_OptimizerSketch], samples: float, loss_scale: float
+    ) -> None:
         """Add the differences between backward passes, or between two updates, to the estimate."""
         assert self._seed is not None
-        passes = [*self._passes, self._sketch.to_numpy()]
-        means_KM = np.array(passes) * (len(passes) / loss_scale)
+        by_part = [np.array([*part.passes, part.sketch.to_numpy()]) for part in parts]
+        if len(set(map(len, by_part))) > 1:  # the optimizers have had different passes
+            by_part = [passes_KM.sum(0, keepdims=True) for passes_KM in by_part]
+        passes = np.sum(by_part, axis=0)
+        means_KM = passes * (len(passes) / loss_scale)
         if len(passes) == 1:
             first, self._first_of_pair = self._first_of_pair, (self._seed, means_KM[0])
             if first is None or first[0] != self._seed:

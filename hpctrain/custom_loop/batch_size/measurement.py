@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.batch import Decision
 from hpctrain.batch.scaling_efficiency import optimal_batch_size
@@ -17,6 +18,7 @@ from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.diversity import LoopDiversityMonitor
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
@@ -31,17 +33,15 @@ class ScriptLoop:
     """What measuring and adapting need of a script and its handle."""
 
     comm: Communicator
-    model: Any
-    """The handle's model, with `user_model`, `optimizer`, `replicas` and perhaps `ddp`."""
+    model: CheckpointedModel
     called_model: nn.Module
     """The model as the script calls it, with its wrappers."""
     objects: Iterable[Any]
-    scaler: Any
+    scaler: GradScaler | None
     observer: StepObserver | None
     no_sync: Callable[[], AbstractContextManager[Any]]
     call_after_updates: Callable[[Callable[[], None]], Callable[[], None]]
     """Registers a function that runs after each update, and returns one that removes it."""
-    seconds_in_rounds: Callable[[], float]
 
 
 class DiversityMeasurement:
@@ -67,8 +67,8 @@ class DiversityMeasurement:
         comm, model = loop.comm, loop.model
         self._monitor = LoopDiversityMonitor(
             comm.duplicate(),
-            model.user_model,
-            model.optimizer,
+            model.hooks,
+            follows_steps=options.policy is None,
             scaled=options.metric == "optimizer",
             throttled=options.policy is None or options.policy.measure == "auto",
             has_replicas=model.replicas is not None,
@@ -189,7 +189,9 @@ class DiversityMeasurement:
         if sums := self._message.wait_sum_allreduce():
             self._use_reduced_totals(sums)
         totals = self._totals
-        totals.measure_s, totals.sync_s = self._monitor.elapsed_s, self._loop.seconds_in_rounds()
+        totals.measure_s = self._monitor.elapsed_s
+        if synchronizer := self._loop.model.synchronizer:
+            totals.sync_s = synchronizer.elapsed_s
         self._message.start_sum_allreduce(totals)
         totals.loss = totals.samples = 0.0
 

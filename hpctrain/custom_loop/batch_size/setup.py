@@ -9,7 +9,7 @@ from typing import Any
 from hpctrain.custom_loop.batch_size.adaptation import AdaptiveBatchSize
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement, ScriptLoop
-from hpctrain.custom_loop.model_registration import CheckpointedModel, fsdp2_modules, is_sharded
+from hpctrain.custom_loop.model_registration import fsdp2_modules, is_sharded
 from hpctrain.errors import UsageError
 
 __all__ = ["ScriptLoop", "plan_measurement"]
@@ -42,7 +42,7 @@ def plan_measurement(
             f"{n_models}. Give them as one, nn.ModuleList([one, other]), or only measure: "
             "diversity=True"
         )
-    if type(model) is CheckpointedModel and model.ddp is None and loop.comm.size > 1:
+    if model.flat is None and model.ddp is None and loop.comm.size > 1:
         raise UsageError(
             "batch= must know who averages the gradients. Give track the model with its "
             "DistributedDataParallel wrapper, or use hpctrain.attach and its track(batch=...)"

@@ -3,6 +3,6 @@
 checks.py       refuses what cannot be combined, and warns of methods without an effect
 comm_hook.py    DDP's communication hook, which hands its buckets to an exchange
 flat_model.py   the flat vectors, whose gradients come from those buckets
-model.py        puts exchange, replicas and rules together, and checkpoints them
+setup.py        puts exchange, replicas and rules together
 handle.py       the handle that `track(..., exchange=..., sync=...)` returns
 """

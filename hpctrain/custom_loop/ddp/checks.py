@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import torch.distributed as dist
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
 from hpctrain.config import topology_warnings
 from hpctrain.custom_loop.ddp.comm_hook import has_foreign_comm_hook
-from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.method_arguments import DdpMethods, list_ineffective_rules
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.transport.topology import Topology
 
 
-def check_ddp_wrapper(ddp: Any, methods: DdpMethods, world_size: int, scaler: Any) -> None:
+def check_ddp_wrapper(
+    ddp: DistributedDataParallel, methods: DdpMethods, world_size: int, scaler: GradScaler | None
+) -> None:
     """Raise `UsageError` if hpctrain cannot take over this wrapper's all-reduce. Local."""
     if has_foreign_comm_hook(ddp):
         raise UsageError(
@@ -85,10 +88,4 @@ def list_ineffective_methods(
             "from hpctrain.exchange"
         )
         return
-    for rule, group_of in zip(methods.rules, by_rule, strict=True):
-        if len(set(zip(replica_of, group_of, strict=True))) == len(set(group_of)):
-            yield (
-                f'{type(rule).__name__}(scope="{rule.scope}") does nothing here: each of its '
-                'groups has one replica. Widen the scope, as with scope="group" and '
-                'groups="nodes:2"'
-            )
+    yield from list_ineffective_rules(methods.rules, replica_of, by_rule)

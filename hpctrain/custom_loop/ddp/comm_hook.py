@@ -10,32 +10,33 @@ No collective is started or awaited in a future's callback, so all ranks keep th
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined] # public, not in __all__
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
-from hpctrain.custom_loop.grad_sync.loop_exchange import LoopExchange
-from hpctrain.custom_loop.grad_sync.optimizer_step_checks import called_from_grad_scaler
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
-from hpctrain.custom_loop.update_hooks import call_when_gradients_exist
-from hpctrain.errors import UsageError
+from hpctrain.custom_loop.loop_exchange import LoopExchange
+from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _REDUCERS: WeakValueDictionary[int, DdpGradientReducer] = WeakValueDictionary()
 """The active reducers, by the number that DDP holds as its hook's state."""
 _HOOK_NUMBERS = count()
+_LOCAL_HOOKS: set[int] = set()
+"""The numbers of the hooks that are inside `keep_gradients_local`."""
 
 
 def exchange_bucket(state, bucket):  # type: ignore[no-untyped-def] # noqa: ANN001, ANN201 - see below
@@ -54,6 +55,26 @@ def has_foreign_comm_hook(ddp: nn.Module) -> bool:
     return any(hook is not exchange_bucket for hook, _ in torch_compat.ddp_comm_hooks(ddp))
 
 
+@contextmanager
+def keep_gradients_local(ddp: DistributedDataParallel) -> Iterator[None]:
+    """Accumulate gradients without communication inside a `with` block, like `no_sync`. Local.
+
+    DDP cannot run the first backward pass of a static graph under `no_sync`. hpctrain's hook then
+    returns the buckets as they are. Without it DDP averages them, which changes only the rounding.
+    """
+    if not torch_compat.is_before_first_static_pass(ddp):
+        with ddp.no_sync():
+            yield
+        return
+    hooks = torch_compat.ddp_comm_hooks(ddp)
+    numbers = {number for hook, number in hooks if hook is exchange_bucket}
+    _LOCAL_HOOKS.update(numbers)
+    try:
+        yield
+    finally:
+        _LOCAL_HOOKS.difference_update(numbers)
+
+
 class DdpGradientReducer(LoopExchange):
     """Averages the gradients of a DDP model with an exchange. Collective to create.
 
@@ -62,30 +83,38 @@ class DdpGradientReducer(LoopExchange):
         flat: The parameters that it reduces.
         config: A configuration from `hpctrain.exchange` that yields gradients without delay.
         comm: The ranks that hold the same parameters.
-        torch_ranks: Their ranks in torch.distributed.
-        scale: Returns the GradScaler's current loss scale; None without a scaler.
+        hooks: Those of the model's optimizers.
+        torch_ranks: The ranks of `comm` in torch.distributed.
+        script_groups: The process groups that NCCL needs for these ranks.
     """
+
+    flat: DdpFlatModel
+    _entry_point = "track"
 
     def __init__(
         self,
-        ddp: Any,
+        ddp: DistributedDataParallel,
         flat: DdpFlatModel,
         config: ExchangeConfig,
         comm: Communicator,
+        hooks: UpdateHooks,
         torch_ranks: Sequence[int],
-        scale: Callable[[], float] | None,
+        script_groups: ScriptProcessGroups,
     ) -> None:
-        super().__init__(config, comm, scale)
-        self._flat = flat
-        self._build_exchange(flat, torch_ranks=torch_ranks)
+        super().__init__(config, comm, hooks)
+        self.flat = flat
+        self._build_exchange(flat, torch_ranks=torch_ranks, script_groups=script_groups)
         self._is_local = config.scope == "rank"
-        self._buckets: list[tuple[Any, torch.futures.Future[Tensor]]] = []
+        self._buckets: list[tuple[GradBucket, torch.futures.Future[Tensor]]] = []
         """DDP's buckets of the running backward pass, with the futures that it waits for."""
         self._may_have_unused = ddp.find_unused_parameters or ddp.static_graph
         self._reached = np.zeros(len(flat.parameters), np.uint8)
         """1 for each parameter that has got a gradient on this rank since the last exchange."""
-        self._is_unapplied = False
-        """True from an exchange until the next optimizer step or backward pass."""
+        self._n_delivered = 0
+        """The number of parameters in `_buckets`."""
+        self._overflowed: set[nn.Parameter] = set()
+        """The parameters whose `.grad` is still NaN from an earlier overflow. DDP passes these on
+        again, and they must not spoil the gradients of another optimizer."""
         self._probe: nn.Parameter | None = None
         """The parameter whose gradient shows by how much the loop clips."""
         self._hooks = []
@@ -94,28 +123,33 @@ class DdpGradientReducer(LoopExchange):
                 parameter.register_hook(torch.compiler.disable(partial(self._on_gradient, index)))
                 for index, parameter in enumerate(flat.parameters)
             ]
-            on_step = torch.compiler.disable(self._on_optimizer_step)
-            self._hooks.append(register_optimizer_step_pre_hook(on_step))
         if not torch_compat.ddp_comm_hooks(ddp):  # else an earlier training has registered it
             ddp.register_comm_hook(next(_HOOK_NUMBERS), exchange_bucket)
         ((_, self._number),) = torch_compat.ddp_comm_hooks(ddp)
         _REDUCERS[self._number] = self
 
     @torch.no_grad()
-    def reduce_bucket(self, bucket: Any) -> torch.futures.Future[Tensor]:
+    def reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         """Start to average one of DDP's buckets, and finish all with the last. Collective."""
         buffer = bucket.buffer()
         future: Any = torch.futures.Future(devices=None if buffer.is_cpu else [buffer.device])
-        if self._is_local:
+        if self._is_local or self._number in _LOCAL_HOOKS:
             future.set_result(buffer)
             return future  # type: ignore[no-any-return] # torch's stubs lack its methods
         if not self._buckets:
+            if self.has_residual:  # the loss may have reached no parameter on this rank
+                self._update_hooks.gradients.on_gradient()
             self._prepare_residual()
+            self._n_delivered = 0
             self.exchange.arm()
         self._buckets.append((bucket, future))
         for parameter, gradient_N in _split_bucket(bucket):
-            self._flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size)
-        if bucket.is_last():
+            if self._has_overflowed(parameter):
+                gradient_N = torch.zeros_like(gradient_N)
+            self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size)
+            self._n_delivered += 1
+        # In the first pass of a static graph, no bucket is marked as the last.
+        if bucket.is_last() or self._n_delivered == len(self.flat.parameters):
             self._finish_exchange()
         return future  # type: ignore[no-any-return] # as above
 
@@ -124,26 +158,30 @@ class DdpGradientReducer(LoopExchange):
         _REDUCERS.pop(self._number, None)
         for hook in self._hooks:
             hook.remove()
-        if collective:
-            self.exchange.close()
+        super().close(collective=collective)
 
     def _finish_exchange(self) -> None:
         """Wait for the exchange, and hand its result to DDP. Collective."""
         finite, unused = self.exchange.finish(), self._agree_on_unused_parameters()
+        unused = sorted({*unused, *self._find_positions(self._overflowed)})
         self.exchange.apply(keep=finite, unreached=unused)
         if not finite:  # propagate it as a dense mean would, so that a GradScaler skips the step
-            self._flat.grads_P.fill_(math.nan)
+            self.flat.grads_P.fill_(math.nan)
+            self._overflowed.update(self.flat.parameters if self.has_residual else ())
+        else:
+            for parameter in self._overflowed:
+                self.flat.get_gradient(parameter).fill_(math.nan)
         buckets, self._buckets = self._buckets, []
         for bucket, future in buckets:
             for parameter, gradient_N in _split_bucket(bucket):
-                gradient_N.copy_(self._flat.get_gradient(parameter))
+                gradient_N.copy_(self.flat.get_gradient(parameter))
             future.set_result(bucket.buffer())
-        self._is_unapplied = True
+        self._note_exchange(unused, finite=finite)
         skipped = set(unused)
-        used = [p for index, p in enumerate(self._flat.parameters) if index not in skipped]
+        used = [p for index, p in enumerate(self.flat.parameters) if index not in skipped]
         self._probe = max(used, key=torch.numel, default=None)
         if self.clipping and self._probe is not None:
-            gradient_N = self._flat.get_gradient(self._probe)
+            gradient_N = self.flat.get_gradient(self._probe)
             self.clipping.record_unclipped_norm(gradient_N, self._residual_scale)
 
     def _agree_on_unused_parameters(self) -> list[int]:
@@ -159,35 +197,29 @@ class DdpGradientReducer(LoopExchange):
         return unused
 
     def _on_gradient(self, position: int, gradient: Tensor | None) -> None:
-        """Note a new gradient, and roll the residual back if the loop has dropped the last ones."""
         self._reached[position] |= gradient is not None
-        if self._is_unapplied:
-            self._is_unapplied = False
-            if not any(p.grad is not None and p.grad.any() for p in self._flat.parameters):
-                self.exchange.undo()
+        self._update_hooks.gradients.on_gradient()
+        self._has_overflowed(self.flat.parameters[position])  # before a new gradient is added
 
-    def _on_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        """Keep the residual for good once any optimizer of the model uses the gradients."""
-        if not any(p in self._flat.positions for p in optimizer_params(optimizer)):
-            return None
-        if not self.has_scaler and called_from_grad_scaler():
-            raise UsageError(
-                "this exchange keeps an error-feedback residual, and must know the GradScaler's "
-                "loss scale: hpctrain.track(..., scaler=scaler)"
-            )
-        action = partial(self._mark_gradients_applied, optimizer)
-        return call_when_gradients_exist(action, optimizer, args, kwargs)
+    def _has_overflowed(self, parameter: nn.Parameter) -> bool:
+        """Return True if the loop has not cleared this gradient since an overflow. Local."""
+        if parameter not in self._overflowed:
+            return False
+        if parameter.grad is None or not parameter.grad.isnan().any():
+            self._overflowed.remove(parameter)
+        return parameter in self._overflowed
 
-    def _mark_gradients_applied(self, optimizer: Optimizer) -> None:
+    def _on_update(self, step: OptimizerStep) -> None:
         gradient = None if self._probe is None else self._probe.grad
-        if self.clipping and self._is_unapplied and gradient is not None:
+        is_first = self._rollback.pending and not self._rollback.has_applied
+        if self.clipping and is_first and gradient is not None:
             in_memory_order_N = gradient.as_strided((gradient.numel(),), (1,))
-            self.clipping.infer_clipping_factor(in_memory_order_N, optimizer)
-        self.exchange.forget()
-        self._is_unapplied = False
+            self.clipping.infer_clipping_factor(in_memory_order_N, step.optimizer)
+        super()._on_update(step)
 
 
-def _split_bucket(bucket: Any) -> list[tuple[nn.Parameter, Tensor]]:
+def _split_bucket(bucket: GradBucket) -> list[tuple[nn.Parameter, Tensor]]:
     """Return each parameter of a bucket with its (N,) gradient, in the parameter's memory order."""
     gradients = (gradient.view(-1) for gradient in bucket.gradients())
-    return list(zip(bucket.parameters(), gradients, strict=True))
+    parameters = cast("list[nn.Parameter]", bucket.parameters())
+    return list(zip(parameters, gradients, strict=True))

@@ -1,26 +1,29 @@
-"""The handle that `hpctrain.attach` returns, and its hooks on `optimizer.step()`."""
+"""The handle that `hpctrain.attach` returns, and its checks of `optimizer.step()`."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.base_loop_handle import LoopHandle
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
-from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator, SyncPoint
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.rng import broadcast_new_parameters
+from hpctrain.custom_loop.updates.counter import call_after_updates
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
+from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
@@ -41,26 +44,33 @@ class GradSyncHandle(LoopHandle):
     """
 
     def __init__(
-        self, comm: Communicator, coordinator: BackwardCoordinator, reducer: GradientReducer
+        self,
+        comm: Communicator,
+        model: CheckpointedModel,
+        coordinator: BackwardCoordinator,
+        reducer: GradientReducer,
     ) -> None:
-        super().__init__(comm, reducer)
+        super().__init__(comm, model)
         self._coordinator, self._reducer, self._optimizer = coordinator, reducer, reducer.optimizer
         self._updates = 0
-        self._optimizers = optimizers = unwrap_optimizers(reducer.optimizer)
-        self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in self._optimizers})
+        self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in model.hooks.given})
         """The parameters that each optimizer had at its last step, by id."""
         self._synced_params = {id(p): p for p in reducer.user_model.parameters()}
         """The model's parameters whose gradients are averaged, by id."""
         self._finite_guard = optimizer_step_checks.NonFiniteGradGuard(reducer)
-        self.cleanup = ExitStack()
-        """Removes the hooks from the model and its optimizers when closed."""
-        hooks = [register_optimizer_step_pre_hook(self._register_new_parameters)]
-        hooks += [o.register_step_pre_hook(self._check_before_optimizer_step) for o in optimizers]
-        hooks += [o.register_step_post_hook(self._finite_guard.clear_found_inf) for o in optimizers]
-        hooks.append(optimizers[-1].register_step_post_hook(self._check_params_in_sync))
-        for hook in hooks:
-            self.cleanup.callback(hook.remove)
-        self.cleanup.enter_context(forbid_ddp_wrapping(reducer.user_model, self._optimizers[-1]))
+        clear = self._finite_guard.clear_found_inf
+        model.hooks.subscribe(
+            Stage.RESTORE, {Event.AFTER_UPDATE: clear, Event.UPDATE_SKIPPED: clear}
+        )
+        model.hooks.subscribe(
+            Stage.CHECKS,
+            {
+                Event.STEP_CALLED: self._register_new_parameters,
+                Event.BEFORE_UPDATE: self._check_gradients,
+            },
+        )
+        call_after_updates(model.hooks, Stage.CHECKS, self._check_params_in_sync)
+        model.cleanup.enter_context(forbid_ddp_wrapping(model.hooks))
 
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
@@ -208,7 +218,6 @@ class GradSyncHandle(LoopHandle):
         Floating-point buffers are averaged, and the others are broadcast from rank 0.
         """
         self._coordinator.reducers.remove(self._reducer)
-        self.cleanup.close()
         if collective:
             for name, buffer in self._reducer.flat.buffers.items():
                 if buffer.is_floating_point() or buffer.is_complex():
@@ -219,29 +228,23 @@ class GradSyncHandle(LoopHandle):
         if not self._coordinator.reducers:
             self._coordinator.close(collective=collective)
 
-    def _check_before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Before an optimizer step, raise if the gradients are not averaged or not finite.
+    def _check_gradients(self, step: OptimizerStep) -> None:
+        """Before an update, raise if the gradients are not averaged or not finite.
 
-        If the step has a closure, wrap that instead, so that it returns the same loss on all ranks.
+        The loss of a closure is replaced by that of all ranks, so that line searches agree.
         """
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        if closure is not None:
-            return (args[0],), {"closure": lambda: self._evaluate_closure(optimizer, closure)}
-        optimizer_step_checks.check_grads_synced(self._reducer, self._coordinator)
-        self._finite_guard.before_step(optimizer)
-        self._reducer.mark_grads_applied(optimizer)
-        return None
+        if step.is_given:
+            optimizer_step_checks.check_grads_synced(self._reducer, self._coordinator)
+        if step.is_given and isinstance(step.loss, (torch.Tensor, float, int)):
+            loss = step.loss.detach() if isinstance(step.loss, torch.Tensor) else step.loss
+            weight = self._coordinator.last_weight
+            sums = self._coordinator.sums_grads
+            step.loss = self.sum(loss * (weight > 0)) if sums else self.mean(loss, weight)
+        searches_line = step.optimizer.defaults.get("line_search_fn") and step.evaluations > 1
+        if not searches_line:  # that rejects a trial point whose loss overflows
+            self._finite_guard.before_step(step)
 
-    def _evaluate_closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
-        """Run an optimizer's closure and return the global loss, so that line searches agree."""
-        with torch.enable_grad():
-            loss = closure()
-        self._reducer.mark_grads_applied(optimizer)
-        if self._coordinator.sums_grads:
-            return self.sum(loss.detach() * (self._coordinator.last_weight > 0))
-        return self.mean(loss.detach(), self._coordinator.last_weight)
-
-    def _check_params_in_sync(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def _check_params_in_sync(self) -> None:
         """Compare the ranks' parameter checksums after updates 1, 2, 4, ..., then periodically."""
         self._updates += 1
         periodic = self._updates % _MAX_CHECK_INTERVAL == 0
@@ -260,25 +263,24 @@ class GradSyncHandle(LoopHandle):
                 "numbers that are not the same on all ranks"
             )
 
-    def _register_new_parameters(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _register_new_parameters(self, step: OptimizerStep) -> None:
         """Start averaging parameters that were added to the model and to an optimizer.
 
         Runs before every optimizer's step, and is collective only if there are such parameters.
         Also rejects a step inside `backward()`.
         """
-        params, synced = _params_by_id(optimizer), self._synced_params.keys()
+        optimizer = step.optimizer
+        params = _params_by_id(optimizer)
+        synced = self._synced_params.keys()
         if torch_compat.backward_pass_id() is not None and params.keys() & synced:
             raise UsageError(
                 "an optimizer steps inside backward(), where the gradients are still local: "
                 "they are averaged at its end. Call optimizer.step() after it"
             )
-        if optimizer not in self._optimizers and params.keys() & synced:
-            # This optimizer may be taking the place of the attached one.
-            self._reducer.manual_updates |= self._reducer.grads_averaged
         if self._known_params.get(optimizer, {}).keys() == params.keys():
             return
         self._known_params[optimizer] = params
-        if optimizer in self._optimizers:
+        if step.is_given:
             optimizer_step_checks.check_model_and_optimizer(self._reducer.user_model, optimizer)
         present = {id(p): p for p in self._reducer.user_model.parameters()}
         new = [p for key, p in params.items() if key in present and key not in synced]

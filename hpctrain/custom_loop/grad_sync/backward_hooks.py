@@ -8,12 +8,10 @@ models their loss reaches, and in which order. A rank without a loss contributes
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from threading import get_ident
-from typing import Any
 
 import numpy as np
 import torch
@@ -25,36 +23,10 @@ from hpctrain.custom_loop.grad_sync import second_order_gradients
 from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
 from hpctrain.custom_loop.grad_sync.loss_reduction_checks import detect_unsplittable_loss
 from hpctrain.custom_loop.rng import seed_per_rank
-from hpctrain.custom_loop.watchdog import NEXT_BATCH_PHASE
+from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
-
-
-class SyncPoint(enum.IntEnum):
-    """A place in the training loop where the ranks wait for each other, such as `backward()`.
-
-    Each rank sends its place in an all-reduce, which reveals ranks that are out of step.
-    """
-
-    description: str
-    """Human-readable name of the point, for error messages and the watchdog."""
-
-    def __new__(cls, description: str) -> SyncPoint:
-        """Create an enum member from its description, numbering the members from 0."""
-        point = int.__new__(cls, len(cls.__members__))
-        point._value_, point.description = int(point), description
-        return point
-
-    BACKWARD = "backward()"
-    STEP = "sync.step()"
-    JOIN = "sync.join()"
-    COLLECTIVE = "sync.mean(), sum(), gather() or broadcast()"
-    PARAM_CHECK = "optimizer.step()"
-    NEXT_BATCH = NEXT_BATCH_PHASE
-    GATHER_BACKWARD = "the gradient of sync.gather()"
-    DOUBLE_BACKWARD = "a derivative of the gradients"
-
 
 _WEIGHTED_SLOT, _SAMPLES_SLOT = len(SyncPoint), len(SyncPoint) + 1
 """Positions in the int64 message of a rendezvous, after one slot for each `SyncPoint`."""
@@ -112,6 +84,7 @@ class BackwardCoordinator:
         self.checks_loss = not sums_grads and comm.size > 1 and comm.rank == 0
         """True while this rank should warn about a loss that differs from a single process's."""
         self._samples: int | None = None
+        self._latest_samples = 0
         self._graph_grads: dict[nn.Parameter, torch.Tensor] = {}
         """This rank's unreduced gradients with their autograd graphs (`create_graph=True`)."""
         self._grad_hash = 0
@@ -143,7 +116,7 @@ class BackwardCoordinator:
             if check_loss and (warning := detect_unsplittable_loss(self._thread, self._comm.size)):
                 self.checks_loss = False
                 warn_user(warning)
-            queue_post_backward_callback(self._reduce_after_backward)
+            torch_compat.queue_post_backward_callback(self._reduce_after_backward)
         if torch.is_grad_enabled():  # only with create_graph=True
             scaled = gradient * self.grad_scale
             second_order_gradients.accumulate_grad_with_graph(self._graph_grads, scaled)
@@ -159,6 +132,11 @@ class BackwardCoordinator:
         if self.sums_grads:
             return self._num_shards if self.loss_weight else 0.0
         return self.loss_weight if self._samples is None else 1.0
+
+    def forget_accumulated_samples(self) -> None:
+        """Count only the samples of the latest pass, since earlier gradients are gone. Local."""
+        if self._samples is not None:
+            self._samples = self._latest_samples
 
     def local_rank_sample_counts(self) -> Counts:
         """Return what this rank adds to the divisor of the gradient average. Local.
@@ -182,6 +160,7 @@ class BackwardCoordinator:
                 "adds gradients up as they are: call loss.backward()"
             )
         self._samples = samples + (self._samples or 0)
+        self._latest_samples = samples
 
     def set_no_sync(self, enabled: bool) -> None:
         """Turn gradient accumulation without communication on or off, like DDP's `no_sync`.
@@ -350,26 +329,3 @@ class BackwardCoordinator:
 
 _ACTIVE_COORDINATORS: list[tuple[Communicator, BackwardCoordinator]] = []
 """This process's coordinators; all models attached on one communicator share one."""
-
-
-def queue_post_backward_callback(callback: Any) -> None:
-    """Run `callback` once the outermost running backward pass has accumulated all gradients.
-
-    Must be called from an autograd hook.
-    """
-
-    def end() -> None:
-        node = torch_compat.current_autograd_node()
-        if node is None:
-            # Queue again to run last: fully_shard finalizes its gradients in such a callback.
-            torch_compat.queue_backward_callback(callback)
-            return
-        # Only the inner pass of a reentrant activation checkpoint has ended: wait for the outer.
-
-        def requeue(*_: object) -> None:
-            handle.remove()
-            queue_post_backward_callback(callback)
-
-        handle = node.register_hook(requeue)
-
-    torch_compat.queue_backward_callback(end)

@@ -11,7 +11,6 @@ after the backward pass and does not overlap with it. Memory: two copies of the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,9 +22,9 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync.backward_hooks import (
     BackwardCoordinator,
-    queue_post_backward_callback,
 )
-from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
@@ -148,7 +147,7 @@ class FsdpGradientReducer(GradientReducer):
         module: The sharded model.
         layout: Its communicators.
         coordinator: The backward coordinator of the ranks that hold the same shard.
-        optimizer, config, scale: See `GradientReducer`.
+        optimizer, config, hooks: See `GradientReducer`.
     """
 
     shard_comm: Communicator
@@ -161,12 +160,12 @@ class FsdpGradientReducer(GradientReducer):
         coordinator: BackwardCoordinator,
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
-        scale: Callable[[], float] | None = None,
+        hooks: UpdateHooks,
     ) -> None:
         self._shards = LocalShardModule(module)
         self.shard_comm = layout.shard_comm
         mirror = self._shards.module
-        super().__init__(mirror, optimizer, config, layout.replica_comm, coordinator, scale)
+        super().__init__(mirror, optimizer, config, layout.replica_comm, coordinator, hooks)
         self.user_model = module
         self._hooks.append(module.register_forward_hook(self._register_output_grad_hooks))
 
@@ -217,13 +216,13 @@ class FsdpGradientReducer(GradientReducer):
             "hpctrain.attach; make them before fully_shard"
         )
 
-    def reduce_gradients(self, totals: Counts, local_counts: Counts, grad_ranks: list[int]) -> None:
-        """Average the gradient shards across replicas and hand them back to the model.
-
-        Collective.
-        """
-        super().reduce_gradients(totals, local_counts, grad_ranks)
+    def _hand_over_gradients(self) -> None:
         self._shards.assign_grads_to_fsdp()
+        super()._hand_over_gradients()
+
+    def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
+        sharded: Tensor = self._shards.sharded_params.get(parameter, parameter)
+        return sharded
 
     def _register_output_grad_hooks(self, module: nn.Module, inputs: Any, output: Any) -> Any:
         """Register backward hooks on the model's outputs, where its backward pass begins."""
@@ -249,7 +248,7 @@ class FsdpGradientReducer(GradientReducer):
         This tensor hook may run before or after FSDP's own hook on the same output.
         """
         if not self._coordinator.in_backward and not self._coordinator.accumulating:
-            queue_post_backward_callback(self._shards.take_grads_from_fsdp)
+            torch_compat.queue_post_backward_callback(self._shards.take_grads_from_fsdp)
         with torch.no_grad():
             self._accumulate_grad_pre_hook((gradient,))
 

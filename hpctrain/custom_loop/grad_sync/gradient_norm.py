@@ -8,7 +8,6 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.grad_sync.backward_hooks import queue_post_backward_callback
 from hpctrain.models import vector_ops
 from hpctrain.models.dtensor import local_shard
 
@@ -54,7 +53,7 @@ class GradientNormTracker:
         self._squared_norm = None
         if (task := torch_compat.backward_pass_id()) != self._queued_pass_id:
             self._queued_pass_id = task
-            queue_post_backward_callback(self._measure_norm)
+            torch_compat.queue_post_backward_callback(self._measure_norm)
 
     @torch.no_grad()
     def _measure_norm(self) -> None:

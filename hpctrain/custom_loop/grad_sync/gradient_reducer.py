@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Generator, Iterable, Set
 from itertools import compress
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
-from hpctrain.custom_loop.grad_sync.loop_exchange import LoopExchange
 from hpctrain.custom_loop.grad_sync.residual_transfer import (
     error_feedback_by_parameter,
     load_error_feedback,
 )
 from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
-from hpctrain.custom_loop.multi_optimizer import match_optim_state_strides
+from hpctrain.custom_loop.loop_exchange import LoopExchange
+from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
+from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.checksum import combined_tensor_checksum
@@ -46,6 +48,9 @@ class GradientHookListener(Protocol):
     def local_rank_sample_counts(self) -> Counts:
         """Return what this rank adds to the rank and sample counts of the gradient average."""
 
+    def forget_accumulated_samples(self) -> None:
+        """Count only the samples of the latest pass, since earlier gradients are gone."""
+
 
 class GradientReducer(LoopExchange):
     """Averages one module's gradients over the ranks at the end of every backward pass.
@@ -63,7 +68,7 @@ class GradientReducer(LoopExchange):
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters.
         coordinator: Is notified of every gradient, and supplies its scale and the sample counts.
-        scale: Returns the GradScaler's current loss scale; None without a scaler.
+        hooks: Those of the model's optimizers.
 
     Attributes:
         user_model: The script's model; `module` is the part of it that this rank holds.
@@ -74,8 +79,7 @@ class GradientReducer(LoopExchange):
     """
 
     shard_comm: Communicator | None = None
-    replicas = None
-    may_recover = False
+    _entry_point = "attach"
 
     def __init__(
         self,
@@ -84,21 +88,24 @@ class GradientReducer(LoopExchange):
         config: ExchangeConfig,
         comm: Communicator,
         coordinator: GradientHookListener,
-        scale: Callable[[], float] | None = None,
+        hooks: UpdateHooks,
     ) -> None:
-        if scale is not None and config.steps_late:
+        if hooks.scaler is not None and config.steps_late:
             raise UsageError(
                 f'exchange "{config.kind}" gives the gradients of an earlier pass, whose loss may '
                 "have had another scale, and at first none: a GradScaler cannot take them. Use "
                 "torch.autocast with bfloat16, which needs no scaler, or another exchange"
             )
-        super().__init__(config, comm, scale)
+        super().__init__(config, comm, hooks)
         self.module = self.user_model = module
         self.optimizer = optimizer
         self.is_accumulating = False
         """True while there are local gradients that have not been reduced yet."""
         self.manual_updates = False
-        """True if something other than the attached optimizer changes the parameters."""
+        """True if the loop changes the parameters without an optimizer."""
+        self._other_has_stepped = False
+        """True if an optimizer that was not attached has used the averaged gradients."""
+        self._was_finite = True
         self.grads_averaged = False
         """True if gradients were averaged since the last optimizer step."""
         self._param_checksum = b""
@@ -125,8 +132,12 @@ class GradientReducer(LoopExchange):
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
         self.register_grad_hooks(module.parameters())
-        self._build_grad_exchange([p for p in self.parameters if p.requires_grad])
-        self._hooks += match_optim_state_strides(optimizer)
+        try:
+            self._build_grad_exchange([p for p in self.parameters if p.requires_grad])
+        except BaseException:
+            self._remove_grad_hooks()
+            raise
+        hooks.match_state_strides()
 
     @torch.enable_grad()
     def register_grad_hooks(self, parameters: Iterable[nn.Parameter]) -> None:
@@ -152,8 +163,9 @@ class GradientReducer(LoopExchange):
         if self.grads_averaged and self.manual_updates:
             checksum = combined_tensor_checksum(self.trainable_tensors())
             if checksum != self._param_checksum:
-                self.mark_grads_applied()
-        return self.grads_averaged
+                self._rollback.mark_applied(range(len(self.flat.parameters)))
+                self._end_accumulation()
+        return self.grads_averaged and not self._other_has_stepped
 
     def trainable_tensors(self) -> list[Tensor]:
         """Return tensors that hold all trainable parameters, to compare them across ranks. Local.
@@ -190,6 +202,7 @@ class GradientReducer(LoopExchange):
             grad_ranks: For each parameter, the number of ranks on which it got a gradient.
         """
         if not self.is_accumulating:
+            self._update_hooks.gradients.find_discarded()
             self._stash_gradients()
         before, samples = self._samples, totals[1]
         self._divisor = divisor = self._grad_mean_divisor(*totals)
@@ -204,6 +217,8 @@ class GradientReducer(LoopExchange):
             self._start_divisor_allreduce(local_counts)
         finite = self.exchange.finish()
         without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
+        self._note_exchange(unused, finite=finite)
+        self._was_finite = finite
         if not finite:
             # Propagate it as a dense mean would, for a GradScaler or the check before the update.
             self.flat.grads_P.fill_(math.nan)
@@ -222,6 +237,7 @@ class GradientReducer(LoopExchange):
         if samples:
             self._samples = divisor
         self.is_accumulating, self.grads_averaged = False, True
+        self._other_has_stepped = False
         if self.manual_updates:
             self._param_checksum = combined_tensor_checksum(self.trainable_tensors())
         if unfrozen:
@@ -231,21 +247,52 @@ class GradientReducer(LoopExchange):
         self._unbucketed_grads = {p: p.grad for p in self._unbucketed if p.grad is not None}
         self._grad_version = self._grad_version_counter()
         self.enable_grad_sync()
+        self._hand_over_gradients()
 
-    def mark_grads_applied(self, optimizer: Any = None) -> None:
-        """Record that the averaged gradients are being used to update the parameters. Local.
+    def _hand_over_gradients(self) -> None:
+        """Leave the averaged gradients to the loop, which applies or discards them. Local."""
+        self._update_hooks.gradients.record()
 
-        With gradient compression, the error-feedback residual of their backward passes can then no
-        longer be rolled back. `optimizer` is None if the loop updates the parameters itself.
-        """
-        if self.clipping and self.clipping.enabled and optimizer is not None:
+    def _on_update(self, step: OptimizerStep) -> None:
+        super()._on_update(step)
+        if not step.is_given:
+            self._other_has_stepped = True
+            self.manual_updates = False
+            return
+        if self.clipping and self.clipping.enabled:
             with torch.no_grad():
                 for parameter in self.flat.parameters:  # the loop may have assigned clipped ones
                     if parameter.grad is not None and not self.flat.owns_gradient(parameter):
                         self.flat.adopt_gradient(parameter)
-            self.clipping.infer_clipping_factor(self.flat.grads_P, optimizer)
-        self.exchange.forget()
-        self.grads_averaged, self._samples = False, 0
+            self.clipping.infer_clipping_factor(self.flat.grads_P, step.optimizer)
+        self._end_accumulation()
+
+    def _end_accumulation(self) -> None:
+        self.grads_averaged = False
+        self._samples = 0
+
+    def _on_discard(self, parameters: Set[Tensor]) -> None:
+        if self.manual_updates and not (self.has_pending_grads or self.is_accumulating):
+            return  # the loop has applied them itself
+        super()._on_discard(parameters)
+        trained = set(optimizer_params(self.optimizer))
+        if self.is_accumulating:  # `zero_grad` cannot reach the gradients that are set aside
+            stash = self._stash.items()
+            self._stash = {p: g for p, g in stash if self._script_parameter(p) not in parameters}
+            if parameters >= trained:
+                self._samples = 0
+                self._coordinator.forget_accumulated_samples()
+            self._prepare_residual()
+        elif (
+            self._config.steps_late
+            and self._was_finite
+            and not self.manual_updates
+            and parameters & trained
+        ):
+            raise UsageError(
+                f'the loop has discarded gradients, but the exchange "{self._config.kind}" applies '
+                "those of every backward pass in a later step. Use another exchange"
+            )
 
     def grads_are_finite(self) -> bool:
         """Return True if the averaged gradients have no inf or NaN; equal on all ranks. Local."""
@@ -315,39 +362,18 @@ class GradientReducer(LoopExchange):
             parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
         self._rebuild_grad_exchange(parameters)
 
-    def checkpoint_states(self, name: str) -> dict[str, State]:
-        """Return the model's state and the gradient compression state, for a checkpoint. Local."""
-        from hpctrain.models.module_state import get_module_state
-
-        model = get_module_state(self.user_model)
-        model.counters |= self.flat.layout
-        return {f"model.{name}": model, f"exchange.{name}": self.error_feedback_state()}
-
-    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model and the gradient compression's error feedback from a checkpoint.
-
-        Local.
-
-        Raises:
-            ConfigError: The checkpoint belongs to another model or exchange.
-        """
-        from hpctrain.models.module_state import load_module_state
-
-        self.flat.take_layout(parts[f"model.{name}"].counters)
-        load_module_state(self.user_model, parts[f"model.{name}"])
-        self.load_error_feedback_state(parts[f"exchange.{name}"])
+    def load_error_feedback_state(self, state: State) -> None:
+        super().load_error_feedback_state(state)
         self.enable_grad_sync()
 
     def close(self, *, collective: bool) -> None:
-        """Remove the gradient hooks from the model.
+        self._remove_grad_hooks()
+        super().close(collective=collective)
 
-        With `collective`, all ranks make the call and also close the gradient communication.
-        """
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks, self._grad_nodes = [], {}
-        if collective:
-            self.exchange.close()
+    def _remove_grad_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+        self._grad_nodes.clear()
 
     def _build_grad_exchange(self, params: list[nn.Parameter]) -> None:
         """Flatten parameters into one vector, and build the object that averages its gradient.
@@ -377,14 +403,25 @@ class GradientReducer(LoopExchange):
         The current gradients and the error-feedback residual of gradient compression are kept.
         Collective.
         """
-        self.exchange.forget()
-        residuals = {}
+        settled = residuals = {}
         if self.has_residual:
-            residuals = error_feedback_by_parameter(self.exchange, self.flat, self._aux_comm)
+            self._settle_residual()
+            state = self._rollback.without_unapplied(self.exchange.owed())
+            settled = error_feedback_by_parameter(state, self.flat, self._aux_comm)
+            self.exchange.forget()
+            residuals = error_feedback_by_parameter(
+                self.exchange.state(), self.flat, self._aux_comm
+            )
+        pending = [
+            p for p, position in self._positions.items() if position in self._rollback.pending
+        ]
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
         self.exchange.close()
         self._build_grad_exchange([*self.flat.parameters, *new])
         if self.has_residual:
+            load_error_feedback(self.exchange, self.flat, settled)
+            self._rollback.pending.update(self._find_positions(pending))
+            self._rollback.release_snapshot()
             load_error_feedback(self.exchange, self.flat, residuals)
         for parameter in self._bucketed & grads.keys():
             self._set_grad(parameter, grads[parameter])
@@ -395,6 +432,7 @@ class GradientReducer(LoopExchange):
 
         The first call in a backward pass also sets the existing gradients aside.
         """
+        self._update_hooks.gradients.on_gradient()
         if not self.is_accumulating:
             self.is_accumulating = True
             self._stash_gradients()
@@ -416,15 +454,13 @@ class GradientReducer(LoopExchange):
                 present = set(self.module.parameters())
                 grads = {p: gradient for p, gradient in grads.items() if p in present}
             # zero_grad(set_to_none=False) leaves zero tensors in place of None.
-            cleared = modified and not any(grad_as_dense_real(g).any() for g in grads.values())
+            cleared = modified and have_zero_gradients(grads)
             self.adds_to_grads = bool(grads) and not cleared
             self._stash = {p: g.clone() for p, g in grads.items()} if self.adds_to_grads else grads
             for parameter in self.parameters:
                 parameter.grad = None
         if not self.adds_to_grads:
             self._samples = 0
-            if self.has_pending_grads:  # the loop discarded them: roll their residual back
-                self.exchange.undo()
         self._prepare_residual()
 
     def _start_divisor_allreduce(self, local_counts: Counts) -> None:

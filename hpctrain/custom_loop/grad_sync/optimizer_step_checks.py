@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-from typing import Any
-
 import torch
 from torch import Tensor, nn
 
@@ -13,6 +10,7 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.reject_ddp_wrapper import check_no_ddp_wrapper
+from hpctrain.custom_loop.updates.hooks import OptimizerStep
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
@@ -23,7 +21,7 @@ def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinato
     Local.
 
     Raises:
-        UsageError: They were not, or a GradScaler is used that the exchange does not know about.
+        UsageError: They were not.
     """
     if coordinator.in_backward:
         raise UsageError(
@@ -39,11 +37,6 @@ def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinato
         raise UsageError(
             "these gradients were assigned, not made by backward(), and are not averaged; "
             "call sync.average_gradients() before optimizer.step()"
-        )
-    if reducer.has_residual and not reducer.has_scaler and called_from_grad_scaler():
-        raise UsageError(
-            "this exchange keeps an error-feedback residual, and must know the GradScaler's loss "
-            "scale: hpctrain.attach(..., scaler=scaler)"
         )
 
 
@@ -64,7 +57,7 @@ class NonFiniteGradGuard:
         self._host_flag: AsyncHostCopy | None = None
         """The asynchronous copy of that flag to the host."""
 
-    def before_step(self, optimizer: Any) -> None:
+    def before_step(self, step: OptimizerStep) -> None:
         """Check the gradients for inf and NaN before an optimizer step.
 
         A fused optimizer on a GPU is given a `found_inf` flag instead, and skips the step itself.
@@ -75,22 +68,22 @@ class NonFiniteGradGuard:
         if self._reducer.grads_averaged:  # else an earlier optimizer of this step has checked them
             self.raise_if_last_step_skipped()
             self._found_inf = None
-            if called_from_grad_scaler():
+            if step.scaler is not None:
                 return
-            if self._can_skip_on_device():
+            if self._can_skip_on_device() and step.is_given:
                 self._found_inf = self._reducer.non_finite_flag()
                 self._host_flag = AsyncHostCopy(self._found_inf)
             elif not self._reducer.grads_are_finite():
                 raise NonFinite(
                     "a gradient is inf or NaN; nothing was updated. Lower the learning rate or clip"
                 )
-        if self._found_inf is not None:
-            optimizer.found_inf = self._found_inf  # the attribute that a GradScaler sets
+        if self._found_inf is not None and step.is_given:
+            vars(step.optimizer)["found_inf"] = self._found_inf  # as a GradScaler sets it
 
-    def clear_found_inf(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+    def clear_found_inf(self, step: OptimizerStep) -> None:
         """Remove the `found_inf` flag from the optimizer after its step."""
         if self._found_inf is not None:
-            vars(optimizer).pop("found_inf", None)
+            vars(step.optimizer).pop("found_inf", None)
 
     def raise_if_last_step_skipped(self) -> None:
         """Raise `NonFinite` if the GPU skipped the previous update because of inf or NaN."""
@@ -106,14 +99,6 @@ class NonFiniteGradGuard:
         on_gpu = self._reducer.shard_comm is None and self._reducer.flat.grads_P.is_cuda
         optimizers = unwrap_optimizers(self._reducer.optimizer)
         return on_gpu and all(map(torch_compat.can_skip_step_on_device, optimizers))
-
-
-def called_from_grad_scaler() -> bool:
-    """Return True if an enabled `GradScaler` is on the call stack. Local."""
-    frame = inspect.currentframe()
-    while frame and not frame.f_code.co_filename.endswith(torch_compat.GRAD_SCALER_FILE):
-        frame = frame.f_back
-    return frame is not None and bool(frame.f_locals["self"].is_enabled())
 
 
 def check_model_and_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

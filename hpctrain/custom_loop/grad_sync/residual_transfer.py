@@ -13,22 +13,20 @@ from torch import Tensor, nn
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel
-from hpctrain.state import StridedRange
+from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
 
 Residuals = dict[nn.Parameter, Tensor]
 """The error-feedback residual of each parameter, in the parameter's shape."""
 
 
-def error_feedback_by_parameter(
-    exchange: Exchange, flat: FlatModel, comm: Communicator
-) -> Residuals:
+def error_feedback_by_parameter(state: State, flat: FlatModel, comm: Communicator) -> Residuals:
     """Return each parameter's unsent gradient compression error, summed over all ranks.
 
     This error-feedback residual must survive a rebuild of the gradient buckets. Collective.
     """
     total_P = torch.zeros(flat.n_params, device="cpu")
-    for placed in exchange.state().tensors.values():
+    for placed in state.tensors.values():
         if placed.pieces:
             total_P.index_add_(0, _strided_range_indices(placed.pieces.spans), placed.tensor.cpu())
     comm.allreduce(total_P.numpy())

@@ -11,13 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch import distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.state import strip_wrapper_prefixes
 
 
-def comm_hook_states(ddp: Any) -> list[Any]:
+def comm_hook_states(ddp: DistributedDataParallel) -> list[Any]:
     """Return the state objects of DDP's communication hooks, such as PowerSGD's. Local."""
     return [state for _, state in torch_compat.ddp_comm_hooks(ddp) if _can_hold_state(state)]
 
@@ -27,7 +28,7 @@ def _can_hold_state(value: Any) -> bool:
     return not isinstance(value, dist.ProcessGroup) and (isinstance(value, dict) or has_attributes)
 
 
-def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
+def replicated_parameter_names(ddp: DistributedDataParallel, world_size: int) -> list[str]:
     """Return the parameters that DDP keeps equal on all ranks, as "param.NAME". Local."""
     is_local_sgd = any(hasattr(state, "start_localSGD_iter") for state in comm_hook_states(ddp))
     if is_local_sgd or ddp.process_group.size() != world_size:
@@ -36,7 +37,7 @@ def replicated_parameter_names(ddp: Any, world_size: int) -> list[str]:
     return [f"param.{strip_wrapper_prefixes(name)}" for name in names]
 
 
-def gradient_bucket_order(ddp: Any) -> list[int]:
+def gradient_bucket_order(ddp: DistributedDataParallel) -> list[int]:
     """Return parameter indices in DDP's bucket order; [] before its bucket rebuild. Local.
 
     DDP rebuilds its buckets after the first step, in the order in which gradients arrived.
@@ -48,7 +49,7 @@ def gradient_bucket_order(ddp: Any) -> list[int]:
 
 
 @torch.enable_grad()
-def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
+def restore_bucket_order(ddp: DistributedDataParallel, order: Sequence[int]) -> None:
     """Make DDP rebuild its gradient buckets now, in the parameter order of a checkpoint.
 
     It does so with a backward pass of zeros that reaches the parameters in that order. A hook such
@@ -67,7 +68,9 @@ def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
     torch_compat.rebuild_ddp_buckets(ddp)
 
 
-def register_unfrozen_parameters(ddp: Any, unfrozen: Collection[Tensor]) -> None:
+def register_unfrozen_parameters(
+    ddp: DistributedDataParallel, unfrozen: Collection[Tensor]
+) -> None:
     """Make DDP average the gradients of parameters that were frozen when it was created. Local.
 
     A script that unfreezes layers wraps its model again, and a resumed script skips that line.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.model_registration import CheckpointedModel, evenly_spaced_parameters
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.updates.unapplied_check import evenly_spaced_parameters
 from hpctrain.models.checksum import checksum_each_tensor
 from hpctrain.models.dtensor import local_shard
 from hpctrain.trainer import stop_request
@@ -28,7 +28,7 @@ class GradAccumulationMonitor:
         models: The script's models.
     """
 
-    def __init__(self, models: Sequence[CheckpointedModel | GradientReducer]) -> None:
+    def __init__(self, models: Sequence[CheckpointedModel]) -> None:
         self._models = models
         self._updated_at_step, self._updated_at_s = -1, time.monotonic()
         self._intervals_s = (0.0, 0.0)

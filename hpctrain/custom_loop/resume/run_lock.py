@@ -58,6 +58,13 @@ class RunDirectoryLock:
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir)
         self.run = self.exit_stack.enter_context(locked_run)
         used.add(requested)
+        self._used = used
+        self._requested = requested
+
+    def release_unused(self) -> None:
+        """Unlock a folder in which no training has started, so that the script can try again."""
+        self._used.discard(self._requested)
+        self.exit_stack.close()
 
 
 def _find_legacy_run_dir(name: str, folder: Path | None, start: Path) -> Path | None:

@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.model_registration import CheckpointedModel, unwrap_model
@@ -58,7 +58,7 @@ class ScriptCheckpointState:
     def __init__(
         self,
         comm: Communicator,
-        models: Sequence[CheckpointedModel | GradientReducer],
+        models: Sequence[CheckpointedModel],
         objects: Mapping[str, Any],
         rng: LoopRngState,
         warnings: ResumeWarnings,
@@ -69,8 +69,7 @@ class ScriptCheckpointState:
         self.models, self._world_size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
-        wrappers = (model.ddp for model in models if isinstance(model, CheckpointedModel))
-        self.ddp_wrappers = [ddp for ddp in wrappers if ddp is not None]
+        self.ddp_wrappers = [model.ddp for model in models if model.ddp is not None]
         self.keeps_bucket_order = False
         """True if DDP's own all-reduce is to add in the same order after a resume."""
         self._has_ddp_replicas = self.replicas is not None and bool(self.ddp_wrappers)
@@ -183,7 +182,7 @@ class ScriptCheckpointState:
         }
         for number, model in enumerate(self.models):
             equal: list[str] = []
-            if isinstance(model, GradientReducer):
+            if model.is_attached:
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
                 equal = ddp_state.replicated_parameter_names(model.ddp, self._world_size)
@@ -271,7 +270,7 @@ class ScriptCheckpointState:
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
-    def _is_bucket_order_saved(self, wrapper: Any) -> bool:
+    def _is_bucket_order_saved(self, wrapper: DistributedDataParallel) -> bool:
         if not torch_compat.ddp_comm_hooks(wrapper):
             return self.keeps_bucket_order
         tracked = {id(obj) for obj in self.objects.values()}

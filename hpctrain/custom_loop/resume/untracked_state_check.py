@@ -1,23 +1,23 @@
 """Warn about training state that the script uses but did not give to `track`.
 
 torch has a hook for an optimizer's step, but none for that of a scheduler, a `GradScaler` or an
-`AveragedModel`. Their methods are therefore wrapped, once per process. A wrapper only notifies the
-active checkers, and then calls the original method.
+`AveragedModel`. Their methods are therefore wrapped until the run closes.
 """
 
 from __future__ import annotations
 
-import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer, lr_scheduler, swa_utils
 
 from hpctrain import torch_compat
+from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
 from hpctrain.models.dtensor import local_shard
@@ -26,8 +26,6 @@ from hpctrain.runs.resume_warnings import ResumeWarnings
 
 _MAX_SEARCH_DEPTH = 4
 """Nesting depth to which tracked objects are searched, as for a scheduler inside a wrapper."""
-_ACTIVE_CHECKERS: WeakSet[UnsavedStateChecker] = WeakSet()
-_LOCK = threading.Lock()
 
 
 class UnsavedStateChecker:
@@ -49,14 +47,26 @@ class UnsavedStateChecker:
         """The optimizers whose scheduler has already been checked."""
         self.ignored_categories: set[str] = set()
         """Categories of state that a framework callback saves in its own way."""
-        with _LOCK:
-            _patch_torch_step_methods()
-            _ACTIVE_CHECKERS.add(self)
+        self._patches = ExitStack()
+        for kind in set(filter(_is_scheduler_class, vars(lr_scheduler).values())):
+            if "step" in vars(kind):
+                self._watch(kind, "step", self.on_scheduler_step)
+        self._watch(GradScaler, "step", self.on_grad_scaler_step)
+        self._watch(swa_utils.AveragedModel, "update_parameters", self.on_averaged_model_update)
 
     def close(self) -> None:
         """Stop watching for schedulers, scalers and EMA models that checkpoints would miss."""
-        with _LOCK:
-            _ACTIVE_CHECKERS.discard(self)
+        self._patches.close()
+
+    def _watch(self, cls: type, name: str, notify: Callable[..., None]) -> None:
+        """Call `notify` with the arguments of each call of a method from this thread."""
+
+        def observer(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if threading.get_ident() == self._thread:
+                notify(*args, **kwargs)
+            return method(*args, **kwargs)
+
+        self._patches.enter_context(observe_method(cls, name, observer))
 
     def warn_of_unsaved_lr_and_hooks(self) -> None:
         """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
@@ -91,7 +101,7 @@ class UnsavedStateChecker:
         elif self._is_new_unsaved_object(scheduler):
             self._warn_untracked_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
 
-    def on_grad_scaler_step(self, scaler: Any, optimizer: Any, *_: Any, **__: Any) -> None:
+    def on_grad_scaler_step(self, scaler: GradScaler, optimizer: Any, *_: Any, **__: Any) -> None:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
         if scaler.is_enabled() and self._is_new_unsaved_object(scaler):
             text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
@@ -158,6 +168,10 @@ def _is_scheduler(value: Any) -> bool:
     return isinstance(value, lr_scheduler.LRScheduler)
 
 
+def _is_scheduler_class(value: Any) -> bool:
+    return isinstance(value, type) and issubclass(value, lr_scheduler.LRScheduler)
+
+
 def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:
     return {local_shard(tensor).data_ptr() for tensor in tensors}
 
@@ -185,35 +199,3 @@ def _nested_stateful_objects(roots: Iterable[Any]) -> dict[int, Any]:
                 inner += getattr(value, "__dict__", {}).values()
         level = inner
     return by_id | {id(value): value for value in level}
-
-
-@functools.cache
-def _patch_torch_step_methods() -> None:
-    """Wrap the step methods of torch's schedulers, `GradScaler` and `AveragedModel`, once."""
-    for kind in vars(lr_scheduler).values():
-        is_scheduler = isinstance(kind, type) and issubclass(kind, lr_scheduler.LRScheduler)
-        if is_scheduler and "step" in vars(kind):
-            _patch_method_to_notify(kind, "step", UnsavedStateChecker.on_scheduler_step)
-    _patch_method_to_notify(torch.amp.GradScaler, "step", UnsavedStateChecker.on_grad_scaler_step)
-    on_update = UnsavedStateChecker.on_averaged_model_update
-    _patch_method_to_notify(swa_utils.AveragedModel, "update_parameters", on_update)
-
-
-def _patch_method_to_notify(cls: type, name: str, notify: Callable[..., None]) -> None:
-    """Monkey-patch a torch method so that each call is checked for state missing from checkpoints.
-
-    The wrapper calls `notify` on the calling thread's active checkers, and then the original
-    method.
-    """
-    method = getattr(cls, name)
-
-    @functools.wraps(method)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling():
-            with _LOCK:
-                checkers = [c for c in _ACTIVE_CHECKERS if c._thread == threading.get_ident()]
-            for checker in checkers:
-                notify(checker, *args, **kwargs)
-        return method(*args, **kwargs)
-
-    setattr(cls, name, wrapper)

@@ -217,6 +217,9 @@ class TopkExchange(Exchange):
         self._step += 1
         return unreached
 
+    def replace_residual(self, state: State) -> None:
+        self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
+
     def remember(self) -> None:
         """Snapshot top-k's error-feedback state, so that `undo` can roll later steps back. Local.
 
@@ -257,6 +260,9 @@ class TopkExchange(Exchange):
         They are identical on all ranks.
         """
         return self._metrics
+
+    def remove_hooks(self) -> None:
+        self._bucket_hooks.close()
 
     def close(self) -> None:
         """Remove the hooks, stop the background thread, and free shared memory. Collective."""

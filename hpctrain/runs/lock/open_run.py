@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from hpctrain import errors
 from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.file_formats import check_run_format_versions
@@ -21,6 +22,9 @@ from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.watchdog import mark_deliberate_wait
+
+_SHARED_ERRORS = vars(errors) | {"RunLockedError": RunLockedError}
+"""Finds the class of an error that rank 0 has broadcast by its name."""
 
 
 @dataclass(frozen=True)
@@ -54,9 +58,9 @@ def open_and_lock_run_folder(
 ) -> Iterator[LockedRunFolder]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
-    Rank 0 locks and searches, and broadcasts the result. Leaving the block closes the logs and
-    releases the lease. A folder in which no run began is removed. The folder's path is absolute, so
-    the program may change its working directory.
+    Rank 0 locks and searches, and broadcasts the result or its error. Leaving the block closes the
+    logs and releases the lease. A folder in which no run began is removed. The folder's path is
+    absolute, so the program may change its working directory.
 
     Args:
         name: The name for a new folder.
@@ -75,16 +79,20 @@ def open_and_lock_run_folder(
     with ExitStack() as stack:
         payload = checkpoint = lease = None
         if comm.rank == 0:
-            choice, lease = _select_and_lock_folder(name, out, resume, base)
-            stack.callback(_unlock_and_remove_if_unused, lease)
-            check_run_format_versions(choice.folder.path)
-            manifest.remove_partial_checkpoints(choice.folder.checkpoints)
-            for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
-                leftover.unlink(missing_ok=True)
-            if choice.resumes:
-                checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints)
+            with _sharing_errors(comm):
+                choice, lease = _select_and_lock_folder(name, out, resume, base)
+                stack.callback(_unlock_and_remove_if_unused, lease)
+                check_run_format_versions(choice.folder.path)
+                manifest.remove_partial_checkpoints(choice.folder.checkpoints)
+                for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
+                    leftover.unlink(missing_ok=True)
+                if choice.resumes:
+                    checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints)
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
-        path, attempt, note = comm.broadcast_json(payload)
+        answer = comm.broadcast_json(payload)
+        if isinstance(answer, dict):
+            raise _SHARED_ERRORS[answer["error"]](answer["message"])
+        path, attempt, note = answer
         folder = RunFolder(Path(path).absolute(), attempt)
         run = LockedRunFolder(folder, note, _broadcast_checkpoint_info(checkpoint, comm))
         if lease:
@@ -92,6 +100,19 @@ def open_and_lock_run_folder(
         log_file = folder.rank_log_path(comm.rank)
         stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
         yield run
+
+
+@contextmanager
+def _sharing_errors(comm: Communicator) -> Iterator[None]:
+    """On rank 0, broadcast the error of a block, so that a script can catch it on all ranks."""
+    try:
+        yield
+    except errors.HpctrainError as error:
+        name = next(
+            kind.__name__ for kind in type(error).__mro__ if kind.__name__ in _SHARED_ERRORS
+        )
+        comm.broadcast_json({"error": name, "message": str(error)})
+        raise
 
 
 def find_and_broadcast_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:

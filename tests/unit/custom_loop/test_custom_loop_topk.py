@@ -71,7 +71,7 @@ def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_o
                 elif n:
                     loss(model, gradient_for(comm.rank, step)).backward()
                 sync.step()
-            state = sync._reducer.checkpoint_states("0")["exchange.0"].tensors["residual"]
+            state = sync.model.checkpoint_states("0")["exchange.0"].tensors["residual"]
             residual = torch.zeros(sync.model.flat.n_params)
             for span, values in zip(state.pieces.spans, split(state), strict=True):
                 residual[span.indices()] += values
@@ -107,7 +107,7 @@ def test_discarded_backward_passes_change_no_bit(algorithm):
             for step in range(8):
                 for number in range(wasted[step % len(wasted)]):
                     loss(model, gradient_for(comm.rank, 100 * step + number)).backward()
-                state = sync._reducer.checkpoint_states("0")["exchange.0"]
+                state = sync.model.checkpoint_states("0")["exchange.0"]
                 stored.append(state.tensors["residual"].tensor.clone())
                 optimizer.zero_grad(set_to_none=step % 2 == 0)
                 for part in range(1 + step % 3):  # they add up to the gradient of an update

@@ -147,6 +147,7 @@ def test_dependent_model_outputs_are_weighted_once():
     """A model of fully_shard that returns its loss and the logits; its hooks alone."""
     sharded = FsdpGradientReducer.__new__(FsdpGradientReducer)
     sharded.is_accumulating, sharded._needs_early_divisor = True, False
+    sharded._update_hooks = SimpleNamespace(gradients=SimpleNamespace(on_gradient=lambda: None))
     sharded._coordinator = SimpleNamespace(
         in_backward=True, accumulating=False, grad_scale=0.5, on_gradient=lambda gradient: 0.5
     )

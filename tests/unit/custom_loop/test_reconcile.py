@@ -81,11 +81,9 @@ def steps_of_parts(comm, cuts, turn=1):
 def test_replicas_synchronize_after_the_last_optimizer():
     expected = run_threads(2, lambda comm: steps_of_parts(comm, [(0, None)]))
     parts = run_threads(2, lambda comm: steps_of_parts(comm, [(0, 1), (1, None)]))
-    for vector in (*expected, *parts):
+    turned = run_threads(2, lambda comm: steps_of_parts(comm, [(0, 1), (1, None)], turn=-1))
+    for vector in (*expected, *parts, *turned):
         assert torch.equal(vector, expected[0])
-    with pytest.raises(RankError) as refused:
-        run_threads(2, lambda comm: steps_of_parts(comm, [(0, 1), (1, None)], turn=-1))
-    assert "in the order of the list" in str(refused.value.__cause__)
 
 
 class Moving(nn.Module):
@@ -204,6 +202,7 @@ def test_unequal_step_counts_warn_and_then_abort(capfd):
     """Rank 0 gets these positions: all ranks wait, and the first has finished its loop."""
     ended = []
     (watch,) = run_threads(1, lambda comm: TrainingLoopWatchdog(comm, ended.append))
+    watch.replica_handle_name = "sync"
     ends = RankProgressStatus(4, "sync.join()", -1, 9.0, waits=True, at="")
     syncing = RankProgressStatus(5, "a round", -1, 12.0, waits=True, at="")
     watch.detect_uneven_step_deadlock([ends, syncing])
@@ -216,7 +215,10 @@ def test_unequal_step_counts_warn_and_then_abort(capfd):
     assert not ended
     watch.detect_uneven_step_deadlock([replace(ends, idle_s=31.0), replace(syncing, idle_s=32.0)])
     assert ended == [UsageError.exit_code]
-    assert "rank 0 is in sync.join()" in capfd.readouterr().err
+    message = capfd.readouterr().err
+    assert "rank 0 is in sync.join()" in message
+    assert "early stopping" in message
+    assert "sync.average()" in message
 
 
 def test_replicas_are_pulled_to_the_best():

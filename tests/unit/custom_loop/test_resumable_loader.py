@@ -324,7 +324,13 @@ def test_progress_counts_training_batches_but_not_validation(tmp_path):
                     assert sum(map(len, loader)) == N // 2
                 tracking = track._context.resume_manager
                 assert loader.batch == number
-                result.append((tracking.step, tracking.samples, round(tracking.epoch, 2)))
+                result.append(
+                    (
+                        tracking.position.step,
+                        tracking.position.samples,
+                        round(tracking.position.epoch, 2),
+                    )
+                )
         for copied in (copy.copy(loader), pickle.loads(pickle.dumps(loader))):
             assert type(copied) is original
         track.join()

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop import track
-from hpctrain.custom_loop.model_registration import UnappliedGradDetector
+from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.errors import UsageError
 from hpctrain.sync.average import Average
 
@@ -44,30 +44,41 @@ def test_ranks_without_a_process_group_are_rejected(monkeypatch):
     track._check_process_group(SimpleNamespace(size=1))
 
 
+@pytest.fixture
+def watch(request):
+    def build(optimizer, model):
+        record = CheckpointedModel(model, optimizer)
+        request.addfinalizer(lambda: record.close(collective=False))
+        record.watch_unapplied_gradients()
+        return record
+
+    return build
+
+
 @pytest.mark.parametrize("to_none", [False, True])
-def test_pending_gradients_are_detected(to_none):
+def test_pending_gradients_are_detected(watch, to_none):
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    unused = UnappliedGradDetector(optimizer, model)
+    unused = watch(optimizer, model)
     results = []
     for accumulates in (True, True, False, True):
         model(torch.ones(4, 2)).sum().backward()
         if not accumulates:
             optimizer.step()
-            results.append(unused.has_unapplied_grads)
+            results.append(unused.has_pending_grads)
             optimizer.zero_grad(set_to_none=to_none)
-        results.append(unused.has_unapplied_grads)
+        results.append(unused.has_pending_grads)
     assert results == [True, True, False, False, True]
 
 
-def test_gradients_of_other_parameters_are_not_pending():
+def test_gradients_of_other_parameters_are_not_pending(watch):
     """If a GAN is one module, the other half's gradients must not count."""
     first, other = nn.Linear(2, 3), nn.Linear(3, 1)
-    unused = UnappliedGradDetector(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
+    unused = watch(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
     other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
-    assert not unused.has_unapplied_grads
+    assert not unused.has_pending_grads
 
 
 def test_an_optimizer_of_replaced_parameters_is_rejected():

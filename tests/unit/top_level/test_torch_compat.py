@@ -137,16 +137,6 @@ def test_optimizer_internals():
     scheduler.step()  # a warning about the order of the steps would be an error here
 
 
-def test_a_grad_scaler_is_found_on_the_stack():
-    weight, scaler, frames = nn.Parameter(torch.ones(1)), torch.amp.GradScaler("cpu"), []
-    optimizer = torch.optim.SGD([weight], lr=0.1)
-    optimizer.register_step_pre_hook(lambda *_: frames.extend(current_frames()))
-    scaler.scale(weight.sum()).backward()
-    scaler.step(optimizer)
-    frame = next(f for f in frames if f.f_code.co_filename.endswith(compat.GRAD_SCALER_FILE))
-    assert frame.f_locals["self"] is scaler
-
-
 def test_loader_internals():
     loader = DataLoader(range(6), batch_size=2)
     iterator = getattr(loader, compat.GET_ITERATOR)()

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import hpctrain
-from hpctrain.custom_loop.track import get_or_create_loop_handle
+from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
 from hpctrain.trainer import cpu_affinity
@@ -38,12 +38,15 @@ def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
         assert bool(affinity.idle_cores_warning) == bool(warning)
 
 
+def create_handle(model, optimizer, comm):
+    with open_loop_handle(model, optimizer, comm, lambda: False) as handle:
+        return handle
+
+
 ENTRY_POINTS = {
     "attach": hpctrain.attach,
     "reconcile": lambda *args, comm: hpctrain.reconcile(*args, Average(), comm=comm),
-    "track and the callbacks": lambda *args, comm: get_or_create_loop_handle(
-        *args, comm, lambda: False
-    ),
+    "track and the callbacks": create_handle,
 }
 
 

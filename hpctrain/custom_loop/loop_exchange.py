@@ -6,16 +6,18 @@ into the flat vector and out of it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence, Set
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.residual_rollback import ResidualRollback
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
 from hpctrain.exchange.base import Exchange
@@ -28,6 +30,7 @@ from hpctrain.transport.dense_reducer import make_gradient_reducer
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
+    from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 
 def choose_exchange_config(
@@ -69,24 +72,32 @@ class LoopExchange:
     """Base class that owns a model's gradient exchange in a custom training loop.
 
     The exchange's error-feedback residual is in units of mean gradients times the GradScaler's loss
-    scale. If the loop discards the gradients of a pass, the residual is rolled back.
+    scale. If the loop discards the gradient of a parameter, its residual is rolled back.
 
     Args:
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
-        scale: Returns the GradScaler's current loss scale; None without a scaler.
+        hooks: Those of the model's optimizers.
     """
 
-    def __init__(
-        self, config: ExchangeConfig, comm: Communicator, scale: Callable[[], float] | None
-    ) -> None:
-        self.comm, self._aux_comm = comm, comm.duplicate()
-        self._config, self._get_loss_scale = config, scale
-        self.has_scaler = scale is not None
-        self._residual_scale = scale() if scale else 1.0
+    flat: FlatModel
+    _entry_point: str
+    """The function to which the script passes its `GradScaler`, for messages."""
+
+    def __init__(self, config: ExchangeConfig, comm: Communicator, hooks: UpdateHooks) -> None:
+        self.comm = comm
+        self._aux_comm = comm.duplicate()
+        self._config = config
+        self._update_hooks = hooks
+        self._residual_scale = self._read_loss_scale()
         """The loss scale in which the error-feedback residual is expressed."""
         self.clipping: CustomLoopResidualClipping | None = None
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
+        hooks.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_scaler})
+        hooks.subscribe(
+            Stage.EXCHANGE,
+            {Event.GRADIENTS_DISCARDED: self._on_discard, Event.BEFORE_UPDATE: self._on_update},
+        )
 
     @property
     def algorithm(self) -> str:
@@ -97,12 +108,24 @@ class LoopExchange:
         """Return statistics of the gradient communication, for the metrics file. Local."""
         return dict(self.exchange.tally())
 
+    def close(self, *, collective: bool) -> None:
+        """Remove the gradient hooks; with `collective`, all ranks also end the communication."""
+        if collective:
+            self.exchange.close()
+        else:
+            self.exchange.remove_hooks()
+
+    def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
+        """Return the parameter of the script's model that one of the flat vector stands for."""
+        return parameter
+
     def _build_exchange(
         self,
         flat: FlatModel,
         *,
         divisor: Callable[[], Generator[AsyncOpHandle, None, int]] | None = None,
         torch_ranks: Sequence[int] | None = None,
+        script_groups: ScriptProcessGroups | None = None,
         prints: bool = True,
     ) -> None:
         """Build the exchange that sums the flat gradient over the ranks. Collective.
@@ -111,6 +134,7 @@ class LoopExchange:
             flat: The model.
             divisor: See `ExchangeContext`.
             torch_ranks: See `make_gradient_reducer`.
+            script_groups: See `make_gradient_reducer`.
             prints: False if another group of ranks prints the warnings.
         """
         reducers = partial(
@@ -119,6 +143,7 @@ class LoopExchange:
             device=flat.params_P.device,
             stall_check_s=WatchdogConfig().warn_s,
             torch_ranks=torch_ranks,
+            script_groups=script_groups,
         )
         with warn_if_slow("connecting the ranks to exchange gradients"), ExitStack() as stack:
             if not self._config.exact:  # only compression has kernels
@@ -132,6 +157,9 @@ class LoopExchange:
             warn_user(f"warning: {caution}")
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
+        self._update_hooks.gradients.reads_values = self.has_residual
+        self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
+        self._rollback = ResidualRollback(self.exchange, flat.slices)
         if self.clipping:
             self.clipping.replace_exchange(self.exchange)
         elif self.has_residual:
@@ -144,21 +172,61 @@ class LoopExchange:
 
         The snapshot is used if the loop discards the gradients of that pass.
         """
-        if self.clipping:
-            self.clipping.scale_residual_if_outlier()
+        if not self.clipping:
+            return
+        self._settle_residual()
+        self.clipping.scale_residual_if_outlier()
+        scale = self._read_loss_scale()
+        if scale != self._residual_scale:
+            self._rollback.rescale(scale / self._residual_scale)
+            self._residual_scale = scale
+        self.exchange.remember()
+
+    def _settle_residual(self) -> None:
+        """Keep the residual of applied gradients, and roll back that of discarded ones. Local."""
+        if self.clipping and self._rollback.has_unapplied:
+            self.clipping.forget_clipping_factor()
+        self._rollback.settle()
+
+    def _note_exchange(self, unused: Iterable[int], *, finite: bool) -> None:
+        """Note that the gradients of all but the `unused` positions await the loop's decision."""
         if self.has_residual:
-            scale = self._get_loss_scale() if self._get_loss_scale else 1.0
-            if scale != self._residual_scale:
-                self.exchange.load_state(self.exchange.state().times(scale / self._residual_scale))
-                self._residual_scale = scale
-            self.exchange.remember()
+            reached = set(range(len(self._positions))).difference(unused)
+            self._rollback.pending |= reached
+            if not finite:  # a fused optimizer is called, and skips the update on its device
+                self._rollback.mark_discarded(reached)
+
+    def _on_discard(self, parameters: Set[Tensor]) -> None:
+        self._rollback.mark_discarded(self._find_positions(parameters))
+
+    def _on_update(self, step: OptimizerStep) -> None:
+        if self.has_residual:
+            self._rollback.mark_applied(self._find_positions(optimizer_params(step.optimizer)))
+
+    def _find_positions(self, parameters: Iterable[Tensor]) -> list[int]:
+        return [self._positions[p] for p in parameters if p in self._positions]
+
+    def _read_loss_scale(self) -> float:
+        scaler = self._update_hooks.scaler
+        return scaler.get_scale() if scaler else 1.0
+
+    def _check_scaler(self, step: OptimizerStep) -> None:
+        if self.has_residual and step.scaler not in (None, self._update_hooks.scaler):
+            raise UsageError(
+                "this exchange keeps an error-feedback residual, and must know the GradScaler's "
+                "loss scale. Use one scaler for all of the model's optimizers, and pass it: "
+                f"hpctrain.{self._entry_point}(..., scaler=scaler)"
+            )
 
     def error_feedback_state(self) -> State:
         """Return the gradient compression error that is still to be sent, for a checkpoint. Local.
 
         This error-feedback residual excludes backward passes that no optimizer step has applied.
         """
-        state = self.clipping.state() if self.clipping else self.exchange.owed()
+        if self._rollback.has_applied:
+            self._settle_residual()
+        snapshot = self.clipping.state() if self.clipping else self.exchange.owed()
+        state = self._rollback.without_unapplied(snapshot)
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
     def load_error_feedback_state(self, state: State) -> None:
@@ -167,5 +235,6 @@ class LoopExchange:
         The GradScaler loss scale in which it is expressed is restored with it.
         """
         self.exchange.forget()
+        self._rollback = ResidualRollback(self.exchange, self.flat.slices)
         (self.clipping or self.exchange).load_state(state)
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)

@@ -1,0 +1,125 @@
+"""Gives the all-reduce of a DDP model to an exchange, and its replicas to rules."""
+
+from __future__ import annotations
+
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from hpctrain import torch_compat
+from hpctrain.config_base import WatchdogConfig
+from hpctrain.custom_loop.ddp import checks
+from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
+from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
+from hpctrain.custom_loop.loop_exchange import choose_exchange_config
+from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.errors import warn_user
+from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
+from hpctrain.exchange.dense_allreduce import find_quantization_groups
+from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.dense_reducer import register_horovod_process_sets
+from hpctrain.transport.script_process_groups import ScriptProcessGroups
+
+
+def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Communicator) -> None:
+    """Add an exchange, and the rules if there are any, to a model with a DDP wrapper. Collective.
+
+    With rules, a replica is a node unless the exchange has another scope. DDP then gets the process
+    group of its replica, so that its buffer broadcast and its search for unused parameters stay
+    inside it too.
+
+    Raises:
+        UsageError: The wrapper or the optimizer cannot be combined with these methods.
+        ConfigError: The parameters' dtypes or the scopes do not fit.
+    """
+    ddp = record.ddp
+    model = record.user_model
+    assert ddp is not None
+    checks.check_ddp_wrapper(ddp, methods, comm.size, record.hooks.scaler)
+    scopes = make_scope_resolver(comm, methods.groups)
+    config = _choose_exchange(model, record.optimizer, methods, scopes)
+    layout = ReplicaLayout.from_replica_indices(comm, scopes(config.scope))
+    trained = [p for p in model.parameters() if p.requires_grad]
+    reduced = [p for p in trained if not torch_compat.is_ignored_by_ddp(p)]
+    flat = DdpFlatModel(model, config.comes_last, reduced)
+    flat.agree_on_layout(comm)
+    by_rule = []
+    if methods.rules:
+        synchronizer = ReplicaSynchronizer(
+            methods.rules, model, record.optimizer, flat, comm, layout, scopes
+        )
+        record.add_rules(synchronizer, flat)
+        by_rule = synchronizer.rules.sync_group_indices
+    torch_ranks = layout.replica_comm.allgather_json(dist.get_rank())
+    world = ddp.process_group
+    groups = ScriptProcessGroups(world)
+    record.collective_cleanup.callback(groups.destroy)
+    if layout.n_replicas > 1:
+        groups.create(_gather_groups(comm, [torch_ranks]))
+        torch_compat.set_ddp_process_group(ddp, groups.find(torch_ranks))
+        record.cleanup.callback(_restore_process_group, ddp, world)
+    if flat.grads_P.is_cuda and dist.is_nccl_available():
+        if "nccl" not in dist.get_backend_config(world):
+            groups = ScriptProcessGroups(world, "nccl")
+            record.collective_cleanup.callback(groups.destroy)
+        groups.create(list_nccl_groups(config, comm, layout.replica_comm, torch_ranks))
+    if labels := config.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
+        register_horovod_process_sets(comm, labels, WatchdogConfig().warn_s)
+    reducer = DdpGradientReducer(
+        ddp, flat, config, layout.replica_comm, record.hooks, torch_ranks, groups
+    )
+    record.add_exchange(reducer)
+    if methods.rules:
+        record.replicas = layout.with_compression_group_counts(comm, reducer.exchange.state())
+    warnings = checks.list_ineffective_methods(
+        methods, config, comm.topology, layout.replica_of_rank, by_rule, on_cpu=flat.grads_P.is_cpu
+    )
+    for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
+        warn_user(f"warning: {warning}")
+
+
+def list_nccl_groups(
+    config: ExchangeConfig, comm: Communicator, replica: Communicator, torch_ranks: list[int]
+) -> list[list[int]]:
+    """Return the ranks of every process group that some replica's exchange needs. Collective.
+
+    Args:
+        config: The exchange.
+        comm: All ranks.
+        replica: The ranks of this rank's replica.
+        torch_ranks: Their ranks in torch.distributed, in which the result is given too.
+    """
+    groups = [torch_ranks]
+    if isinstance(config, Dense) and config.wire_bits:
+        nodes = [[torch_ranks[rank] for rank in node] for node in find_quantization_groups(replica)]
+        if len(set(map(len, nodes))) == 1:
+            groups += [*nodes, *map(list, zip(*nodes, strict=True))]
+    return _gather_groups(comm, groups)
+
+
+def _choose_exchange(
+    model: nn.Module, optimizer: Optimizer, methods: DdpMethods, scopes: ScopeResolver
+) -> ExchangeConfig:
+    """Return the exchange to use. With rules, its scope is the node unless the script gives one."""
+    config = choose_exchange_config(model, optimizer, methods.exchange)
+    has_scope = methods.exchange is not None and "scope" in methods.exchange.model_fields_set
+    if not methods.rules or has_scope or config.scope == "rank":
+        return config
+    if methods.exchange is None and scopes("node") == scopes("rank"):
+        return NoExchange()
+    return config.model_copy(update={"scope": "node"})
+
+
+def _gather_groups(comm: Communicator, groups: list[list[int]]) -> list[list[int]]:
+    """Return the groups of all ranks, each from its first member. Collective."""
+    led = [ranks for ranks in groups if ranks[0] == dist.get_rank()]
+    return [ranks for part in comm.allgather_json(led) for ranks in part]
+
+
+def _restore_process_group(ddp: DistributedDataParallel, world: dist.ProcessGroup) -> None:
+    if dist.is_initialized():
+        torch_compat.set_ddp_process_group(ddp, world)

@@ -1,0 +1,149 @@
+"""Writes and restores the checkpoints of a script's training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from hpctrain import torch_compat
+from hpctrain.clock import ProgressSnapshot, TrainingProgress
+from hpctrain.custom_loop.resume.loop_position import LoopPosition
+from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
+from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
+from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.runs.checkpoint import restore
+from hpctrain.state import State, Stateful
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.transport.communicator import Communicator
+
+if TYPE_CHECKING:
+    pass
+
+MEASUREMENT = "measurement.0"
+"""The checkpoint component of `diversity=` and `batch=`, which a resumed script may add or drop."""
+
+
+class LoopCheckpoints:
+    """Writes and restores checkpoints of a script's objects, RNG state and position.
+
+    Args:
+        comm: The communicator of the training ranks.
+        run_manager: Reads and writes the files.
+        state: The script's models and other objects.
+        setup: The settings with which the script has started.
+        rng: The loop's RNG state.
+        position: The progress of training.
+        components: Further state of hpctrain's own, by name. A checkpoint may lack any of them.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        run_manager: RunManager,
+        state: ScriptCheckpointState,
+        setup: InitialSettingsSnapshot,
+        rng: LoopRngState,
+        position: LoopPosition,
+        components: Mapping[str, Stateful],
+    ) -> None:
+        self._comm = comm
+        self._run_manager = run_manager
+        self._state = state
+        self.setup = setup
+        self._rng = rng
+        self._position = position
+        self._components = components
+        self._restored: dict[str, State] | None = None
+        """The loaded checkpoint, kept until the second restore just before the first batch."""
+        self._saved_point: object = None
+        """The loop and loader position at the last checkpoint."""
+        self.has_unsaved_update = False
+        """True if an optimizer has stepped since the last checkpoint."""
+
+    def resume(self) -> None:
+        """Restore the run folder's checkpoint, if it has one. Collective."""
+        manager = self._run_manager
+        state = self._state
+        current = self._collect()  # also refuses now what could not be saved later
+        may_recover = any(model.may_recover for model in state.models)
+        names = state.model_and_optim_names
+        manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
+        if not (checkpoint := manager.resume_checkpoint):
+            return
+        stored = restore.load_checkpoint_scalars(checkpoint.path)
+        if MEASUREMENT in stored:
+            current.setdefault(MEASUREMENT, State())
+        for name in self._components.keys() - stored.keys():
+            del current[name]
+        template = state.checkpoint_parts_to_load(checkpoint.path, stored, current)
+        large = {*state.modules, *state.adapters} - state.loaders.keys()
+        self._restored = manager.load_checkpoint(template, lazy=large)
+        self.setup.restore_from_checkpoint(stored["loop"].counters)
+        self._restore(self._restored, at_batch=False)
+        self._position.loops.load_state(self._restored["loop"])
+        self._saved_point = self._position.resume_point
+        for optimizer in state.optimizers:
+            # Otherwise schedulers warn if the resumed epoch has no batch before their step.
+            torch_compat.mark_optimizer_stepped(optimizer)
+
+    def restore_again(self) -> bool:
+        """Undo what the script has changed since `resume`; True only the first time. Collective."""
+        parts, self._restored = self._restored, None
+        if parts is not None:
+            self._restore(parts, at_batch=True)
+        return parts is not None
+
+    def skip_second_restore(self) -> None:
+        """Keep the present state, because the script has trained since `resume`. Local."""
+        self._restored = None
+
+    def preallocate(self) -> None:
+        """Reserve the host memory into which checkpoints are copied. Local."""
+        if (checkpointer := self._run_manager.checkpointer).phase == "idle":
+            checkpointer.preallocate_host_buffers(self._state.module_and_optimizer_states())
+
+    def start(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
+        """Start writing a checkpoint of the current state in the background. Collective."""
+        parts = self._collect()  # first: it ends epochs that the loop broke out of
+        parts["loop"].counters["after_loop"] = after_loop
+        self._saved_point = self._position.resume_point
+        self.has_unsaved_update = False
+        specs = self._state.cross_rank_equality_specs(parts)
+        self._run_manager.start_checkpoint(progress, parts, specs)
+
+    def save_final(self, *, after_loop: bool, was_complete: bool) -> None:
+        """Checkpoint the current state if it changed, and wait until it is on disk. Collective."""
+        position = self._position
+        # Updates outside the tracked loops count too, but a complete run that is started again
+        # would apply them a second time.
+        is_updated = self.has_unsaved_update and not (was_complete and position.step > 0)
+        moved = self._saved_point != position.resume_point or is_updated
+        steps, moves = zip(*self._comm.allgather_json((position.step, moved)), strict=True)
+        # Replicas may differ by some steps.
+        progress = ProgressSnapshot(max(steps), position.samples, position.epoch)
+        save = partial(self.start, progress, after_loop=after_loop)
+        self._run_manager.save_final_checkpoint(progress, save, stopped=True, moved=any(moves))
+
+    def _collect(self) -> dict[str, State]:
+        """Collect everything that a checkpoint holds, by name. Collective."""
+        loop = self._position.state()
+        parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
+        loop.counters |= self.setup.checkpoint_entries()
+        return parts | {name: part.state() for name, part in self._components.items()}
+
+    def _restore(self, parts: dict[str, State], *, at_batch: bool) -> None:
+        """Restore the models, other registered objects and RNG state from a checkpoint.
+
+        See `ScriptCheckpointState.restore_objects` for `at_batch`. Collective.
+        """
+        checkpoint = self._run_manager.resume_checkpoint
+        counters = parts["loop"].counters
+        assert checkpoint is not None
+        if at_batch and not counters.get("after_loop"):  # else the script has moved on since
+            self.setup.restore_requires_grad(counters)
+        self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
+        for name, component in self._components.items():
+            if name in parts or name != MEASUREMENT:
+                component.load_state(parts.get(name, State()))
+        self._rng.restore(parts["random"], self._position.samples)

@@ -1,0 +1,100 @@
+"""The step, sample and epoch that a script's training loop has reached."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
+from hpctrain.state import State
+
+if TYPE_CHECKING:
+    pass
+
+_MAX_LEAD_LOADER_IDLE_BATCHES = 100
+"""Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
+"""
+
+
+class LoopPosition:
+    """Derives the progress of training from the tracked loaders and loops. All methods are local.
+
+    Args:
+        loaders: The tracked loaders, by name.
+    """
+
+    progress = 0.0
+    done = False
+    """Placeholders for the progress protocol: only the script knows when training ends."""
+
+    def __init__(self, loaders: Mapping[str, PositionTrackingLoader]) -> None:
+        self.loaders = loaders
+        self.loops = ResumableLoopCounters(loaders.values())
+        self.counts_epochs = False
+        """True if the outermost loop iterates over `epochs`."""
+        self._active_loaders: list[PositionTrackingLoader] = []
+        """Loaders that are being iterated at the same time; the first one is the lead loader."""
+        self._batches_since_lead = 0
+        """Number of batches that other loaders have yielded since the lead loader's last batch."""
+
+    @property
+    def step(self) -> int:
+        """The global step: the number of batches trained on, including those before a resume.
+
+        If no data loader is checkpointed, loop iterations are counted instead.
+        """
+        if not self.loaders:
+            return self.loops.n_iterations
+        return sum(loader.batches for loader in self.loaders.values()) + self.loops.n_idle_epochs
+
+    @property
+    def samples(self) -> int:
+        """The number of samples trained on by all ranks, including those before a resume. Local."""
+        return sum(loader.samples for loader in self.loaders.values())
+
+    @property
+    def epoch(self) -> float:
+        """The number of epochs trained so far, as a fraction, in the first data loader. Local.
+
+        Without a loader it is the index of the `epochs` loop, or 0 if there is none.
+        """
+        loader = next(iter(self.loaders.values()), None)
+        if loader is None:
+            return float(self.loops.first_loop_index) if self.counts_epochs else 0.0
+        return loader.num_passes + (loader.batch / loader.length if loader.length else 0.0)
+
+    @property
+    def resume_point(self) -> object:
+        """The epoch, step and data loader counters at which training would resume from here."""
+        loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
+        return self.loops.state(), loaders
+
+    def has_read_last_batch(self, loader: PositionTrackingLoader) -> bool:
+        """Return True if this is the first loader, and it has ended the last epoch. Local."""
+        is_last_epoch = self.counts_epochs and self.loops.is_last_iteration
+        return is_last_epoch and loader is next(iter(self.loaders.values())) and loader.is_exhausted
+
+    def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
+        """Return True if this loader's next batch begins a new training step. Local.
+
+        Of several loaders that are zipped or nested, the one that was read first (the lead loader)
+        begins the step. It does not once it is exhausted: the code after its loop belongs to the
+        last batch, and the other loaders' epochs are about to be abandoned.
+        """
+        active = [other for other in self._active_loaders if other.is_iterating or other is loader]
+        if loader not in active:
+            active.append(loader)
+        loader.counts_in_iteration &= active[0] is loader
+        self._batches_since_lead = 0 if active[0] is loader else self._batches_since_lead + 1
+        if self._batches_since_lead > _MAX_LEAD_LOADER_IDLE_BATCHES:
+            active = [loader]
+        self._active_loaders = active
+        return active[0] is loader and not loader.is_exhausted
+
+    def state(self) -> State:
+        """Return the loop counters for a checkpoint, and prepare the loaders for it."""
+        for loader in self.loaders.values():
+            loader.end_epoch_if_abandoned()
+            loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
+        return self.loops.state()
