@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from functools import partial
 
 import pytest
@@ -329,9 +330,8 @@ def test_cosine_moves_by_its_factors_at_every_check():
     ],
 )
 def test_invalid_configurations_are_rejected(table, message):
-    with pytest.raises(ValueError) as caught:
+    with pytest.raises(ValueError, match=re.escape(message)):
         TABLES.validate_python(table).check_initial_size()
-    assert message in str(caught.value)
 
 
 def test_the_default_policy_is_fixed():
