@@ -262,6 +262,11 @@ def is_ignored_by_ddp(parameter: Tensor) -> bool:
     return hasattr(parameter, "_ddp_ignored")
 
 
+def names_ignored_by_ddp(module: Any) -> list[str]:
+    """Return the names of the module's parameters and buffers that DDP was told to ignore."""
+    return list(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
+
+
 def get_ddp_buckets_if_rebuilt(ddp: Any) -> list[Any] | None:
     """Return DDP's gradient buckets in their final layout, or None if that is not known yet.
 

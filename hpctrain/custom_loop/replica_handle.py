@@ -150,8 +150,11 @@ class ReplicaHandle(LoopHandle):
     def _on_gradients(self, step: OptimizerStep) -> None:
         if self.scaler is None:
             self._counter.before_step(step)
+        if not step.has_gradients:
+            self._sync.before_step(step.optimizer)
 
     def _on_step_done(self, step: OptimizerStep) -> None:
+        self._sync.after_step(step.optimizer)
         self._is_averaged = False
         if self.scaler is not None:
             self._is_postponed |= step.scaler is not self.scaler

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 
 import torch
@@ -20,16 +20,19 @@ from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
 from hpctrain.custom_loop.method_arguments import RankGroups
-from hpctrain.errors import UsageError
+from hpctrain.custom_loop.replica_average import ModelAverager, find_unequal
+from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.models.dtensor import is_dtensor, local_shard
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import NoOpOptimiser
-from hpctrain.state import State
+from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, Leader, RuleTable
-from hpctrain.sync.parameter_payload import FlatParameterPacker, ShardedParameterCopy
-from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.parameter_payload import ShardedParameterCopy
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
-from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.rule import Phase, RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
+from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
@@ -44,7 +47,8 @@ def make_scope_resolver(comm: Communicator, groups: RankGroups) -> ScopeResolver
 class ReplicaSynchronizer:
     """Synchronizes the replicas of a script's model periodically, as in local SGD.
 
-    Collective to create. The optimizer's state is never synchronized.
+    Collective to create. The optimizer's state is never synchronized. `sync/rule.py` says how the
+    rules' state follows the model.
 
     Args:
         rules: The rules, innermost scope first.
@@ -73,9 +77,12 @@ class ReplicaSynchronizer:
         self._optimizer, self._shard_comm = optimizer, shard_comm
         self.parameters = {p for p in model.parameters() if p.requires_grad}
         """The script's parameters that the rules synchronize."""
-        group = optimizer.param_groups[0]
-        lr = float(group.get("initial_lr", group["lr"]))  # initial_lr: before any warm-up
-        context = partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr)
+        self._flat = flat
+        self._comm = comm
+        by_name = {strip_wrapper_prefixes(name): p for name, p in model.named_parameters()}
+        self._positions: dict[torch.Tensor, int] = {by_name[n]: i for i, n in enumerate(flat.names)}
+        self._rates = ReplicaLearningRates(optimizer, self._positions)
+        context = partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=self._rates.base)
         with warn_on_numba_fallback(comm):
             self.rules = build_sync_rules(
                 rules, scopes, replicas, comm, flat, NoOpOptimiser(), context, shard_source=shards
@@ -83,9 +90,18 @@ class ReplicaSynchronizer:
         self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
-        self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm, sharded=shards)
-        one_group = (0,) * comm.size
-        self._everyone = ReplicaGroup(comm, replicas.replica_of_rank, one_group, self._payload.size)
+        self.rules.after_outermost_round = self._rates.compare
+        has_custom_rule = any(type(rule).__module__ != RuleTable.__module__ for rule in rules)
+        has_drip = any(isinstance(rule, Leader) and rule.drip for rule in rules)
+        self._acts_between_rounds = has_custom_rule or has_drip
+        if self._positions and (self.rules.keeps_weights or has_custom_rule):
+            self.rules.watcher = WeightWatcher(list(self._positions), len(rules))
+        self._initial_weights: list[torch.Tensor] | None = None
+        """Host copies of the weights before the first step; empty if the script has set none."""
+        own_buffers = bool(rules) and rules[-1].buffers == "own"
+        self._averager = ModelAverager(
+            model, self._positions, comm, replicas, shard_comm, own_buffers=own_buffers
+        )
         periods = [r.every for r in rules if isinstance(r, Leader) and r.score == "train_loss"]
         self.election_period = min(periods, default=0)
         """The shortest period of a rule that elects a leader by the loss; 0 if there is none."""
@@ -96,6 +112,17 @@ class ReplicaSynchronizer:
         self.elapsed_s = 0.0
         """Seconds that this rank has spent in the rules."""
         self._start_s = time.monotonic()
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Look for weights that the script has set, just before any optimizer moves them. Local."""
+        if self.rules.watcher and (positions := self._positions_of(optimizer)):
+            self._save_initial_weights(self.rules.watcher)
+            self.rules.watcher.check(positions)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Note how far any optimizer has moved the weights, before `after_update`. Local."""
+        if self.rules.watcher and (positions := self._positions_of(optimizer)):
+            self.rules.watcher.record_step(positions)
 
     def before_update(self, loss_sum: float, samples: int) -> None:
         """Count an update, and run the rules that act before it. Collective.
@@ -114,56 +141,113 @@ class ReplicaSynchronizer:
                 "got the model, and the replicas would never synchronize them. Create them before "
                 "the call of hpctrain.reconcile or track, and freeze them after it"
             )
+        if self.rules.watcher and self.step == 0:
+            self._start_from_initial_weights(self.rules.watcher)
+        if not self.rules.keeps_weights:
+            self.rules.watcher = None
         self.step += 1
-        began_s, lr = time.monotonic(), float(self._optimizer.param_groups[0]["lr"])
-        elapsed = ElapsedStepsAndTime(self.step, 0.0, self.step, began_s - self._start_s)
-        self._step_info = TrainingStepInfo(elapsed, lr, loss_sum, samples)
-        with torch.no_grad():
-            self.rules.before_optimizer_step(self._step_info)
-        self.elapsed_s += time.monotonic() - began_s
+        lr, lr_by_parameter = self._rates.read()
+        elapsed = ElapsedStepsAndTime(self.step, 0.0, self.step, time.monotonic() - self._start_s)
+        self._step_info = TrainingStepInfo(elapsed, lr, loss_sum, samples, lr_by_parameter)
+        self._run_rules("before_update", self.rules.before_optimizer_step)
 
     def after_update(self) -> None:
         """Run the rules that act after an update, if they are due. Collective."""
-        began_s = time.monotonic()
-        with torch.no_grad():
-            self.rules.after_optimizer_step(self._step_info)
-        self.elapsed_s += time.monotonic() - began_s
+        self._run_rules("after_update", self.rules.after_optimizer_step)
         if self._norm is not None:
             self._norm.reset()
 
-    @torch.no_grad()
     def average_replicas(self) -> None:
-        """Overwrite the model with the mean over all replicas. Collective."""
-        self._everyone.mean(self._payload.pack().numpy())
-        self._payload.unpack(end_of_round=False)
+        """Overwrite the model's whole state with the mean over all replicas. Collective."""
+        with self.rules.watcher.synchronizing() if self.rules.watcher else nullcontext():
+            self._averager.average()
 
     @contextmanager
     def temporarily_averaged(self) -> Iterator[None]:
         """Replace the model by the mean over all replicas inside a `with` block. Collective."""
-        local_N = self._payload.pack().clone()
-        self.average_replicas()
-        try:
+        with ExitStack() as undo:
+            self._averager.average(undo)
             yield
-        finally:
-            self._payload.pack().copy_(local_N)
-            self._payload.unpack(end_of_round=False)
 
     def state(self) -> State:
         """Return the rules' state, after completing rounds that are in flight. Collective."""
         self.rules.finish_pending()
         state = self.rules.state()
         state.counters["own_loop.step"] = self.step
-        return state
+        watched = self.rules.watcher.state() if self.rules.watcher else State()
+        own = State.nested({"own_loop.lr": self._rates.state(), "own_loop.weights": watched})
+        return State(state.tensors | own.tensors, state.counters | own.counters)
 
     def load_state(self, state: State) -> None:
         """Restore the rules and the number of updates from a checkpoint. Collective."""
         self.step = int(state.counters.get("own_loop.step") or 0)
-        self.rules.load_state(state)
+        self._rates.load_state(state.below("own_loop.lr"))
+        if self.rules.watcher:
+            self.rules.watcher.load_state(state.below("own_loop.weights"))
+        with torch.no_grad(), self._flat.borrow_parameters():
+            if not state.tensors and any(map(is_dtensor, self._positions)):
+                state = self._restart_sharded_rules(state)
+            self.rules.load_state(state)
 
     def close(self) -> None:
         """Remove the hooks. Local."""
         if self._norm is not None:
             self._norm.close()
+
+    def _positions_of(self, optimizer: Optimizer) -> tuple[int, ...]:
+        """Return the indices of the synchronized parameters that an optimizer updates."""
+        updated = multi_optimizer.optimizer_params(optimizer)
+        return tuple(self._positions[p] for p in updated if p in self._positions)
+
+    @torch.no_grad()
+    def _run_rules(self, phase: Phase, run: Callable[[TrainingStepInfo], None]) -> None:
+        """Run one phase of the rules on the parameters' present `.data`. Collective."""
+        began_s = time.monotonic()
+        with ExitStack() as stack:
+            if self._acts_between_rounds or self.rules.is_due(phase, self._step_info):
+                if self.rules.watcher:
+                    stack.enter_context(self.rules.watcher.synchronizing())
+                stack.enter_context(self._flat.borrow_parameters())
+            run(self._step_info)
+        self.elapsed_s += time.monotonic() - began_s
+
+    def _save_initial_weights(self, watcher: WeightWatcher) -> None:
+        """Before the run's first step, copy the weights if the script has set any. Local.
+
+        The ranks cannot communicate yet, since a `GradScaler` may skip this step on some.
+        """
+        if self.step == 0 and self._initial_weights is None:
+            watcher.check()
+            parameters = list(self._positions) if watcher.any_set() else []
+            self._initial_weights = [local_shard(p).to("cpu", copy=True) for p in parameters]
+
+    @torch.no_grad()
+    def _start_from_initial_weights(self, watcher: WeightWatcher) -> None:
+        """Build the rules again if all ranks have set the same initial weights. Collective."""
+        self._save_initial_weights(watcher)
+        initial = self._initial_weights or []
+        self._initial_weights = None
+        all_have_set = all(self._comm.allgather_json(bool(initial)))
+        agreed = all_have_set and not find_unequal(self._comm, initial)
+        if not any(self._shard_comm.allgather_json(agreed) if self._shard_comm else [agreed]):
+            return
+        with self.temporarily_averaged(), self._flat.borrow_parameters():  # for equal buffers
+            if agreed:
+                for parameter, value in zip(self._positions, initial, strict=True):
+                    local_shard(parameter).data.copy_(value)
+                self.rules.rebuild()
+                watcher.clear_flags()
+
+    def _restart_sharded_rules(self, saved: State) -> State:
+        """Replace the tensors that a sharded model loses at another world size. Collective."""
+        self.rules.rebuild()
+        is_first = self._comm.rank == 0 and not (self._shard_comm and self._shard_comm.rank)
+        if self.rules.keeps_weights and is_first:
+            warn_user(
+                "the sharded model resumes on another number of ranks, so the rules start again "
+                "from its averaged weights, without their residuals and outer momentum"
+            )
+        return State(self.rules.state().tensors, saved.counters)
 
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its shards."""

@@ -23,7 +23,8 @@ complex view must start at an even offset, and they are stored contiguously.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -292,6 +293,24 @@ class FlatModel:
         for (_, p, view), value in zip(moved, values, strict=True):
             view.copy_(value)
             p.data = view
+
+    @contextmanager
+    def borrow_parameters(self) -> Iterator[None]:
+        """Undo, after a `with` block, what `adopt_parameters` does inside it. Local.
+
+        A script that has assigned `p.data` may keep the former tensor, a view of the vector, to
+        swap it back. That keeps its values, and the assigned tensor gets the block's result.
+        """
+        pairs = zip(self.parameters, self._param_views, strict=True)
+        moved = [(p, p.data, v, v.clone()) for p, v in pairs if p.data_ptr() != v.data_ptr()]
+        try:
+            yield
+        finally:
+            results = [p.detach().clone() for p, *_ in moved]
+            for _, _, view, saved in moved:
+                view.copy_(saved)
+            for (p, assigned, _, _), result in zip(moved, results, strict=True):
+                p.data = assigned.copy_(result)  # last, since it may be another parameter's view
 
     def zero_grad(self) -> None:
         """Set all gradients to zero, in place. Local."""

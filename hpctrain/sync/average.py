@@ -69,6 +69,8 @@ class LocalSgdRule(PeriodicRule):
         """
         self._lr_sums = torch.zeros(2, dtype=torch.float64, device="cpu")
         """Sum of the learning rates and number of steps since the last synchronization round."""
+        self._lr_sums_T: Tensor | None = None
+        """That sum for each parameter, if an outer optimizer runs in a script."""
         self._grad_norm = torch.zeros(1, dtype=torch.float64, device="cpu")
         """Moving average over rounds of this replica's gradient norm; 0 before the first round."""
         params_P = context.payload.pack()[: context.payload.n_params]
@@ -78,6 +80,7 @@ class LocalSgdRule(PeriodicRule):
             self._codec = make_int4_codec(len(params_P) if self.members.size > 1 else 0)
         needs_start = config.outer or config.adapt == "diversity" or self._codec
         self._start_P = params_P.clone() if needs_start else None
+        self.keeps_weights = self._start_P is not None
         self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None
 
     def observe(self, at: TrainingStepInfo) -> None:
@@ -86,6 +89,10 @@ class LocalSgdRule(PeriodicRule):
         The outer optimizer and the adaptive period use the mean learning rate between two parameter
         averages.
         """
+        if self._config.outer is not None and at.lr_by_parameter is not None:
+            rates_T = torch.tensor(at.lr_by_parameter, dtype=torch.float64, device="cpu")
+            earlier = self._lr_sums[0] if self._lr_sums_T is None else self._lr_sums_T
+            self._lr_sums_T = earlier + rates_T
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
     def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
@@ -100,7 +107,6 @@ class LocalSgdRule(PeriodicRule):
         if self._start_P is not None:
             lr = float(self._lr_sums[0] / self._lr_sums[1])
             local_stats += [float(vector_ops.distance(local_P, self._start_P) ** 2), lr]
-            self._lr_sums.zero_()
         stats_MK = members.gather(local_stats)
         squares = stats_MK.mean(0).tolist()
         metrics = {"consensus_distance": math.sqrt(squares[0])}
@@ -111,17 +117,43 @@ class LocalSgdRule(PeriodicRule):
             metrics["replica_diversity"] = squares[1] / mean_square if mean_square else 1.0
             # The replicas' rates may differ with their samples, but all must take the same step.
             lr = float(stats_MK[:, 2].max())
-            self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
+            if squares[1]:
+                self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
             if self._config.outer is not None:
-                assert self._outer_momentum_P is not None
-                self._config.outer.step(self._start_P, mean_P, self._outer_momentum_P, lr)
+                self._outer_step(mean_P, lr)
             else:
                 self._start_P.copy_(mean_P)
+            self._lr_sums.zero_()
         if self._config.pull == 1.0:
             vector_N.copy_(mean_N)
         else:
             vector_N.lerp_(mean_N, self._config.pull)
         self.held(at, metrics)
+
+    def _outer_step(self, mean_P: Tensor, lr: float) -> None:
+        """Apply the outer optimizer to the (P,) average, in place. Collective over the group.
+
+        `lr` is the round's mean learning rate, unless each parameter has its own.
+        """
+        assert self._config.outer is not None
+        assert self._start_P is not None
+        assert self._outer_momentum_P is not None
+        rates = None
+        if self._lr_sums_T is not None:
+            rates_T = (self._lr_sums_T / self._lr_sums[1]).numpy()
+            self.members.max(rates_T)
+            rates = rates_T.tolist()
+            self._lr_sums_T = None
+        rounding = math.sqrt(self.members.size) * torch.finfo(mean_P.dtype).eps
+        for where, rate in self._context.payload.split_by_value(rates, lr):
+            start_K = self._start_P[where]
+            mean_K = mean_P[where]
+            if rate:
+                self._config.outer.step(start_K, mean_K, self._outer_momentum_P[where], rate)
+            elif vector_ops.distance(mean_K, start_K) > rounding * vector_ops.norm(start_K):
+                start_K.copy_(mean_K)  # they had moved before a resume
+            else:
+                mean_K.copy_(start_K)
 
     def _average_over_replicas(self, vector_N: Tensor) -> Tensor:
         """Return the weighted average over all model replicas of an (N,) flat parameter vector.
@@ -156,6 +188,13 @@ class LocalSgdRule(PeriodicRule):
         assert self._start_P is not None
         self._start_P.copy_(params_P)
 
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Take `vector_N[where]` as the round's start, and zero its outer momentum. Local."""
+        assert self._start_P is not None
+        self._start_P[where] = vector_N[: len(self._start_P)][where]
+        if self._outer_momentum_P is not None:
+            self._outer_momentum_P[where] = 0.0
+
     def state(self) -> State:
         """Return the local SGD state to save in a checkpoint. Local.
 
@@ -166,6 +205,8 @@ class LocalSgdRule(PeriodicRule):
         if self._start_P is not None:
             tensors["start"] = Placed(self._start_P)
             tensors["round"] = Placed(self._lr_sums, "per_rank", "reset")
+        if self._lr_sums_T is not None:
+            tensors["round_by_parameter"] = Placed(self._lr_sums_T, "per_rank", "reset")
         if self._config.weights == "inverse_gradient_norm":
             tensors["gradient_norm"] = Placed(self._grad_norm)
         if self._outer_momentum_P is not None:
@@ -180,6 +221,8 @@ class LocalSgdRule(PeriodicRule):
         for name, placed in self.state().tensors.items():
             if name in state.tensors or placed.resize != "reset":
                 placed.tensor.copy_(state.tensors[name].tensor)
+        sums = state.tensors.get("round_by_parameter")
+        self._lr_sums_T = None if sums is None else sums.tensor.clone()
         counters = state.counters
         self._trigger.load_checkpoint_counters(counters)
         self._period_factor = float(counters.get("factor") or 1.0)

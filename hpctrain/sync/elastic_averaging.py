@@ -42,6 +42,8 @@ class ElasticAveragingRule(PeriodicRule):
     """
 
     phase: Phase = "before_update"
+    keeps_weights = True
+    is_idle_alone = True
 
     def __init__(self, config: Elastic, context: RuleContext) -> None:
         super().__init__(config, context)
@@ -63,6 +65,10 @@ class ElasticAveragingRule(PeriodicRule):
         vector_N.lerp_(self.centre_N, self._config.beta / self.members.size)
         self.centre_N.lerp_(mean_N, self._config.beta)
         self.held(at, {"centre_distance": distance})
+
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Take `vector_N[where]` as the center variable. Local."""
+        self.centre_N[where] = vector_N[where]
 
     def state(self) -> State:
         """Return EASGD's centre variable and the time of the last sync, to checkpoint. Local."""

@@ -88,6 +88,9 @@ def _min_norm_line_search(aa: float, ab: float, bb: float) -> float:
 class FedAwareRule(PeriodicRule):
     """FedAWARE: steps along the minimum-norm combination of the replicas' normalized updates."""
 
+    keeps_weights = True
+    is_idle_alone = True
+
     def __init__(self, config: FedAware, context: RuleContext) -> None:
         super().__init__(config, context)
         self._config = config
@@ -133,6 +136,11 @@ class FedAwareRule(PeriodicRule):
         vector_N[:n_params] = self._start_P
         metrics = {"direction_norm": math.sqrt(max(square, 0.0))}
         self.held(at, metrics | {"largest_weight": float(weights_M.max())})
+
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Take `vector_N[where]` as the round's start, and forget its past updates. Local."""
+        self._start_P[where] = vector_N[: len(self._start_P)][where]
+        self._delta_ema_P[where] = 0.0
 
     def state(self) -> State:
         """Return the FedAWARE state to save in a checkpoint. Local.

@@ -72,6 +72,7 @@ class LeaderSgdRule(PeriodicRule):
     """Synchronous Leader SGD: elects the lowest-loss replica and pulls the others towards it."""
 
     mends = True
+    pulls_between_rounds = True
 
     def __init__(self, config: Leader, score: LeaderElectionScore, context: RuleContext) -> None:
         super().__init__(config, context)
@@ -81,6 +82,7 @@ class LeaderSgdRule(PeriodicRule):
         payload = context.payload
         self._leader_N = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
         self._pull_every_step = False
+        self.keeps_weights = config.drip > 0.0
         self._leaders: deque[int] = deque(maxlen=_WINDOW)
 
     def observe(self, at: TrainingStepInfo) -> None:
@@ -114,16 +116,22 @@ class LeaderSgdRule(PeriodicRule):
             self._leader_N.copy_(vector_N)
         members.broadcast(self._leader_N.numpy(), leader)
         if members.rank != leader:
-            pull = self._config.pull_at(at.lr, self._context.lr_base)
-            if finite and pull < 1.0:
-                vector_N.lerp_(self._leader_N, pull)
-            else:
-                vector_N.copy_(self._leader_N)
+            rates = at.lr_by_parameter if self._config.pull_follows_lr else None
+            for where, lr in self._context.payload.split_by_value(rates, at.lr):
+                pull = self._config.pull_at(lr, self._context.lr_base)
+                if finite and pull < 1.0:
+                    vector_N[where].lerp_(self._leader_N[where], pull)
+                else:
+                    vector_N[where] = self._leader_N[where]
         self._leaders.append(leader)
         self._pull_every_step = self._config.drip > 0.0 and members.rank != leader
         share = self._leaders.count(leader) / len(self._leaders)
         score = float(scores_M[leader])
         self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
+
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Replace the last leader's outdated weights by `vector_N[where]`. Local."""
+        self._leader_N[where] = vector_N[where]
 
     def remark(self) -> str:
         """Return a warning if the same replica wins most leader elections, else "". Local."""

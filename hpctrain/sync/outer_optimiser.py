@@ -44,12 +44,11 @@ class SlowMo(Table):
             start_P: (P,) parameters at the start of the round; overwritten with the new ones.
             mean_P: (P,) the replicas' average at its end; overwritten with the new parameters.
             slow_P: (P,) the outer momentum buffer; updated in place.
-            lr_inner: Mean learning rate of the inner optimizer over the round.
+            lr_inner: Mean learning rate of the inner optimizer over the round; positive.
         """
-        if lr_inner:  # with a zero learning rate no replica has moved
-            delta_P = mean_P.neg_().add_(start_P)
-            slow_P.mul_(self.momentum).add_(delta_P, alpha=1.0 / lr_inner)
-            start_P.sub_(slow_P, alpha=self.lr * lr_inner)
+        delta_P = mean_P.neg_().add_(start_P)
+        slow_P.mul_(self.momentum).add_(delta_P, alpha=1.0 / lr_inner)
+        start_P.sub_(slow_P, alpha=self.lr * lr_inner)
         mean_P.copy_(start_P)
 
 

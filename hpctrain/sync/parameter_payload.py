@@ -6,17 +6,21 @@
                "reset": it is zeroed whenever the parameters have been synchronized
 
 "mix" adds to the communication volume. Integer buffers (step counters) are never synchronized, nor
-are buffers that contain inf when the payload is created, such as attention masks.
+are buffers that contain inf when the payload is created, such as attention masks, nor those that
+DDP was told to ignore.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import TYPE_CHECKING, Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
@@ -71,6 +75,8 @@ class FlatParameterPacker:
         self.n_params = flat.n_params
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
+        ignored = torch_compat.names_ignored_by_ddp(flat.module)
+        candidates = {name: b for name, b in candidates.items() if name not in ignored}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
         if flat.allows_complex:
             floating |= {name: b for name, b in candidates.items() if b.is_complex()}
@@ -84,6 +90,37 @@ class FlatParameterPacker:
         self._device = flat.params_P.device
         self._in_place = not extra and self._device.type == "cpu"
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
+
+    def split_by_value(
+        self, values: Sequence[float] | None, rest: float
+    ) -> list[tuple[slice, float]]:
+        """Split the vector into the longest ranges that share a value, such as a rate. Local.
+
+        Args:
+            values: One value for each parameter, or None if all have the value `rest`.
+            rest: The value of the buffers and the momentum.
+        """
+        if values is None:
+            return [(slice(0, self.size), rest)]
+        ranges: list[tuple[slice, float]] = []
+        slices = [*self._flat.slices, slice(self.n_params, self.size)]
+        for where, value in zip(slices, [*values, rest], strict=True):
+            if ranges and ranges[-1][1] == value:
+                ranges[-1] = slice(ranges[-1][0].start, where.stop), value
+            elif where.stop > where.start:
+                ranges.append((where, value))
+        return ranges
+
+    def drop_resized_buffers(self, comm: Communicator) -> None:
+        """Leave out the buffers whose shape has changed on any rank of `comm`. Collective."""
+        if not self._shapes:
+            return
+        present = {name: buffer.shape for name, buffer in self._flat.buffers.items()}
+        resized = np.array([present.get(n) != shape for n, shape in self._shapes.items()], np.int64)
+        comm.allreduce(resized)
+        for name in list(compress(self._shapes, resized)):
+            self.size -= self._shapes.pop(name).numel()
+        self._host = self._host[: self.size]
 
     def average_buffers(self) -> None:
         """Average module buffers, such as batch-norm statistics, over the replica's ranks.

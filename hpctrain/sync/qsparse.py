@@ -75,6 +75,9 @@ def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
 class QsparseLocalSgdRule(PeriodicRule):
     """Local SGD that all-gathers only the top-k of each parameter change, with error feedback."""
 
+    keeps_weights = True
+    is_idle_alone = True
+
     def __init__(self, config: Qsparse, context: RuleContext) -> None:
         super().__init__(config, context)
         params_P = context.payload.pack()[: context.payload.n_params]
@@ -125,6 +128,11 @@ class QsparseLocalSgdRule(PeriodicRule):
     def restart_round_from(self, params_P: Tensor) -> None:
         """Take the (P,) parameters that an outer rule has set as the new centre. Local."""
         self._centre_P.copy_(params_P)
+
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Take `vector_N[where]` as the center, and zero its residual. Local."""
+        self._centre_P[where] = vector_N[: len(self._centre_P)][where]
+        self._residual_P[where] = 0.0
 
     def finish_pending(self) -> None:
         """All-gather the parts of the error-feedback residual. Collective over the replica."""

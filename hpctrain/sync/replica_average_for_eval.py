@@ -25,6 +25,7 @@ class EvalWeightSwapper:
 
     def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
         self._flat, self._replicas = flat, replicas
+        self._comm = comm
         self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm)
         self._group = ReplicaGroup(
             comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
@@ -55,9 +56,10 @@ class EvalWeightSwapper:
         """Put the model in eval mode with this replica's own weights. Collective.
 
         Float buffers are averaged over the replica's ranks. All buffers are restored when the block
-        ends.
+        ends. Neither applies to a buffer that changes its shape, such as a growing table.
         """
         buffers = {name: buffer.clone() for name, buffer in self._flat.buffers.items()}
+        self._payload.drop_resized_buffers(self._comm)
         self._payload.average_buffers()
         self._flat.module.eval()
         try:
@@ -65,7 +67,8 @@ class EvalWeightSwapper:
         finally:
             self._flat.train()
             for name, buffer in self._flat.buffers.items():
-                buffer.copy_(buffers[name])
+                if name in buffers and buffer.shape == buffers[name].shape:
+                    buffer.copy_(buffers[name])
 
     def metric_stats_over_replicas(
         self, results: dict[str, float], leader: int | None

@@ -9,6 +9,7 @@ many ranks it has, and is then reassembled within each replica. If several repli
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -189,6 +190,24 @@ class ReplicaGroup:
                 tensors[name] = replace(placed, tensor=placed.tensor.clone())
                 self.mean(tensors[name].tensor.numpy())
         return State(tensors, state.counters)
+
+    def was_alone(self, state: State) -> bool:
+        """Return True if the state is of another layout, with a group of one replica. Local."""
+        layout = state.counters.get("layout")
+        if layout is None:  # in the first release, only a single replica saved replicated tensors
+            placements = {placed.placement for placed in state.tensors.values()}
+            return self.size > 1 and placements == {"replicated"}
+        sizes = Counter(pair.partition("/")[2] for pair in set(str(layout).split()))
+        return layout != self.layout and 1 in sizes.values()
+
+    def max(self, numbers: np.ndarray) -> None:
+        """Take the maximum of a few numbers over all ranks, in place. Collective over the group."""
+        if self.inside.size > 1:
+            self.inside.allreduce(numbers, "max")
+        if self.across is not None:
+            self.across.allreduce(numbers, "max")
+        if len(self._parts) < self.inside.size:
+            self.inside.broadcast(numbers, 0)
 
     def sum(self, vector_N: np.ndarray, by: AllReduce = _dense_allreduce) -> None:
         """Sum a vector in place over the replicas; the result is identical on all ranks.

@@ -1,4 +1,24 @@
-"""The `Rule` interface of parameter synchronization methods, and its base classes."""
+"""The `Rule` interface of parameter synchronization methods, and its base classes.
+
+A rule's state follows the model. Many rules keep a copy of the weights (a center, or the start of
+the round) and a history of updates (a residual, or outer momentum). Such a rule sets
+`keeps_weights` and implements `restart_parameters`, and `RuleChain` then ensures the following.
+
+Weights that a script sets are no update (`weight_watcher.py` tells the two apart).
+    If all ranks set the same weights before the first step, every rule is built again, as if they
+    had been there from the start. Otherwise the parameters that any replica has set are averaged
+    without compression at the rule's next round, and the rule restarts them from that average.
+
+A resume with other replicas starts from the mean of the saved models and of the saved states.
+    Per-rank tensors are dropped. A rule that `is_idle_alone` restarts from the model if the saved
+    group had one replica. So does every rule of a sharded model at another world size.
+
+Each parameter has its own learning rate (`TrainingStepInfo.lr_by_parameter`).
+    An outer optimizer takes no step for a parameter whose rate was 0 throughout the round.
+
+Rounds synchronize only the payload. A script's final average covers the whole `state_dict`, except
+for buffers = "own" and what DDP ignores (`custom_loop/replica_average.py`).
+"""
 
 from __future__ import annotations
 
@@ -34,11 +54,15 @@ class TrainingStepInfo:
 
     elapsed: ElapsedStepsAndTime
     lr: float
-    """Learning rate of this step."""
+    """Learning rate of this step; in a script, the first of the groups' rates that is not 0."""
     loss_sum: float
     """Sum of the losses of this rank's samples in this step."""
     samples: int
     """Number of samples that this rank processed in this step."""
+    lr_by_parameter: tuple[float, ...] | None = None
+    """In a script, each parameter's learning rate, rescaled to the peak `RuleContext.lr_base`. None
+    in a configured run, where all parameters follow the schedule of `lr`.
+    """
 
     @property
     def step(self) -> int:
@@ -181,6 +205,12 @@ class PeriodicRule:
 
     phase: Phase = "after_update"
     mends = False
+    keeps_weights = False
+    """True if the rule keeps a copy of the weights, and implements `restart_parameters`."""
+    is_idle_alone = False
+    """True if the rule does not update that copy while its group has a single replica."""
+    pulls_between_rounds = False
+    """True if `observe` uses that copy. Set parameters then restart at once, without averaging."""
 
     def __init__(
         self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
@@ -216,6 +246,15 @@ class PeriodicRule:
 
         It is called only for the inner rules of `check_rule_order`, which override it.
         """
+
+    def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
+        """Copy `vector_N[where]` into the rule's weights, and forget their past updates. Local.
+
+        Args:
+            vector_N: (N,) the packed payload.
+            where: A range of it, which may extend beyond the parameters.
+        """
+        raise NotImplementedError("a rule with keeps_weights must implement restart_parameters")
 
     def recall(self, tally: dict[str, float]) -> None:
         """Restore the logged metrics of the last parameter sync from a checkpoint. Local."""

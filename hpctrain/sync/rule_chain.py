@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import PeriodicRule, Phase, Rule, TrainingStepInfo
+from hpctrain.sync.weight_watcher import WeightWatcher
+
+_MAX_RESTARTS = 10
+"""Consecutive rounds with set parameters after which the user is warned."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +29,8 @@ class NamedSyncRule:
     """True if the rule measures the parameter change since its last round, and so must be told of
     the changes that the rules after it make (`RuleTable.counts_from_start`).
     """
+    build: Callable[[], Rule] | None = None
+    """Creates the rule again, from the model's present weights. Collective."""
 
 
 class RuleChain:
@@ -35,6 +42,16 @@ class RuleChain:
 
     def __init__(self, rules: Sequence[NamedSyncRule]) -> None:
         self._rules = list(rules)
+        self._restarts_in_a_row = [0] * len(rules)
+        self.watcher: WeightWatcher | None = None
+        """Reports the parameters that a script has set; None if there is no need to know."""
+        self.after_outermost_round: Callable[[ReplicaGroup, int], None] | None = None
+        """Called with the last rule's group and the step, after each round of that rule."""
+
+    @property
+    def keeps_weights(self) -> bool:
+        """True if a rule keeps a copy of the weights that must follow the model. Local."""
+        return any(isinstance(n.rule, PeriodicRule) and n.rule.keeps_weights for n in self._rules)
 
     @property
     def sync_rule_names(self) -> list[str]:
@@ -65,6 +82,16 @@ class RuleChain:
         """True if a synchronization method can repair a replica with inf or NaN weights. Local."""
         return any(named.rule.mends for named in self._rules)
 
+    def is_due(self, phase: Phase, at: TrainingStepInfo) -> bool:
+        """Return True if a rule has a synchronization round in this phase of the step. Local."""
+        return any(named.rule.phase == phase and named.rule.due(at) for named in self._rules)
+
+    def rebuild(self) -> None:
+        """Create all rules again from the model, which must be equal on all ranks. Collective."""
+        for position, named in enumerate(self._rules):
+            assert named.build is not None
+            self._rules[position] = replace(named, rule=named.build())
+
     def before_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization due between backward and the optimizer step.
 
@@ -94,7 +121,14 @@ class RuleChain:
 
     def collect_warnings(self) -> list[str]:
         """Return the warnings of all synchronization methods, prefixed with their names. Local."""
-        return [f"{r.name}: {text}" for r in self._rules if (text := r.rule.remark())]
+        remarks = [f"{r.name}: {text}" for r in self._rules if (text := r.rule.remark())]
+        return remarks + [
+            f"{named.name}: the script has set parameters in each of the last {restarts} rounds, "
+            "so they are averaged plainly, without compression or an outer optimizer. If these "
+            "changes are training updates, make them in an optimizer's step()"
+            for named, restarts in zip(self._rules, self._restarts_in_a_row, strict=True)
+            if restarts >= _MAX_RESTARTS
+        ]
 
     def state(self) -> State:
         """Return the state of all parameter synchronization methods to save in a checkpoint.
@@ -130,6 +164,42 @@ class RuleChain:
                     f'the checkpoint does not hold the state of the [[sync]] rule "{named.name}". '
                     "Resume with the [[sync]] tables the run was started with"
                 ) from error
+            if (
+                isinstance(rule, PeriodicRule)
+                and rule.is_idle_alone
+                and rule.members.was_alone(saved)
+            ):
+                mean_N = named.payload.pack().clone()
+                rule.members.mean(mean_N.numpy())
+                rule.restart_parameters(mean_N, slice(0, len(mean_N)))
+
+    def _restart_set_parameters(self, position: int, *, in_round: bool) -> None:
+        """Restart a rule from the parameters that the script has set, and from the buffers.
+
+        Collective over the rule's group in a round, and otherwise over the replica.
+        """
+        rule = self._rules[position].rule
+        payload = self._rules[position].payload
+        if self.watcher is None or not (isinstance(rule, PeriodicRule) and rule.keeps_weights):
+            return
+        if in_round == rule.pulls_between_rounds:
+            return
+        flags_T = self.watcher.take_flags(position)
+        if in_round:
+            rule.members.max(flags_T)
+            restarts = self._restarts_in_a_row[position]
+            self._restarts_in_a_row[position] = restarts + 1 if flags_T.any() else 0
+        else:
+            rule.members.inside.allreduce(flags_T, "max")
+        if not flags_T.any():
+            return
+        vector_N = payload.pack()
+        for where, was_set in payload.split_by_value((flags_T > 0.0).tolist(), rest=True):
+            if was_set:
+                if in_round:
+                    rule.members.mean(vector_N[where].numpy())
+                rule.restart_parameters(vector_N, where)
+        payload.unpack(end_of_round=False)
 
     def _run_rules_in_phase(self, phase: Phase, at: TrainingStepInfo) -> None:
         """Run the synchronization methods that act before, or after, the optimizer step.
@@ -142,15 +212,19 @@ class RuleChain:
             rule = named.rule
             if rule.phase != phase:
                 continue
+            self._restart_set_parameters(position, in_round=False)
             rule.observe(at)
             # An inner rule's round comes before every outer one, so that the outer rule finds the
             # replicas of each inner group equal, and leaves them equal.
             outer = self._rules[position + 1 :] if named.restarts_after_outer else []
             if rule.due(at) or any(other.rule.due(at) for other in outer):
+                self._restart_set_parameters(position, in_round=True)
                 vector_N = named.payload.pack()
                 rule.meet(at, vector_N)
                 for inner in restarting:
                     inner.restart_round_from(vector_N[: named.payload.n_params])
                 named.payload.unpack()
+                if self.after_outermost_round and named is self._rules[-1]:
+                    self.after_outermost_round(rule.members, at.step)
             if outer and isinstance(rule, PeriodicRule):
                 restarting.append(rule)

@@ -134,9 +134,9 @@ def build_sync_rules(
         members = ReplicaGroup(comm, replicas.replica_of_rank, group_of, payload.size)
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
-        rule = config.build(make_context(members, payload, probe=probe))
+        build = partial(config.build, make_context(members, payload, probe=probe))
         name = f"{number}_{config.label}"
-        rules.append(NamedSyncRule(name, rule, payload, config.counts_from_start))
+        rules.append(NamedSyncRule(name, build(), payload, config.counts_from_start, build))
     return RuleChain(rules)
 
 

@@ -1,0 +1,246 @@
+"""Makes the whole `state_dict` of a script's model equal on all ranks, for good or for a while.
+
+    equal on all ranks already:   keeps its bits, and is not sent
+    floating-point or complex:    the mean over the replicas
+    integer, or extra state:      rank 0's, as DDP does with buffers
+    buffers of different shapes:  the largest
+
+Tensors are read and written through their present `.data`, which the script may have swapped, and
+are sent in chunks of bounded size.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Collection
+from contextlib import ExitStack
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from hpctrain import torch_compat
+from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.models import dtensor
+from hpctrain.models.complex_tensors import view_as_real_if_complex
+from hpctrain.models.state_serialization import serialize
+from hpctrain.state import strip_wrapper_prefixes
+from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.transport.communicator import Communicator
+
+_MIN_CHUNK = 1 << 16
+_MAX_CHUNK = 1 << 22
+
+_BufferSlots = dict[str, tuple[nn.Module, str]]
+"""The module and the attribute of each buffer, by the buffer's full name."""
+
+
+class ModelAverager:
+    """Averages a model over its replicas, except for what DDP ignores. Collective to create.
+
+    Args:
+        model: The script's model.
+        trained: Its parameters that the rules synchronize, which are equal within a replica.
+        comm: The ranks that hold the same parameters, or the same shard of them.
+        replicas: The replicas among them.
+        shard_comm: The ranks over which the model is sharded.
+        own_buffers: Leave each rank its buffers.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        trained: Collection[Tensor],
+        comm: Communicator,
+        replicas: ReplicaLayout,
+        shard_comm: Communicator | None,
+        *,
+        own_buffers: bool,
+    ) -> None:
+        self._model = model
+        self._trained = trained
+        self._comm = comm
+        self._shard_comm = shard_comm
+        self._own_buffers = own_buffers
+        self._share = 1.0 / (replicas.n_replicas * replicas.replica_comm.size)
+        largest = max((dtensor.local_shard(p).numel() for p in trained), default=0)
+        self._chunk = min(max(largest, _MIN_CHUNK), _MAX_CHUNK)
+        self._everyone = ReplicaGroup(comm, replicas.replica_of_rank, (0,) * comm.size, self._chunk)
+
+    @torch.no_grad()
+    def average(self, undo: ExitStack | None = None) -> None:
+        """Make the model equal on all ranks. Collective.
+
+        Args:
+            undo: Receives the callbacks that restore this rank's model. They hold host copies of
+                the trained parameters, the buffers, and those frozen parameters that differed.
+        """
+        self._reshard()
+        ignored = set(map(strip_wrapper_prefixes, torch_compat.names_ignored_by_ddp(self._model)))
+        parameters: list[Tensor] = [
+            p
+            for name, p in self._model.named_parameters()
+            if strip_wrapper_prefixes(name) not in ignored and not torch_compat.is_ignored_by_ddp(p)
+        ]
+        slots = {n: slot for n, slot in _buffer_slots(self._model).items() if n not in ignored}
+        if undo is not None:
+            for module, name in slots.values():
+                undo.callback(setattr, module, name, getattr(module, name))
+            for tensor in (*self._trained, *_buffers_in(slots).values()):
+                _restore_later(tensor, undo)
+        if self._own_buffers:
+            slots = {}
+        if self._shard_comm is not None:
+            whole = [p for p in parameters if not dtensor.is_dtensor(p)]
+            self._equalize(self._shard_comm, 1.0 / self._shard_comm.size, whole, slots, undo)
+        self._equalize(self._comm, self._share, parameters, slots, undo)
+        if undo is not None:
+            undo.callback(self._reshard)
+
+    def _reshard(self) -> None:
+        if any(map(dtensor.is_dtensor, self._trained)):
+            dtensor.reshard_fsdp2_parameters(self._model)
+
+    def _equalize(
+        self,
+        comm: Communicator,
+        share: float,
+        parameters: list[Tensor],
+        slots: _BufferSlots,
+        undo: ExitStack | None,
+    ) -> None:
+        """Equalize the model over `comm`, where this rank has the weight `share`. Collective."""
+        if comm.size == 1:
+            return
+        _adopt_largest_buffers(comm, self._model, slots)
+        tensors = [*parameters, *_buffers_in(slots).values()]
+        for tensor in find_unequal(comm, tensors):
+            is_trained = tensor in self._trained
+            if undo is not None and isinstance(tensor, nn.Parameter) and not is_trained:
+                _restore_later(tensor, undo)
+            values = _values(tensor)
+            dense = values.contiguous()
+            by_replica = is_trained and comm is self._comm
+            for chunk in dense.view(-1).split(self._chunk if by_replica else _MAX_CHUNK):
+                host = chunk.cpu()
+                if by_replica:
+                    self._everyone.mean(host.numpy())
+                elif host.is_floating_point():
+                    host = host.double() * share
+                    comm.allreduce(host.numpy())
+                else:
+                    comm.broadcast(host.view(torch.uint8).numpy(), 0)
+                chunk.copy_(host)
+            values.copy_(dense)
+        if not self._own_buffers:
+            _broadcast_extra_state(comm, self._model, undo)
+
+
+def find_unequal(comm: Communicator, tensors: list[Tensor]) -> list[Tensor]:
+    """Return the tensors whose bits differ between the ranks. Collective.
+
+    Each is reduced on its device to a checksum, a random linear form of its bits modulo 2^64.
+    """
+    length = min(max((_values(tensor).numel() for tensor in tensors), default=0) * 2, _MAX_CHUNK)
+    factors = torch.from_numpy(np.random.default_rng(0).integers(1 << 62, size=length) | 1)
+    sums = np.zeros(len(tensors), np.int64)
+    for index, tensor in enumerate(tensors):
+        values_N = _values(tensor).contiguous().view(-1)
+        if not values_N.numel():
+            continue
+        word = {1: torch.uint8, 2: torch.int16}.get(values_N.element_size(), torch.int32)
+        factors = factors.to(values_N.device)
+        total = factors.new_zeros(())
+        for chunk in values_N.view(word).split(_MAX_CHUNK):
+            total = total * factors[0] + (chunk * factors[: len(chunk)]).sum()
+        sums[index] = int(total)
+    extremes = np.concatenate([sums, ~sums])
+    comm.allreduce(extremes, "max")
+    differs = extremes[: len(sums)] != ~extremes[len(sums) :]
+    return [tensor for tensor, flag in zip(tensors, differs, strict=True) if flag]
+
+
+def _values(tensor: Tensor) -> Tensor:
+    """Return a real view of this rank's elements of a tensor, without expanded dimensions."""
+    values = view_as_real_if_complex(dtensor.local_shard(tensor).data)
+    for dim, stride in enumerate(values.stride()):
+        if stride == 0 and values.shape[dim] > 1:
+            values = values.narrow(dim, 0, 1)
+    return values
+
+
+def _restore_later(tensor: Tensor, undo: ExitStack) -> None:
+    """Make `undo` give a tensor its present memory and values again."""
+    values = _values(tensor)
+    undo.callback(values.copy_, values.to("cpu", copy=True))
+    if not dtensor.is_dtensor(tensor):
+        undo.callback(setattr, tensor, "data", tensor.data)
+
+
+def _buffer_slots(model: nn.Module) -> _BufferSlots:
+    """Return where the model keeps its persistent buffers, including those that are None."""
+    return {
+        strip_wrapper_prefixes(f"{path}.{name}".lstrip(".")): (module, name)
+        for path, module in model.named_modules()
+        for name in torch_compat.buffer_dict(module)
+        if name not in torch_compat.non_persistent_buffers(module)
+    }
+
+
+def _buffers_in(slots: _BufferSlots) -> dict[str, Tensor]:
+    """Return the dense buffers that have values, sorted by name."""
+    buffers = ((name, getattr(*slots[name])) for name in sorted(slots))
+    return {
+        n: b for n, b in buffers if b is not None and not is_lazy(b) and b.layout == torch.strided
+    }
+
+
+def _adopt_largest_buffers(comm: Communicator, model: nn.Module, slots: _BufferSlots) -> None:
+    """Replace each buffer whose shape differs between the ranks by the largest. Collective.
+
+    Raises:
+        UsageError: The ranks have registered different buffers.
+    """
+    buffers = _buffers_in(slots)
+    shapes = {
+        name: list(buffers[name].shape) if name in buffers else [-1] for name in sorted(slots)
+    }
+    if equal_on_all_ranks(comm, hash_tensors([], str(shapes))):
+        return
+    by_rank = comm.allgather_json(shapes)
+    if partial := {name for other in by_rank for name in other.keys() ^ by_rank[0].keys()}:
+        raise UsageError(
+            f'only some ranks have the buffer "{min(partial)}", so the replicas cannot be '
+            'averaged. Register it on all ranks, if only as None, or set buffers="own"'
+        )
+    for name, shape in shapes.items():
+        if any(other[name] != shape for other in by_rank):
+            root = int(np.argmax([math.prod(other[name]) for other in by_rank]))
+            largest = broadcast_object(comm, buffers.get(name), name, root)
+            device = buffers.get(name, next(model.parameters())).device
+            setattr(*slots[name], largest.to(device).contiguous())
+
+
+def _broadcast_extra_state(comm: Communicator, model: nn.Module, undo: ExitStack | None) -> None:
+    """Give all modules the result of rank 0's `get_extra_state`, where it differs. Collective."""
+    for module in model.modules():
+        if type(module).set_extra_state is nn.Module.set_extra_state:
+            continue
+        label = f"the extra state of {type(module).__name__}"
+        own = module.get_extra_state()
+        try:
+            text, tensors = serialize(own, label)
+            digest = hash_tensors(tensors, text)
+        except UsageError as error:
+            digest = b""
+            if undo is None and comm.rank == 0:
+                warn_user(f"warning: each rank keeps its own version of {label}: {error}")
+        digests = comm.allgather_bytes(digest)
+        if all(digests) and len(set(digests)) > 1:
+            if undo is not None:
+                undo.callback(module.set_extra_state, copy.deepcopy(own))
+            module.set_extra_state(broadcast_object(comm, own, label))
