@@ -7,13 +7,17 @@ import shlex
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import BackendError, UsageError
+
+if TYPE_CHECKING:
+    from hpctrain.launch.site_profile import Site
+    from hpctrain.runs.schedulers.base import MpiFamily as MpiFamilyName
 
 app = typer.Typer(cls=SectionedHelpGroup, no_args_is_help=True)
 
@@ -125,7 +129,6 @@ def run(
     If you pass neither --ranks nor --launcher, the command starts a single process.
     """
     from hpctrain.launch import container as apptainer
-    from hpctrain.launch import container_image as images
     from hpctrain.launch import hybrid_container_mpi as hybrid
     from hpctrain.launch.job_spec import split_command_line
     from hpctrain.launch.mpirun_session_dir import mpirun_session_dir_env
@@ -135,35 +138,18 @@ def run(
     if ranks and launcher:
         raise UsageError("--ranks or --launcher, not both: put the number into --launcher.")
     launcher_argv = split_command_line("--launcher", launcher) if launcher else []
-    family = None
     runtime = apptainer.find_container_runtime(program or (profile.container if profile else None))
     extra_env = apptainer.container_cache_dir_env(runtime)
-    environment = {**os.environ, **(profile.environment if profile else {})}
+    site_env = profile.environment if profile else {}
+    environment = {**os.environ, **site_env}
     if not image.exists():
         raise UsageError(f"{image}: no such image (hpctrain container build {image} makes one).")
-    if ranks and profile:
-        launcher_argv = [profile.launcher, "-n", str(ranks), *profile.launcher_flags]
-        if profile.launcher == "srun" and profile.srun_mpi:
-            launcher_argv.insert(1, f"--mpi={profile.srun_mpi}")
-    elif ranks:
-        is_mpich = images.read_image_labels(image, runtime).get(images.LABEL_MPI) == "mpich"
-        launcher_argv, family = hybrid.find_host_launcher(ranks, "mpich" if is_mpich else "openmpi")
-    elif launcher_argv:
-        family = hybrid.detect_mpi_family(launcher_argv[0])
-    if launcher_argv:
-        family = profile.mpi if profile else family
-        if family is None:
-            print_to_stderr(
-                f"the MPI family of {launcher_argv[0]} is unknown, so the image's is not compared; "
-                "hpctrain itself checks when it starts"
-            )
-        elif warning := images.check_image_mpi_matches(image, family, runtime):
-            print_to_stderr(warning)
+    if ranks or launcher_argv:
+        launcher_argv, family = _resolve_launcher(launcher_argv, ranks, profile, image, runtime)
+        _check_mpi_family(launcher_argv[0], family, image, runtime)
         if family == "openmpi":
             extra_env |= mpirun_session_dir_env(launcher_argv, environment)
-        if profile and family == "openmpi" and Path(launcher_argv[0]).name != "srun":
-            # Open MPI's mpirun forwards only variables named by -x; srun and Hydra forward all.
-            launcher_argv += [flag for name in profile.environment for flag in ("-x", name)]
+            launcher_argv += _openmpi_export_flags(launcher_argv[0], site_env)
     site_binds = profile.binds if profile else []
     arguments = arguments or []
     may_share = bool(launcher_argv) and (not profile or profile.sharens)
@@ -176,7 +162,48 @@ def run(
         sharens=may_share and apptainer.supports_shared_namespace(runtime),
     )
     argv = [*launcher_argv, *exec_argv, "hpctrain", *arguments]
-    _print_and_exec_command(argv, extra_env | (profile.environment if profile else {}), dry_run)
+    _print_and_exec_command(argv, extra_env | site_env, dry_run)
+
+
+def _resolve_launcher(
+    launcher_argv: list[str], ranks: int | None, profile: Site | None, image: Path, runtime: str
+) -> tuple[list[str], MpiFamilyName | None]:
+    """Return the command for --launcher or --ranks, and its MPI family if that is known."""
+    from hpctrain.launch import container_image as images
+    from hpctrain.launch import hybrid_container_mpi as hybrid
+
+    if not ranks:
+        detected = hybrid.detect_mpi_family(launcher_argv[0])  # also checks that it can be started
+        return launcher_argv, profile.mpi if profile else detected
+    if profile:
+        argv = [profile.launcher, "-n", str(ranks), *profile.launcher_flags]
+        if profile.launcher == "srun" and profile.srun_mpi:
+            argv.insert(1, f"--mpi={profile.srun_mpi}")
+        return argv, profile.mpi
+    is_mpich = images.read_image_labels(image, runtime).get(images.LABEL_MPI) == "mpich"
+    return hybrid.find_host_launcher(ranks, "mpich" if is_mpich else "openmpi")
+
+
+def _check_mpi_family(
+    launcher: str, family: MpiFamilyName | None, image: Path, runtime: str
+) -> None:
+    """Compare the launcher's MPI family with the image's, and print a warning if in doubt."""
+    from hpctrain.launch import container_image as images
+
+    if family is None:
+        print_to_stderr(
+            f"the MPI family of {launcher} is unknown, so the image's is not compared; "
+            "hpctrain itself checks when it starts"
+        )
+    elif warning := images.check_image_mpi_matches(image, family, runtime):
+        print_to_stderr(warning)
+
+
+def _openmpi_export_flags(launcher: str, variables: dict[str, str]) -> list[str]:
+    """Return the -x flags that make Open MPI's mpirun forward `variables`. srun needs none."""
+    if Path(launcher).name == "srun":
+        return []
+    return [flag for name in variables for flag in ("-x", name)]
 
 
 @app.command(cls=SectionedHelpCommand)

@@ -118,48 +118,76 @@ def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterat
     """Check that every rank can use a GPU of its own, attached near its CPU cores."""
     with_gpus = [r for r in ranks if r.gpus and r.gpus.devices and not _has_intel_gpus(r)]
     if not with_gpus:
-        if intel := list(dict.fromkeys(rank.host for rank in ranks if _has_intel_gpus(rank))):
-            text = f"{', '.join(intel)}: {gpu_assignment.INTEL_UNSUPPORTED}"
-            yield Finding("gpus", "warning", text, gpu_assignment.CPU_HINT, {"hosts": intel})
-            return
-        if any(rank.gpus is None for rank in ranks):
-            return
-        text = "none: no device file of NVIDIA or AMD on any node"
-        yield Finding("gpus", "note", text, values={"devices": 0})
+        yield from _report_no_supported_gpus(ranks)
         return
     if unusable := [r for r in with_gpus if r.gpus and not r.gpus.torch_count]:
-        names = format_ranks([r.rank for r in unusable])
-        text = f"{names}: device files are there, torch sees no GPU"
-        fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
-        if any(r.container and r.container.kind == "apptainer" for r in unusable):
-            fix = "use apptainer exec --nv (or --rocm)"
-        yield Finding("gpus", "warning", text, fix)
+        yield _report_unusable_gpus(unusable)
         return
     if lacking := [rank.rank for rank in ranks if rank not in with_gpus]:
         fix = 'request GPUs on every node, or set train.device = "cpu"'
         yield Finding("gpus", "fault", f"{format_ranks(lacking)} see no GPU, the others do", fix)
     visible = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
-    assigned: dict[int, int | None] = {}
-    for members in topology.ranks_by_node:
-        indices = gpu_assignment.assign_gpus_to_ranks([visible[member] for member in members])
-        assigned.update(zip(members, indices, strict=True))
+    assigned = _assign_gpus_on_all_nodes(visible, topology)
     gpuless = [rank for rank, index in assigned.items() if index is None and rank not in lacking]
     if gpuless:
-        first = ranks[gpuless[0]]
-        members = topology.ranks_on_node(topology.node_of[first.rank])
-        shown = {gpu for member in members for gpu in visible[member]}
-        text = f"{format_ranks(gpuless)} would have no GPU of their own "
-        text += f"({first.host}: {len(members)} ranks, {len(shown)} GPU(s) shown to them): "
-        text += 'train.device = "auto" refuses this'
-        fix = "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
-        fix += '--gpus-per-task=1); or set train.device = "cpu"'
-        values = {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)}
-        yield Finding("gpus", "fault", text, fix, values)
+        yield _report_too_few_gpus(ranks, topology, visible, gpuless)
     yield from _check_gpu_cpu_affinity(ranks, assigned)
     if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
         text = f"one for each rank ({join_truncated(settings, 3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
+
+
+def _report_no_supported_gpus(ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Report that the nodes have only Intel GPUs or none, unless a rank could not be probed."""
+    if intel := list(dict.fromkeys(rank.host for rank in ranks if _has_intel_gpus(rank))):
+        text = f"{', '.join(intel)}: {gpu_assignment.INTEL_UNSUPPORTED}"
+        yield Finding("gpus", "warning", text, gpu_assignment.CPU_HINT, {"hosts": intel})
+        return
+    if any(rank.gpus is None for rank in ranks):
+        return
+    text = "none: no device file of NVIDIA or AMD on any node"
+    yield Finding("gpus", "note", text, values={"devices": 0})
+
+
+def _report_unusable_gpus(unusable: Sequence[Facts]) -> Finding:
+    """Report ranks that have GPU device files although torch sees no GPU."""
+    names = format_ranks([r.rank for r in unusable])
+    text = f"{names}: device files are there, torch sees no GPU"
+    fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
+    if any(r.container and r.container.kind == "apptainer" for r in unusable):
+        fix = "use apptainer exec --nv (or --rocm)"
+    return Finding("gpus", "warning", text, fix)
+
+
+def _assign_gpus_on_all_nodes(
+    visible: Mapping[int, Sequence[str]], topology: Topology
+) -> dict[int, int | None]:
+    """Return the index of the GPU that each rank would train on, or None if none is left for it."""
+    assigned: dict[int, int | None] = {}
+    for members in topology.ranks_by_node:
+        indices = gpu_assignment.assign_gpus_to_ranks([visible[member] for member in members])
+        assigned.update(zip(members, indices, strict=True))
+    return assigned
+
+
+def _report_too_few_gpus(
+    ranks: Sequence[Facts],
+    topology: Topology,
+    visible: Mapping[int, Sequence[str]],
+    gpuless: list[int],
+) -> Finding:
+    """Report the ranks in `gpuless`, which see GPUs but would have to share one."""
+    first = ranks[gpuless[0]]
+    members = topology.ranks_on_node(topology.node_of[first.rank])
+    shown = {gpu for member in members for gpu in visible[member]}
+    text = f"{format_ranks(gpuless)} would have no GPU of their own "
+    text += f"({first.host}: {len(members)} ranks, {len(shown)} GPU(s) shown to them): "
+    text += 'train.device = "auto" refuses this'
+    fix = "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
+    fix += '--gpus-per-task=1); or set train.device = "cpu"'
+    values = {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)}
+    return Finding("gpus", "fault", text, fix, values)
 
 
 def _check_gpu_cpu_affinity(

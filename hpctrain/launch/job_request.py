@@ -12,6 +12,7 @@ from pydantic import ValidationError
 
 from hpctrain.config.loader import load_config, merge_config_layers
 from hpctrain.config.resume_check import find_run_config, is_run_complete
+from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
@@ -41,37 +42,18 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     Raises:
         UsageError, ConfigError: An option or the configuration is invalid.
     """
-    if request.program and (request.config or request.set or request.seeds or request.grid):
-        message = "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
-        raise UsageError(message)
-    if request.ddp and not request.program:
-        raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
+    _check_program_options(request)
     site_name, site = _load_requested_site_profile(request)
     seeds = job_spec.parse_seeds(request.seeds)
     runs = expand_search_grid(request.grid, seeds)
-    name = request.name or _job_name_from_out(request.out)
-    if not name:
-        argv, path = request.program, request.config
-        stem = script_name(argv) if argv else str(merge_config_layers(path, request.set)[0]["name"])
-        name = make_run_name(stem)
-        name = name if name[:1].isalpha() else f"run-{name}"  # job names start with a letter
+    name = request.name or _job_name_from_out(request.out) or _default_job_name(request)
     out = request.out or Path("runs", name)
-    staged, budgets, configs = False, {}, {}
-    for run in () if request.program else runs:  # report mistakes now, not after queueing
-        config = request.config or find_run_config(run.run_folder(out))
-        loaded = load_config(config, [*request.set, *run.overrides])
-        is_run_complete(run.run_folder(out), loaded)
-        configs[loaded.run.model_dump_json(exclude={"seed"})] = loaded.run
-        if budget := loaded.run.train.budget:
-            budgets[str(run.run_folder(out))] = budget
-        staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
+    configs = _load_run_configs(request, runs, out)
     variables = job_spec.parse_env_assignments(request.env)
-    container, rank_env = request.container, site.environment | variables
+    container = request.container
+    rank_env = site.environment | variables
     gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
     folder = f"runs/{name}.job"
-    memory = request.mem
-    if memory is None:
-        memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # SLURM's default unit is MB
     options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
     job = BatchJob(
         **{**options, **request.job_options},
@@ -86,15 +68,15 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         user_argv=request.program,
         ddp=request.ddp,
         overrides=tuple(request.set),
-        budgets=budgets,
+        budgets={path: run.train.budget for path, run in configs if run.train.budget},
         ranks_per_node=request.ranks_per_node or max(gpus_per_node, 1),
         gpus_per_node=gpus_per_node,
         gpu_kind=gpu_kind or (site.gpu_kind if gpus_per_node else ""),
-        memory=job_spec.parse_memory_size(memory) if memory else "",
+        memory=_resolve_memory(request, site),
         container=container,
         binds=_find_container_mounts(request, runs, out, rank_env) if container else (),
         download_dirs=tuple(configured_download_dirs(os.environ).items()),
-        stages_data=staged,
+        stages_data=any("TMPDIR" in getattr(run.data, "stage", "") for _, run in configs),
         environment=variables,
         directives=tuple(request.directive),
         seeds=() if request.grid else seeds,
@@ -104,9 +86,62 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         site=site_name,
         submit_argv=request.command,
     )
-    env = {**os.environ, **rank_env}
-    warnings = (text for run in configs.values() for text in find_job_warnings(run, job, env))
-    return site, replace(job, warnings=tuple(dict.fromkeys(warnings)))
+    return site, replace(job, warnings=_collect_warnings(configs, job, {**os.environ, **rank_env}))
+
+
+def _check_program_options(request: SubmitRequest) -> None:
+    """Refuse options that need a program after `--` without one, and the reverse."""
+    if request.program and (request.config or request.set or request.seeds or request.grid):
+        message = "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
+        raise UsageError(message)
+    if request.ddp and not request.program:
+        raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
+
+
+def _default_job_name(request: SubmitRequest) -> str:
+    """Derive a job's name from its script or its configuration."""
+    if request.program:
+        stem = script_name(request.program)
+    else:
+        stem = str(merge_config_layers(request.config, request.set)[0]["name"])
+    name = make_run_name(stem)
+    return name if name[:1].isalpha() else f"run-{name}"  # job names start with a letter
+
+
+def _load_run_configs(
+    request: SubmitRequest, runs: Sequence[GridSearchTrial], out: Path
+) -> list[tuple[str, Run]]:
+    """Return each run's folder and validated configuration, so that mistakes show before queueing.
+
+    A job that runs the user's own program has none.
+    """
+    if request.program:
+        return []
+    configs = []
+    for run in runs:
+        folder = run.run_folder(out)
+        path = request.config or find_run_config(folder)
+        loaded = load_config(path, [*request.set, *run.overrides])
+        is_run_complete(folder, loaded)  # raises if the folder's run cannot continue like this
+        configs.append((str(folder), loaded.run))
+    return configs
+
+
+def _resolve_memory(request: SubmitRequest, site: Site) -> str:
+    """Return the memory per node from --mem or the site profile, or "" if neither sets it."""
+    memory = request.mem
+    if memory is None:
+        memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # SLURM's default unit is MB
+    return job_spec.parse_memory_size(memory) if memory else ""
+
+
+def _collect_warnings(
+    configs: Sequence[tuple[str, Run]], job: BatchJob, env: Mapping[str, str]
+) -> tuple[str, ...]:
+    """Return the job's distinct warnings. Runs that differ only in their seed are checked once."""
+    distinct = {run.model_dump_json(exclude={"seed"}): run for _, run in configs}
+    warnings = (text for run in distinct.values() for text in find_job_warnings(run, job, env))
+    return tuple(dict.fromkeys(warnings))
 
 
 def script_name(argv: Sequence[str]) -> str:

@@ -96,12 +96,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
     inputs, targets = reader.read_batch(dataset, [0])
     dataset = unwrap_subset(dataset)
-    shape: tuple[int, ...] = ()
-    dtype = "float32"
-    if isinstance(inputs, Tensor):
-        shape = tuple(inputs.shape[1:])
-        if not inputs.is_floating_point():
-            dtype = "complex64" if inputs.is_complex() else "int64"
+    shape, dtype = _infer_input_shape_and_dtype(inputs)
     task = config.task
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch) or targets.is_complex():
         task = task or "own"
@@ -117,53 +112,90 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
     all_targets = (
         getattr(dataset, "targets", None) if config.collate else get_dataset_targets(dataset)
     )
+    task, targets, n_outputs = _infer_task(config, inputs, targets)
+    question = ""
+    if task == "regression":
+        if all_targets is not None and not config.collate:
+            question = label_type_detection.diagnose_regression_targets(all_targets)
+        if n_outputs is None:
+            n_outputs = targets[0].numel()
+    elif n_outputs is None:
+        n_outputs, question = _count_classes(config, task, dataset, reader, targets, all_targets)
+    many_labels = task == "classification" and targets.ndim > 1
+    return Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index), question  # type: ignore[arg-type]
+
+
+def _infer_input_shape_and_dtype(inputs: BatchData) -> tuple[tuple[int, ...], str]:
+    """Return the shape and dtype of one sample in a batch. Nested inputs have an empty shape."""
+    if not isinstance(inputs, Tensor):
+        return (), "float32"
+    shape = tuple(inputs.shape[1:])
+    if inputs.is_floating_point():
+        return shape, "float32"
+    return shape, "complex64" if inputs.is_complex() else "int64"
+
+
+def _infer_task(
+    config: ItemSource, inputs: Tensor, targets: Tensor
+) -> tuple[Task, Tensor, int | None]:
+    """Infer the task from a batch of one sample, or check that the configured task fits it.
+
+    Returns:
+        The task, the targets in the form that its loss takes, and the number of outputs if the
+        configuration or the width of one-hot labels gives it.
+    """
     is_float = targets.is_floating_point()
     n_outputs = config.n_outputs
-    float_labels = is_float and task == "classification"
+    float_labels = is_float and config.task == "classification"
     classes = _targets_to_class_indices(config, targets) if float_labels else None
     if classes is not None:
         if n_outputs is None and targets[0].numel() > 1:
             n_outputs = targets[0].numel()
-        is_float, targets = False, classes
+        is_float = False
+        targets = classes
     if _is_class_label_column(config, inputs, targets):
         targets = targets[:, 0]
     integer_task: Task = "language" if targets.ndim == 2 else "classification"
-    task = task or ("regression" if is_float else integer_task)
+    task = config.task or ("regression" if is_float else integer_task)
     if (task == "regression") != is_float or (task == "language" and targets.ndim != 2):
         raise ConfigError(
             f'data.kind = "{config.kind}": targets are {targets.dtype} of shape '
             f'{tuple(targets.shape[1:])}, which do not fit task = "{task}"; a model with a '
             'loss of its own takes them with task = "own"'
         )
-    question = ""
-    if is_float and all_targets is not None and not config.collate:
-        question = label_type_detection.diagnose_regression_targets(all_targets)
-    if n_outputs is None and task == "regression":
-        n_outputs = targets[0].numel()
-    if n_outputs is None and hasattr(dataset, "classes"):
-        n_outputs = len(dataset.classes)
-    if n_outputs is None and isinstance(getattr(dataset, "num_classes", None), int):
-        n_outputs = dataset.num_classes
-    if n_outputs is None and task == "classification":
-        labels = [all_targets] if all_targets is not None else _iter_all_labels(dataset, reader)
-        ignored = config.ignore_index
-        if spans := [label_type_detection.min_max_class_label(part, ignored) for part in labels]:
-            lowest, n_outputs = min(low for low, _ in spans), max(high for _, high in spans) + 1
-            question = f"the smallest label is {lowest}" if lowest > 0 else ""
-    if n_outputs is None and task == "language":
+    return task, targets, n_outputs
+
+
+def _count_classes(
+    config: ItemSource,
+    task: Task,
+    dataset: Any,
+    reader: BatchCollator,
+    first_targets: Tensor,
+    all_targets: Any,
+) -> tuple[int, str]:
+    """Return the number of classes or tokens, and a hint if the labels do not start at 0."""
+    if hasattr(dataset, "classes"):
+        return len(dataset.classes), ""
+    if isinstance(getattr(dataset, "num_classes", None), int):
+        return dataset.num_classes, ""
+    if task == "language":
         raise ConfigError(
-            f'data.kind = "{config.kind}": targets are rows of {targets.shape[1]} integers, as '
-            "tokens of a text are; set data.n_outputs to the size of the vocabulary, or, where "
+            f'data.kind = "{config.kind}": targets are rows of {first_targets.shape[1]} integers, '
+            "as tokens of a text are; set data.n_outputs to the size of the vocabulary, or, where "
             "each sample has one label, give labels of shape (N,)"
         )
-    if n_outputs is None:
+    labels = [all_targets] if all_targets is not None else _iter_all_labels(dataset, reader)
+    spans = [label_type_detection.min_max_class_label(part, config.ignore_index) for part in labels]
+    if not spans:
         raise ConfigError(
             f'data.kind = "{config.kind}": the data set has neither `classes` nor `targets`, and '
             f"with {len(dataset):,} items it is too large to read them all for their labels; set "
             "data.n_outputs"
         )
-    many_labels = task == "classification" and targets.ndim > 1
-    return Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index), question  # type: ignore[arg-type]
+    lowest = min(low for low, _ in spans)
+    highest = max(high for _, high in spans)
+    return highest + 1, f"the smallest label is {lowest}" if lowest > 0 else ""
 
 
 def _iter_all_labels(dataset: Any, reader: BatchCollator) -> Iterator[BatchData]:
