@@ -22,8 +22,8 @@ from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.custom_loop.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
-from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:

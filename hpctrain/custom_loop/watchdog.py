@@ -15,8 +15,8 @@ import torch.distributed as dist
 from hpctrain import torch_compat
 from hpctrain.errors import EXIT_PROCESS_LOST, EXIT_USAGE, warn_user
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import RankProgressStatus, StallReport
-from hpctrain.transport.watchdog import Watchdog
+from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus, StallReport
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 NEXT_BATCH_PHASE = "the next batch or step of the loop"
 """The phase in which a rank waits for the others before each batch."""

@@ -21,8 +21,8 @@ from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
-from hpctrain.transport.abort import AbortAllRanksGuard
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.launcher_env import LauncherInfo, detect_launcher_from_env
 from hpctrain.transport.topology import Topology
 

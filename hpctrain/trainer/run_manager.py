@@ -35,7 +35,7 @@ from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.state import State
 from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.watchdog import Watchdog
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 
 class RunManager:

@@ -41,9 +41,9 @@ from hpctrain.trainer.run_manager import RunManager
 from hpctrain.trainer.startup_banner import log_run_start
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.abort import exit_code_for_exception
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.watchdog import Watchdog
+from hpctrain.transport.failure_detection.abort import exit_code_for_exception
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
 

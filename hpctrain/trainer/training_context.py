@@ -55,7 +55,7 @@ from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
-from hpctrain.transport.watchdog import Watchdog
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 
 class TrainingContext:

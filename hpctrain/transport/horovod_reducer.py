@@ -26,8 +26,8 @@ import torch
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.failure_detection.io_progress_detection import exclude_threads_from_monitor
 from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_to_cached_buffer
-from hpctrain.transport.io_progress_detection import exclude_threads_from_monitor
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.transport.thread_stacks import get_all_thread_stacks
+from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 from hpctrain.verify.trace_recorder import UnsupportedScriptError
 from hpctrain.verify.training_trace import TrainingTrace, save_atomic, user_code_location
 

@@ -12,8 +12,8 @@ import pytest
 import torch.distributed as dist
 
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.nccl_reducer import init_torch_distributed
-from hpctrain.transport.watchdog import Watchdog
 
 
 def wait_until(condition: Callable[[], object], limit_s: float = 30.0) -> None:

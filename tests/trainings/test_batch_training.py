@@ -18,8 +18,8 @@ from hpctrain.runs.checkpoint import manifest
 from hpctrain.trainer import training_context
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP
 from tests.recorded import lines, losses
 from tests.trained import trained

@@ -25,8 +25,8 @@ from hpctrain.trainer.trainer_builder import (
     TrainCommandOptions,
     build_or_resume_trainer,
 )
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import RankError, run_threads
-from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import GOLDEN, MLP, step_losses
 from tests.recorded import lines, losses
 from tests.trained import trained

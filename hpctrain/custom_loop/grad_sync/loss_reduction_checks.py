@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain import torch_compat
-from hpctrain.transport.thread_stacks import get_all_thread_stacks
+from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
 """Operations after which a sum is still a sum."""

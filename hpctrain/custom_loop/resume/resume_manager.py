@@ -44,7 +44,7 @@ from hpctrain.state import Stateful
 from hpctrain.trainer import stop_request
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.watchdog import Watchdog
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:

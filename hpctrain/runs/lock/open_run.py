@@ -21,7 +21,7 @@ from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.watchdog import mark_deliberate_wait
+from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
 
 _SHARED_ERRORS = vars(errors) | {"RunLockedError": RunLockedError}
 """Finds the class of an error that rank 0 has broadcast by its name."""

@@ -18,16 +18,16 @@ import numpy as np
 
 from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.transport import openmpi_tuning as algorithm
-from hpctrain.transport.abort import AbortAllRanksGuard
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
+from hpctrain.transport.failure_detection.node_heartbeat import NODE_TIMEOUT_S, NodeFailureDetector
+from hpctrain.transport.failure_detection.watchdog import stop_all_watchdogs
 from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
-from hpctrain.transport.node_heartbeat import NODE_TIMEOUT_S, NodeFailureDetector
 from hpctrain.transport.topology import Topology
-from hpctrain.transport.watchdog import stop_all_watchdogs
 
 __all__ = ["MPI", "free_previous_communicators", "get_abort_guard", "get_mpi_info", "start"]
 

@@ -13,7 +13,7 @@ from hpctrain import reconcile, share
 from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.sync import Average, Leader, Qsparse
-from hpctrain.transport.stall_diagnosis import RankProgressStatus
+from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus
 from hpctrain.transport.threads import RankError, run_threads
 
 

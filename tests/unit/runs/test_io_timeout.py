@@ -18,8 +18,8 @@ from hpctrain.runs import io_timeout
 from hpctrain.runs.checkpoint.background_tasks import CheckpointTaskRunner
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.trainer.trainer_builder import load_data
-from hpctrain.transport import node_heartbeat
-from hpctrain.transport.node_heartbeat import NodeFailureDetector
+from hpctrain.transport.failure_detection import node_heartbeat
+from hpctrain.transport.failure_detection.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.threads import run_threads
 
 PACKAGE = Path(hpctrain.__file__).parent
@@ -29,7 +29,7 @@ WATCHED = {
     "transport/mpi_reducer.py",
     "transport/polling.py",  # takes the place of MPI's blocking wait for such a sum
     "transport/threads/rank_thread_scheduler.py",  # a tool of tests, which have a limit each
-    "transport/watchdog.py",  # its own thread, which sleeps for a heartbeat at most
+    "transport/failure_detection/watchdog.py",  # its thread sleeps for a heartbeat at most
     "data/worker_processes.py",  # in the worker: it lives as long as its rank
     "launch/sweep.py",  # a whole training
     "cli/watch_run.py",  # as long as a person looks on

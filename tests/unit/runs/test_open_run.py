@@ -20,9 +20,9 @@ from hpctrain.runs.lock.lease import (
 )
 from hpctrain.runs.lock.open_run import LockedRunFolder, open_and_lock_run_folder
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from hpctrain.transport.watchdog import Watchdog
 from tests.unit.runs.test_run_folder import make_run
 
 Made = TypeVar("Made")

@@ -18,8 +18,8 @@ from hpctrain.config_base import Evaluate
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import RankError, run_threads
-from hpctrain.transport.watchdog import Watchdog
 
 
 def scores(outputs, targets):

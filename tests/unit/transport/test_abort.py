@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from hpctrain.errors import BackendError, DataError
-from hpctrain.transport.abort import AbortAllRanksGuard, exit_code_for_exception
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard, exit_code_for_exception
 
 
 class Fake:

@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from hpctrain.transport.node_heartbeat import NodeFailureDetector
+from hpctrain.transport.failure_detection.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.threads import run_threads
 
 NODES = [0, 0, 1, 1, 2]

@@ -8,7 +8,7 @@ import pytest
 
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_reducer, rendezvous_address
-from hpctrain.transport.node_heartbeat import NodeFailureDetector
+from hpctrain.transport.failure_detection.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address, own_hostname_and_ips
 from hpctrain.transport.threads import RankError, run_threads
 

@@ -8,15 +8,15 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.stall_diagnosis import (
+from hpctrain.transport.failure_detection.stall_diagnosis import (
     LastHeartbeat,
     RankProgressStatus,
     StallReport,
     diagnose_stall,
 )
-from hpctrain.transport.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.watchdog import Watchdog
 
 WAITS = RankProgressStatus(
     step=12, phase="exchange", bucket=1, idle_s=64.0, waits=True, at="train.py:9 step"

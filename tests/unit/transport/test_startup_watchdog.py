@@ -14,10 +14,10 @@ from types import SimpleNamespace
 import pytest
 
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
-from hpctrain.transport import io_progress_detection, watchdog
-from hpctrain.transport.io_progress_detection import ProcessActivityMonitor
+from hpctrain.transport.failure_detection import io_progress_detection, watchdog
+from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.watchdog import Watchdog
 
 
 @pytest.fixture
@@ -166,7 +166,7 @@ def test_a_rank_exits_even_if_its_abort_hangs(fifo):
     """Its log or its metrics file lies on the file system that hangs."""
     program = f"""
 from threading import Event
-from hpctrain.transport import watchdog
+from hpctrain.transport.failure_detection import watchdog
 from hpctrain.transport.threads import run_threads
 watchdog._ABORT_TIMEOUT_S = 0.1
 def run(comm):

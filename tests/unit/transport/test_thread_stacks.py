@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.transport.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.watchdog import Watchdog
 
 PACKAGE = Path(__file__).resolve().parents[3] / "hpctrain"
 

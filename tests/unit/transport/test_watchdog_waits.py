@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
 from hpctrain.transport import private_tmpdir
-from hpctrain.transport.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
 
 
 class Missing:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import NoReturn
 
 from hpctrain import errors
-from hpctrain.transport.peer_failure_detection import is_peer_failure
+from hpctrain.transport.failure_detection.peer_failure_detection import is_peer_failure
 
 log = logging.getLogger(__name__)
 

@@ -27,15 +27,15 @@ import numpy as np
 
 from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.communicator import AsyncMailbox, Communicator, TrafficCounter
-from hpctrain.transport.io_progress_detection import ProcessActivityMonitor
-from hpctrain.transport.stall_diagnosis import (
+from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
+from hpctrain.transport.failure_detection.stall_diagnosis import (
     MAX_MISSED_BEATS,
     LastHeartbeat,
     RankProgressStatus,
     StallReport,
     diagnose_stall,
 )
-from hpctrain.transport.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
 from hpctrain.units import parse_duration_s
 
 log = logging.getLogger(__name__)
