@@ -6,7 +6,7 @@
     buffers of different shapes:  the largest
 
 Tensors are read and written through their present `.data`, which the script may have swapped, and
-are sent in chunks of bounded size.
+are sent in chunks of bounded size. Sparse and quantized tensor types are left as they are.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class ModelAverager:
         if comm.size == 1:
             return
         _adopt_largest_buffers(comm, self._model, slots)
-        tensors = [*parameters, *_buffers_in(slots).values()]
+        tensors = [*filter(_is_dense, parameters), *_buffers_in(slots).values()]
         for tensor in find_unequal(comm, tensors):
             is_trained = tensor in self._trained
             if undo is not None and isinstance(tensor, nn.Parameter) and not is_trained:
@@ -134,8 +134,8 @@ class ModelAverager:
                     comm.allreduce(host.numpy())
                 else:
                     comm.broadcast(host.view(torch.uint8).numpy(), 0)
-                chunk.copy_(host)
-            values.copy_(dense)
+                _write(chunk, host)
+            _write(values, dense)
         if not self._own_buffers:
             _broadcast_extra_state(comm, self._model, undo)
 
@@ -173,10 +173,16 @@ def _values(tensor: Tensor) -> Tensor:
     return values
 
 
+def _write(target: Tensor, source: Tensor) -> None:
+    """Copy into a tensor, which may be a buffer that was created in inference mode."""
+    with torch.inference_mode(target.is_inference()):
+        target.copy_(source)
+
+
 def _restore_later(tensor: Tensor, undo: ExitStack) -> None:
     """Make `undo` give a tensor its present memory and values again."""
     values = _values(tensor)
-    undo.callback(values.copy_, values.to("cpu", copy=True))
+    undo.callback(_write, values, values.to("cpu", copy=True))
     if not dtensor.is_dtensor(tensor):
         undo.callback(setattr, tensor, "data", tensor.data)
 
@@ -194,9 +200,14 @@ def _buffer_slots(model: nn.Module) -> _BufferSlots:
 def _buffers_in(slots: _BufferSlots) -> dict[str, Tensor]:
     """Return the dense buffers that have values, sorted by name."""
     buffers = ((name, getattr(*slots[name])) for name in sorted(slots))
-    return {
-        n: b for n, b in buffers if b is not None and not is_lazy(b) and b.layout == torch.strided
-    }
+    return {name: b for name, b in buffers if b is not None and _is_dense(b)}
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Return False for a tensor that is sparse, packed by quantization, or without values."""
+    if is_lazy(tensor) or tensor.is_meta or tensor.is_quantized or tensor.layout != torch.strided:
+        return False
+    return not hasattr(dtensor.local_shard(tensor), "__tensor_flatten__")
 
 
 def _adopt_largest_buffers(comm: Communicator, model: nn.Module, slots: _BufferSlots) -> None:

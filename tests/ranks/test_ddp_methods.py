@@ -348,3 +348,26 @@ def test_each_update_of_the_scaler_counts_once(world, folder):
                 scaler.scale(model(torch.ones(4, 12)).mean() * factor).backward()
                 scaler.step(optimizer)
             scaler.update()
+
+
+@pytest.mark.parametrize("loads_at", [0, 5])
+def test_loaded_weights_stay_although_a_replica_skips_the_next_step(world, folder, loads_at):
+    net = Net(norm=True)
+    model = DistributedDataParallel(net)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
+    scaler = torch.amp.GradScaler("cpu", 64.0)
+    x, y = dataset()[world.rank :: 8]
+    loaded = 1 - vector(net)
+    methods = {"exchange": PAIRS, "sync": [SPARSE], "scaler": scaler, "comm": world.duplicate()}
+    with hpctrain.track(model, optimizer, out=folder / "run", **methods) as track:
+        for step in track.steps(13):
+            if step == loads_at:
+                nn.utils.vector_to_parameters(loaded.clone(), net.parameters())
+            gain = torch.inf if (step, world.rank) == (loads_at, 3) else float(step < loads_at)
+            optimizer.zero_grad()
+            scaler.scale(gain * (model(x) - y).square().mean()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            net.body[1].running_mean.fill_(world.rank)
+    assert torch.equal(vector(net), loaded)
+    assert net.body[1].running_mean.eq(1.5).all()

@@ -16,7 +16,7 @@ from hpctrain.exchange import Dense, Topk
 from hpctrain.models.module_state import get_module_state
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
-from hpctrain.sync import Average, Leader
+from hpctrain.sync import Average, Leader, Qsparse
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.fake_gpu import one_gpu
 
@@ -473,3 +473,36 @@ def test_tensor_parallelism_below_fully_shard_is_refused(mesh):
     fully_shard(layer, mesh=both["data"])
     with pytest.raises(UsageError, match="cut along several dimensions"):
         get_module_state(layer)
+
+
+def test_rules_follow_a_sharded_model_that_is_set_and_resized(comm, mesh, tmp_path_factory):
+    folder = comm.broadcast_json(str(tmp_path_factory.mktemp("resized")))
+
+    def gathered(model):
+        return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
+
+    def job(ranks, steps, gain, sets_at=None):
+        """Return the weights at the end, and as they were when the job had set them."""
+        model = build(mesh, torch.float32)
+        model.register_buffer("count", torch.tensor(0))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        assigned = None
+        with reconcile(model, optimizer, Qsparse(every=2), comm=ranks.duplicate()) as sync:
+            sync.track(out=folder)
+            for step in sync.steps(steps):
+                if step == sets_at:
+                    model.load_state_dict({k: 1 - v for k, v in model.state_dict().items()})
+                    assigned = gathered(model)
+                optimizer.zero_grad()
+                (gain * model(batch(step, slice(3), torch.float32)[0]).square().mean()).backward()
+                optimizer.step()
+                model.count.fill_(comm.rank)
+        assert model.count == 0
+        return gathered(model), assigned
+
+    pair = comm.split_by([0, 0, 1, 1])
+    assert torch.equal(*job(comm, 4, 0.0, sets_at=0))
+    trained = job(pair, 8, 1.0)[0].tolist() if comm.rank < 2 else None
+    trained = comm.broadcast_json(trained)
+    assert job(comm, 12, 0.0)[0].tolist() == trained
+    assert torch.equal(*job(comm, 18, 0.0, sets_at=13))

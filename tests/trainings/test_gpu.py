@@ -23,7 +23,7 @@ from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.sgd import SgdOptimiser
-from hpctrain.sync import Average
+from hpctrain.sync import Average, DiLoCo
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -283,6 +283,7 @@ ENTRY_POINTS = {
     "attach": lambda *args, comm: attach(*args, Dense(dense_backend="mpi"), comm=comm),
     "int4": lambda *args, comm: attach(*args, Dense(wire_dtype="int4"), comm=comm),
     "reconcile": lambda *args, comm: reconcile(*args, Average(every=2), comm=comm),
+    "diloco": lambda *args, comm: reconcile(*args, DiLoCo(every=3), comm=comm),
 }
 
 

@@ -334,3 +334,19 @@ def test_a_script_that_sets_weights_in_every_round_is_warned(capfd):
 
     run_threads(2, program)
     assert capfd.readouterr().err.count("averaged plainly") == 1
+
+
+def test_training_continues_after_an_average_in_inference_mode():
+    def program(comm):
+        loop = Loop(comm, DiLoCo(every=2))
+        loop.train(range(3))
+        loop.model.register_buffer("graph", torch.eye(2).to_sparse())
+        loop.model.register_buffer("positions", torch.arange(3).expand(2, 3))
+        with torch.inference_mode(), loop.sync.average():
+            loop.model.register_buffer("cache", torch.full((2,), float(comm.rank)))
+        with loop.sync.average():
+            assert loop.model.cache.eq(0.5).all()
+        loop.train(range(3))
+        return loop.join()
+
+    assert torch.equal(*run_threads(2, program))
