@@ -146,8 +146,9 @@ def _kind_keys(label: str, kind: Schema, names: list[str], kinds: list[Schema]) 
         same = [key for key in names if earlier["properties"].get(key) == kind["properties"][key]]
         if same:
             heading = _kind_heading(label, earlier)
-            keys = md.paragraph(", ".join(f"`{key}`" for key in same) + ".")
-            links.append(f"As in [`{heading}`](#{md.anchor(heading)}):\n{keys}")
+            keys = ", ".join(f"`{key}`" for key in same)
+            text = md.paragraph(f"This kind also accepts {keys}, as described under")
+            links.append(f"{text}\n[`{heading}`](#{md.anchor(heading)}).")
             names = [key for key in names if key not in same]
     return [_key_table(kind, names), *links]
 
