@@ -32,7 +32,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "call, or if you pause a rank in a debugger.",
         "HPCTRAIN_CACHES": "A node-local folder in which hpctrain creates its private cache "
         "directory, `hpctrain-caches-UID`, for compiled kernels. The default is the system's "
-        "temporary folder. If this variable is set, the caches that libraries normally keep in "
+        "temporary folder. If this variable is set, the compiler caches that libraries keep in "
         "your home directory also move into the private cache directory. Generated job scripts set "
         "this variable to `$TMPDIR`, or to `/tmp` if `$TMPDIR` is not set.",
     },
@@ -68,7 +68,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "relative `out` argument of `hpctrain.track` is resolved against this directory.",
         "TORCHINDUCTOR_CACHE_DIR": "The cache of `torch.compile`. If this variable is not set, "
         "hpctrain sets it to a folder in the private cache directory.",
-        "XDG_CACHE_HOME TRITON_CACHE_DIR MIOPEN_USER_DB_PATH MPLCONFIGDIR": "The caches of other "
+        "TORCH_EXTENSIONS_DIR PYTORCH_KERNEL_CACHE_PATH TRITON_CACHE_DIR MIOPEN_USER_DB_PATH "
+        "MPLCONFIGDIR": "The caches of other "
         "libraries. If `HPCTRAIN_CACHES` is set, hpctrain points each of these variables that is "
         "not already set into the private cache directory.",
     },
