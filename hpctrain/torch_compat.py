@@ -1,6 +1,6 @@
 """Wraps every private name of torch that hpctrain uses, so that a torch upgrade touches one file.
 
-tests/unit/top_level/test_torch_compat.py checks the behaviour behind each name, and fails if
+tests/unit/top_level/test_torch_compat.py checks the behavior behind each name, and fails if
 another module uses one. All functions are local. Private names of Lightning and Transformers stay
 in `callbacks/`, beside the checks of their versions.
 """
@@ -97,7 +97,7 @@ def in_torch_func_transform() -> bool:
 
 BatchNormBase = _BatchNorm
 SINGLE_SAMPLE_ERROR = "more than 1 value per channel"
-"""Part of the ValueError with which batch normalisation rejects a single sample."""
+"""Part of the ValueError with which batch normalization rejects a single sample."""
 MODULE_CALL_CODE = nn.Module._call_impl.__code__
 """The code of the frame that is on the stack while any module's `forward` runs."""
 COMPILE_WRAPPER_CHILD, CHECKPOINT_WRAPPER_CHILD = "_orig_mod", "_checkpoint_wrapped_module"
@@ -146,7 +146,7 @@ def is_dynamo_imported() -> bool:
 
 
 def increase_recompile_limit(limit: int) -> None:
-    """Let `torch.compile` keep at least `limit` specialisations of one function."""
+    """Let `torch.compile` keep at least `limit` specializations of one function."""
     import torch._dynamo
 
     torch._dynamo.config.cache_size_limit = max(limit, torch._dynamo.config.cache_size_limit)

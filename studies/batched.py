@@ -116,7 +116,7 @@ def train(
     rule: Any = run.sync[0] if run.sync else None
     count = ranks if rule else 1
     replicas = Replicas(run, task, count)
-    optimiser: Any = run.optimiser
+    optimizer: Any = run.optimiser
     params_RP = replicas.params_RP
     velocity_RP = torch.zeros_like(params_RP)
     batch, steps = run.batch.batch_global, run.train.steps
@@ -142,8 +142,8 @@ def train(
             if rule:
                 weights = build_mixing_matrix(rule.graph, count, step)
                 params_RP.copy_(torch.from_numpy(weights).float() @ params_RP)
-            grads_RP = grads_RP.add(params_RP, alpha=optimiser.weight_decay)
-            velocity_RP.mul_(optimiser.momentum).add_(grads_RP)
+            grads_RP = grads_RP.add(params_RP, alpha=optimizer.weight_decay)
+            velocity_RP.mul_(optimizer.momentum).add_(grads_RP)
             params_RP.sub_(velocity_RP, alpha=lr)
         apart = float((params_RP - params_RP.mean(0)).norm()) if rule else 0.0
         yield Moment(step + 1, replicas, apart / math.sqrt(count), float(loss.detach()) / count)

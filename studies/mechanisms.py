@@ -35,7 +35,7 @@ from torch.func import functional_call, grad, vmap
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.compress.quantiser import Quantiser
+from hpctrain.compress.quantiser import Quantizer
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
@@ -116,21 +116,21 @@ def langevin(flat: FlatModel, g_NP: Tensor, variance: float) -> Draw:
 
 def quantised(g_NP: Tensor, bits: int) -> Draw:
     """Return a function that draws an unbiased quantization of every sample's gradient."""
-    quantiser = Quantiser(g_NP.shape[1], "qsgd", bits, CHUNK, unbiased=True)
+    quantizer = Quantizer(g_NP.shape[1], "qsgd", bits, CHUNK, unbiased=True)
     random = np.random.default_rng(0)
-    padded = np.zeros((len(g_NP), quantiser.padded_length), np.float32)
-    padded[:, : quantiser.n] = g_NP.numpy()
-    message = np.zeros(quantiser.message_bytes, np.uint8)
+    padded = np.zeros((len(g_NP), quantizer.padded_length), np.float32)
+    padded[:, : quantizer.n] = g_NP.numpy()
+    message = np.zeros(quantizer.message_bytes, np.uint8)
 
     def draw() -> Tensor:
         read = np.empty_like(padded)
         for sent, received in zip(padded, read, strict=True):
-            quantiser.encode(sent, message, random)
-            for block in quantiser.cache_sized_chunk_ranges():
-                quantiser.decode_block(
-                    message, block, received[quantiser.chunks_to_element_slice(block)]
+            quantizer.encode(sent, message, random)
+            for block in quantizer.cache_sized_chunk_ranges():
+                quantizer.decode_block(
+                    message, block, received[quantizer.chunks_to_element_slice(block)]
                 )
-        return torch.from_numpy(read[:, : quantiser.n])
+        return torch.from_numpy(read[:, : quantizer.n])
 
     return draw
 

@@ -48,7 +48,7 @@ from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.regularise import Spectral, Wasserstein
-from hpctrain.regularise.regularisers import RegulariserChain
+from hpctrain.regularise.regularisers import RegularizerChain
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
@@ -120,13 +120,13 @@ class Penalised:
         tables = {"spectral": Spectral, "wasserstein": Wasserstein}
         table = tables.get(choice.method)
         running = [table(strength=choice.strength).build(flat, 0)] if table else []
-        self.regularisers = RegulariserChain(
-            [(choice.method, regulariser) for regulariser in running]
+        self.regularizers = RegularizerChain(
+            [(choice.method, regularizer) for regularizer in running]
         )
         self.lr = choice.lr
 
     def step(self, step: int, samples: int) -> None:
-        self.regularisers.add_regulariser_gradients(step, samples)
+        self.regularizers.add_regularizer_gradients(step, samples)
         self.optimiser.step(self.lr)
 
 

@@ -57,7 +57,7 @@ TIMEOUT_S = 600.0
 
 SAM, NOISE = {"kind": "sam"}, {"kind": "noise", "variance": 0.01}
 SAM_AVERAGE, WASSERSTEIN = SAM | {"form": "average"}, {"kind": "wasserstein", "strength": 0.1}
-REGULARISERS = [[SAM], [SAM_AVERAGE], [{"kind": "spectral"}], [WASSERSTEIN], [NOISE], [SAM, NOISE]]
+REGULARIZERS = [[SAM], [SAM_AVERAGE], [{"kind": "spectral"}], [WASSERSTEIN], [NOISE], [SAM, NOISE]]
 
 TIMING_FIELDS = re.compile(
     r"time_s|attempt|.*_s$|bytes_sent_.*|samples_per_s|measure_share|measure_every|retry_share"
@@ -208,7 +208,7 @@ class RandomTrial:
             tree["train"] = pick([{"epochs": 9}, {"steps": 75}])
             tree["train"] |= self._pick_keys(0.3, dtype=["float64"], recompute=[True])
         if chance() < 0.3:
-            tree["regulariser"] = deepcopy(pick(REGULARISERS))
+            tree["regulariser"] = deepcopy(pick(REGULARIZERS))
         return tree
 
     def _sample_optimizer(self) -> Tree:

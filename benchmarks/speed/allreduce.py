@@ -47,7 +47,7 @@ def make_hpctrain_allreduce(backend: str, bucket_mib: float | None) -> Callable[
 
     from hpctrain.exchange.buckets import make_buckets
     from hpctrain.transport import mpi
-    from hpctrain.transport.dense_reducer import make_gradient_reducer
+    from hpctrain.transport.dense_reducer import make_dense_reducer
 
     comm = mpi.start()
     mib = 4.0 if bucket_mib is None else bucket_mib
@@ -60,9 +60,7 @@ def make_hpctrain_allreduce(backend: str, bucket_mib: float | None) -> Callable[
             names = [f"layer{number}" for number in range(len(layers))]
             buckets = make_buckets(names, layers, 4, int(mib * 2**20))
             names = [bucket.name for bucket in buckets]
-            reducer = make_gradient_reducer(
-                backend, "native", names, comm, torch.device("cpu"), 60.0
-            )
+            reducer = make_dense_reducer(backend, "native", names, comm, torch.device("cpu"), 60.0)
             reducers[gradient.numel()] = (reducer, buckets)
         reducer, buckets = reducers[gradient.numel()]
         for bucket in buckets:

@@ -61,7 +61,7 @@ def rank_main(n: int, blocks: int, steps: int) -> None:
     pool = torch.randn(n + 97 * 16, generator=torch.Generator().manual_seed(comm.rank))
 
     def block(name: str) -> float:
-        flat, exchange, optimiser = runs[name]
+        flat, exchange, optimizer = runs[name]
         comm.barrier()
         began = time.perf_counter()
         for step in range(steps):
@@ -70,7 +70,7 @@ def rank_main(n: int, blocks: int, steps: int) -> None:
             exchange.arm(0.01)
             exchange.finish()
             exchange.apply(keep=True)
-            optimiser.step(0.01)
+            optimizer.step(0.01)
         comm.barrier()
         return time.perf_counter() - began
 

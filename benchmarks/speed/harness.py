@@ -55,17 +55,17 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.models.flat import FlatModel
-    from hpctrain.optimiser.base import NoOpOptimiser
-    from hpctrain.transport.dense_reducer import make_gradient_reducer
+    from hpctrain.optimiser.base import NoOpOptimizer
+    from hpctrain.transport.dense_reducer import make_dense_reducer
 
     config = TypeAdapter(ExchangeConfig).validate_python(section)
     flat = FlatModel(module, config.comes_last)
     reducers = partial(
-        make_gradient_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
+        make_dense_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
     )
     exchange = config.build(ExchangeContext(flat, comm, reducers, rule))
     applied = exchange.gives == "update"
-    return flat, exchange, NoOpOptimiser() if applied else rule.build(flat, exchange.shard)
+    return flat, exchange, NoOpOptimizer() if applied else rule.build(flat, exchange.shard)
 
 
 def python_module(name: str, *args: object) -> list[str]:

@@ -7,7 +7,7 @@
 
 The batch size never shrinks. estimator = "epoch" uses n times (the sum over the epoch's samples of
 |g_i|², each at the parameters of its step) / |the sum of these gradients|². That is cheap but
-biased: the parameters move during the epoch, so it reflects the distance travelled more than the
+biased: the parameters move during the epoch, so it reflects the distance traveled more than the
 diversity at one point. estimator = "oracle" computes both sums over the full training set at the
 end of the epoch, which is exact and costs one more epoch of gradients.
 

@@ -6,7 +6,7 @@ B_S = 1 + noise_scale_factor * (b_s - 1):
     B*        = sqrt(B_half * (B_S - 1)),  B_half = fixed_s / per_sample_s
     candidate = the size batch_global * 2^k with the largest goodput within [B/2, 4 B], batch_min,
                 batch_max and, when growing, delta * B_S + 1 with delta = 1 / efficiency_floor - 1
-    change    if goodput(candidate) / goodput(B) - 1 > min_gain even at the unfavourable end of the
+    change    if goodput(candidate) / goodput(B) - 1 > min_gain even at the unfavorable end of the
                 confidence interval of B_S: the low end for a larger batch, the high end for a
                 smaller one. If a larger candidate fails, the next smaller one is tried
     shrink    to the next smaller size, whatever the gain, if even the high end gives B an

@@ -70,7 +70,7 @@ def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
 
 
 def make_rich_console() -> Console:
-    """Create a rich console: colour on a terminal, ASCII if the locale is not UTF-8. Local."""
+    """Create a rich console: color on a terminal, ASCII if the locale is not UTF-8. Local."""
     import os
 
     from hpctrain.runs import terminal_output

@@ -1,4 +1,4 @@
-"""Warns about a startup that hangs before MPI is initialised, and exits after an hour.
+"""Warns about a startup that hangs before MPI is initialized, and exits after an hour.
 
 The usual cause is an unresponsive file system. No other watchdog runs at this stage.
 """

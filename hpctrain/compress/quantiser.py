@@ -33,7 +33,7 @@ _BLOCK_ELEMENTS = 1 << 16
 
 
 @dataclass(frozen=True)
-class Quantiser:
+class Quantizer:
     """Encoder and decoder for sign or QSGD quantization of a vector of `n` elements.
 
     Args:

@@ -49,7 +49,7 @@ def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseE
 def add_change_and_select_by_chunk(
     residual_N: np.ndarray,
     decay: float,
-    centre_N: np.ndarray,
+    center_N: np.ndarray,
     params_N: np.ndarray,
     chunk: int,
     density: float,
@@ -62,7 +62,7 @@ def add_change_and_select_by_chunk(
         norm of the others, whose last digits may differ.
     """
     if kernel == "numpy":
-        add_change(residual_N, decay, centre_N, params_N)
+        add_change(residual_N, decay, center_N, params_N)
         picked = select_topk_by_chunk(residual_N, chunk, density)
         return picked, unselected_norm_sq(residual_N, picked)
     from hpctrain.compress.topk_select_numba import add_change_and_select
@@ -73,7 +73,7 @@ def add_change_and_select_by_chunk(
         part = slice(first * chunk, last * chunk)
         k = count_chunked_topk(len(residual_N[part]), chunk, density)
         indices_K, values_K = np.empty(k, np.uint32), np.empty(k, np.float32)
-        change = residual_N[part], decay, centre_N[part], params_N[part]
+        change = residual_N[part], decay, center_N[part], params_N[part]
         results = indices_K, values_K, unselected_sq_C[first:last]
         count = add_change_and_select(*change, chunk, density, *results)
         return indices_K[:count] + np.uint32(part.start), values_K[:count]
@@ -86,14 +86,14 @@ def add_change_and_select_by_chunk(
 
 @np.errstate(all="ignore")
 def add_change(
-    residual_N: np.ndarray, decay: float, centre_N: np.ndarray, params_N: np.ndarray
+    residual_N: np.ndarray, decay: float, center_N: np.ndarray, params_N: np.ndarray
 ) -> None:
-    """Set residual = decay * residual + (centre - params), for (N,) float32 vectors. Local."""
+    """Set residual = decay * residual + (center - params), for (N,) float32 vectors. Local."""
     for start in range(0, len(residual_N), BLOCK_ELEMENTS):
         block = slice(start, start + BLOCK_ELEMENTS)
         if decay != 1.0:
             residual_N[block] *= np.float32(decay)
-        residual_N[block] += centre_N[block] - params_N[block]
+        residual_N[block] += center_N[block] - params_N[block]
 
 
 @np.errstate(all="ignore")

@@ -208,15 +208,15 @@ def _sum_of_squares(x_L):  # type: ignore[no-untyped-def]
 
 @kernel(int64(_FLOATS, float32, _FLOATS, _FLOATS, int64, float64, _INDICES, _FLOATS, float64[::1]))
 def add_change_and_select(  # type: ignore[no-untyped-def]
-    residual_N, decay, centre_N, params_N, chunk, density, indices_K, values_K, unselected_sq_C
+    residual_N, decay, center_N, params_N, chunk, density, indices_K, values_K, unselected_sq_C
 ):
-    """Set residual = decay * residual + (centre - params), and select the top of each chunk.
+    """Set residual = decay * residual + (center - params), and select the top of each chunk.
 
     The entries go to `indices_K` and `values_K`, and the squared norm of each chunk's other
     elements to `unselected_sq_C`. Returns the number of entries.
     """
     n = len(residual_N)
-    if not (n == len(centre_N) == len(params_N) and len(indices_K) == len(values_K)):
+    if not (n == len(center_N) == len(params_N) and len(indices_K) == len(values_K)):
         raise ValueError("the vectors differ in length")
     if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != -(-n // chunk):
         raise ValueError("the chunks or their density do not fit the vector")
@@ -228,7 +228,7 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         if count + k > len(indices_K):
             raise ValueError("the buffers for the entries are too short")
         for i in range(uint64(start), uint64(stop)):
-            residual_N[i] = residual_N[i] * decay + (centre_N[i] - params_N[i])
+            residual_N[i] = residual_N[i] * decay + (center_N[i] - params_N[i])
         x_L = residual_N[start:stop]
         m = _find_above(residual_N, start, stop, _find_lower_bound(x_L, k, bits_L), found_L, 0)
         for i in range(m):

@@ -70,9 +70,9 @@ def add_aliases_to_schema(schema: dict[str, Any]) -> None:
     """Make a configuration's JSON schema accept the aliases and renamed keys, in place. Local."""
     properties, definitions = schema["properties"], schema["$defs"]
     schema["patternProperties"] = {f"^{a}$": properties[n] for a, n in SECTION_ALIASES.items()}
-    quantise = definitions["Quantise"]
-    keys = quantise["properties"] | {"kind": {"const": "quantize"}}
-    properties["exchange"]["oneOf"].append(quantise | {"properties": keys, "required": ["kind"]})
+    quantize = definitions["Quantise"]
+    keys = quantize["properties"] | {"kind": {"const": "quantize"}}
+    properties["exchange"]["oneOf"].append(quantize | {"properties": keys, "required": ["kind"]})
     for (name, old), (new, values) in RENAMED_KEYS.items():
         keys = definitions[properties[name]["$ref"].rpartition("/")[2]]["properties"]
         allowed = [*values, *(value for value in keys[new]["enum"] if value not in values.values())]

@@ -26,7 +26,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
-from hpctrain.transport.dense_reducer import make_gradient_reducer
+from hpctrain.transport.dense_reducer import make_dense_reducer
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
@@ -133,12 +133,12 @@ class LoopExchange:
         Args:
             flat: The model.
             divisor: See `ExchangeContext`.
-            torch_ranks: See `make_gradient_reducer`.
-            script_groups: See `make_gradient_reducer`.
+            torch_ranks: See `make_dense_reducer`.
+            script_groups: See `make_dense_reducer`.
             prints: False if another group of ranks prints the warnings.
         """
         reducers = partial(
-            make_gradient_reducer,
+            make_dense_reducer,
             comm=self.comm,
             device=flat.params_P.device,
             stall_check_s=WatchdogConfig().warn_s,

@@ -25,7 +25,7 @@ from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.models.dtensor import is_dtensor, local_shard
 from hpctrain.models.flat import FlatModel
-from hpctrain.optimiser.base import NoOpOptimiser
+from hpctrain.optimiser.base import NoOpOptimizer
 from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, Leader, RuleTable
 from hpctrain.sync.parameter_payload import ShardedParameterCopy
@@ -85,7 +85,7 @@ class ReplicaSynchronizer:
         context = partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=self._rates.base)
         with warn_on_numba_fallback(comm):
             self.rules = build_sync_rules(
-                rules, scopes, replicas, comm, flat, NoOpOptimiser(), context, shard_source=shards
+                rules, scopes, replicas, comm, flat, NoOpOptimizer(), context, shard_source=shards
             )
         self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):

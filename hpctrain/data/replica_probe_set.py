@@ -1,6 +1,6 @@
 """Reserves training samples as a probe set, on which the replicas' losses are compared.
 
-No rank trains on them, so the comparison favours no rank's shard. They are not taken from the
+No rank trains on them, so the comparison favors no rank's shard. They are not taken from the
 validation set, which therefore stays unseen.
 """
 

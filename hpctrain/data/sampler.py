@@ -9,7 +9,7 @@ The last batch of an epoch is short, never padded, and no batch spans two epochs
 sequence does not depend on the number of ranks. Under shards a rank that has used up its own part
 waits for the others: the true size of such a batch is smaller, and every rank can compute it.
 
-Batch normalisation cannot take a single sample. With `never_single` a rank gets none or at least
+Batch normalization cannot take a single sample. With `never_single` a rank gets none or at least
 two. Steps in which that holds anyway are what they are without it; in the others
 
     iid:     a last batch of one takes another from the batch before it, or joins a batch of two;

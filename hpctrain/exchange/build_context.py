@@ -27,7 +27,7 @@ class ExchangeContext:
     """The participating ranks; an exchange communicates on splits or duplicates of it."""
     make_reducer: Callable[..., DenseReducer | None]
     """Factory of the reducer that all-reduces buckets: (dense_backend, wire_dtype, bucket names,
-    scatter=..., comm=...). Collective; see `make_gradient_reducer` in `transport/dense_reducer.py`.
+    scatter=..., comm=...). Collective; see `make_dense_reducer` in `transport/dense_reducer.py`.
     """
     optimiser: OptimiserConfig | None = None
     """Configuration of the optimizer that runs after the exchange, or that the exchange applies

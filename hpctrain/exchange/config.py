@@ -516,11 +516,11 @@ class Auto(TopkSettings):
             return self.model_copy(update={"gives": "gradient"})
         return self._to_dense_config(optimiser)
 
-    def _uses_dense_allreduce(self, optimiser: OptimiserConfig) -> bool:
+    def _uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
-        return self.gives == "update" and not isinstance(optimiser, Sgd)
+        return self.gives == "update" and not isinstance(optimizer, Sgd)
 
-    def _to_dense_config(self, optimiser: str) -> Dense:
+    def _to_dense_config(self, optimizer: str) -> Dense:
         """Return the settings of a dense all-reduce that chooses between 16 and 4 bits by timing.
 
         That is `Dense(wire_dtype="auto")`. It raises ValueError if the user set a top-k key.
@@ -531,7 +531,7 @@ class Auto(TopkSettings):
             changed -= {"dense_backend"}
         if changed:
             raise ValueError(
-                f'with {optimiser} exchange.kind = "auto" only chooses the bits of a dense '
+                f'with {optimizer} exchange.kind = "auto" only chooses the bits of a dense '
                 f"all-reduce, so exchange.{min(changed)} has no effect: drop it, or set "
                 'exchange.kind = "topk"'
             )
@@ -567,7 +567,7 @@ class PowerSgd(ExchangeTable):
 
 
 class Quantise(ExchangeTable):
-    """Configuration of sign or QSGD gradient quantization: [exchange] kind = "quantise"."""
+    """Configuration of sign or QSGD gradient quantization: [exchange] kind = "quantize"."""
 
     kind: Literal["quantise"] = "quantise"
     """All-gather quantized gradients from all ranks and sum them, with error feedback."""
@@ -600,9 +600,9 @@ class Quantise(ExchangeTable):
 
         It raises ConfigError unless the model is float32.
         """
-        from hpctrain.exchange.quantise import QuantiseExchange
+        from hpctrain.exchange.quantise import QuantizeExchange
 
-        return QuantiseExchange(self, context.flat, context.comm)
+        return QuantizeExchange(self, context.flat, context.comm)
 
 
 class Delayed(ExchangeTable):

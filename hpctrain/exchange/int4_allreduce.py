@@ -10,7 +10,7 @@ For each bucket, with g this rank's share of the mean gradient and e its residua
 
 Both directions are quantized, and all ranks end with bitwise identical gradients. Nothing is lost:
 the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
-with `optimiser.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
+with `optimizer.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
 not rounded.
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
@@ -30,7 +30,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress import quantised_allreduce as quantised
+from hpctrain.compress import quantised_allreduce as quantized
 from hpctrain.compress.error_feedback import ResidualBuffers
 from hpctrain.compress.int4 import Bfloat16Codec, Codec, make_int4_codec
 from hpctrain.compress.quantised_allreduce import (
@@ -287,7 +287,7 @@ class QuantizedReducer(QuantizationResidual):
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
         slices = split_into_rank_slices(error_N, count)
         if count > 1:
-            yield from quantised.reduce_scatter(comm, self._codec, slices)
+            yield from quantized.reduce_scatter(comm, self._codec, slices)
         split_into_rank_slices(gradient_N, count)[comm.rank].copy_(slices[comm.rank])
         slices[comm.rank].zero_()
 

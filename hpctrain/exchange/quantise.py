@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compress.quantiser import Quantiser
+from hpctrain.compress.quantiser import Quantizer
 from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from hpctrain.exchange.config import Quantise
 
 
-class QuantiseExchange(CompressedExchange):
+class QuantizeExchange(CompressedExchange):
     """Sums gradients across ranks by all-gathering them in sign or QSGD quantization.
 
     The model must be float32. It communicates on a duplicate of the communicator.
@@ -61,22 +61,22 @@ class QuantiseExchange(CompressedExchange):
         self._config = config
         is_quantized = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]
         pairs = list(zip(flat.slices, is_quantized, strict=True))
-        self._dense = VectorSegmentPacker(region for region, quantised in pairs if not quantised)
-        self._quantized = VectorSegmentPacker(region for region, quantised in pairs if quantised)
+        self._dense = VectorSegmentPacker(region for region, quantized in pairs if not quantized)
+        self._quantized = VectorSegmentPacker(region for region, quantized in pairs if quantized)
         self._packed_slices: dict[int, slice] = {}
         """The slice of each quantized parameter in the packed buffer, by parameter index."""
         offset = 0
-        for position, (region, quantised) in enumerate(pairs):
-            if quantised:
+        for position, (region, quantized) in enumerate(pairs):
+            if quantized:
                 self._packed_slices[position] = slice(offset, offset + region.stop - region.start)
                 offset = self._packed_slices[position].stop
         n, unbiased = self._quantized.n, not config.feedback
-        self._quantiser = Quantiser(n, config.scheme, config.bits, config.chunk, unbiased)
-        padded = self._quantiser.padded_length
+        self._quantizer = Quantizer(n, config.scheme, config.bits, config.chunk, unbiased)
+        padded = self._quantizer.padded_length
         self._dense_buffer = torch.zeros(HEADER + self._dense.n, device="cpu")
         self._acc, self._total = (torch.zeros(padded, device="cpu") for _ in range(2))
         self._residual = torch.zeros(padded if config.feedback else 0, device="cpu")
-        self._message = np.zeros(self._quantiser.message_bytes, np.uint8)
+        self._message = np.zeros(self._quantizer.message_bytes, np.uint8)
         self._messages = np.zeros((comm.size, len(self._message)), np.uint8)
         self.algorithm = (
             f"{config.scheme}, {config.bits}-bit for {self._quantized.n:,} elements, "
@@ -98,7 +98,7 @@ class QuantiseExchange(CompressedExchange):
         self._dense_buffer[1] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
             rng = np.random.default_rng((self._comm.rank, self._steps))
-            self._quantiser.encode(self._acc.numpy(), self._message, rng)
+            self._quantizer.encode(self._acc.numpy(), self._message, rng)
         handles: list[AsyncOpHandle] = [
             self._comm.iallreduce(self._dense_buffer.numpy()),
             self._comm.iallgather(self._message, self._messages),
@@ -111,7 +111,7 @@ class QuantiseExchange(CompressedExchange):
             return False
         total_N, acc_N = self._total.numpy(), self._acc.numpy()
         if self._comm.size > 1:
-            return self._quantiser.decode_and_sum(self._messages, total_N, self._comm.rank, acc_N)
+            return self._quantizer.decode_and_sum(self._messages, total_N, self._comm.rank, acc_N)
         total_N[:] = acc_N
         acc_N[:] = 0.0
         return True

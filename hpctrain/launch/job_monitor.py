@@ -87,16 +87,16 @@ def stop_run(run: Path) -> str:
             the message then gives the command that cancels it.
     """
     (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
-    cancelled = []
+    canceled = []
     if scheduler and name:
         pending = scheduler.list_pending_jobs(name, cluster)
         jobs = [job for job in pending if job.writes_to_run_folder(run)]
         for job in jobs:
             if try_query_scheduler(*scheduler.cancel_command(job.id, job.cluster)) is not None:
-                cancelled.append(job.id)
-    messages = [f"{run}: its job {id_} waited in the queue and is canceled" for id_ in cancelled]
+                canceled.append(job.id)
+    messages = [f"{run}: its job {id_} waited in the queue and is canceled" for id_ in canceled]
     status = read_status(run)
-    if cancelled and (not status or status.job_id in cancelled):
+    if canceled and (not status or status.job_id in canceled):
         return "\n".join(messages)
     try:
         return "\n".join([*messages, status_text.request_stop(run)])

@@ -1,6 +1,6 @@
 """Generates job scripts for PBS Pro and OpenPBS.
 
-The design follows from behaviour measured on OpenPBS 23.06:
+The design follows from behavior measured on OpenPBS 23.06:
 
 - No warning signal: `qsig -s USR1` kills the login shell around the script and with it the job. So
   the ranks are given the deadline (--walltime), and a user stops a run with `hpctrain stop`.

@@ -1,6 +1,6 @@
 """Generates SLURM job scripts.
 
-The design follows from behaviour measured on SLURM 22.05 and 24.11:
+The design follows from behavior measured on SLURM 22.05 and 24.11:
 
 - `--signal=USR1@N` reaches the ranks of srun. With mpirun only the batch shell (`B:`) may get it
   and forwards it, since SLURM's own signal would go to all processes at once.

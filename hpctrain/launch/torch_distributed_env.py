@@ -1,6 +1,6 @@
 """Computes torchrun's environment variables (RANK, MASTER_ADDR, ...) under an MPI launcher.
 
-The rendezvous does not use MPI, because a process can initialise MPI only once and the user's
+The rendezvous does not use MPI, because a process can initialize MPI only once and the user's
 script may need it. Rank 0 writes its address to a shared file. The other ranks connect over TCP,
 which shows at once whether rank 0 is reachable, and identify themselves. When all have connected,
 rank 0 sends each its variables.

@@ -9,7 +9,7 @@ from torch import Tensor
 from xxhash import xxh3_64_hexdigest
 
 _ROW_WORDS = 1021
-"""Words in a row of the GPU checksum. An odd number keeps sign changes from cancelling."""
+"""Words in a row of the GPU checksum. An odd number keeps sign changes from canceling."""
 
 
 def checksum_each_tensor(tensors: Iterable[Tensor]) -> list[str]:

@@ -3,8 +3,8 @@
     outputs_B = inputs_B · weight + bias
 
 Two classes have one output, the log-odds of class 1, and the binary cross-entropy, which is convex
-in the parameters; with `weight_decay` of the SGD optimiser as l2 term it is strongly convex. More
-classes have one output each and the softmax cross-entropy. Regression minimises
+in the parameters; with `weight_decay` of the SGD optimizer as l2 term it is strongly convex. More
+classes have one output each and the softmax cross-entropy. Regression minimizes
 ½‖outputs - targets‖² (`models/loss.py`). All parameters start at zero, whatever the seed.
 """
 

@@ -1,4 +1,4 @@
-"""Per-sample losses and accuracy for classification, language modelling and regression.
+"""Per-sample losses and accuracy for classification, language modeling and regression.
 
     classification   softmax cross-entropy; sigmoid cross-entropy for two classes with one output
     language         softmax cross-entropy, averaged over the window's tokens (nats per token)

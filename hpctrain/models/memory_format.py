@@ -1,6 +1,6 @@
 """Channels-last memory format for the images, weights and optimizer state of convolutions.
 
-On one CPU core convolutions, and above all max-pooling and batch normalisation, are faster there:
+On one CPU core convolutions, and above all max-pooling and batch normalization, are faster there:
 the CNN trains 1.4-1.7 times as many images per second as with channels first.
 """
 

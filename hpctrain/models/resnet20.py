@@ -8,12 +8,12 @@
 
 Source: K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition", 2015,
 arXiv 1512.03385, section 4.2 with n = 3. Deliberate difference: `norm` is by default group
-normalisation (Y. Wu, K. He, 2018, arXiv 1803.08494) with 8 groups, because batch normalisation
+normalization (Y. Wu, K. He, 2018, arXiv 1803.08494) with 8 groups, because batch normalization
 makes each rank's gradient depend on which samples it shares a forward pass with, so that results
 change with the number of ranks and the micro-batch.
 
 Layout: activations are kept channels-last; on one CPU core that is the faster layout with batch
-normalisation (630 against 540 images/s) and an equal one with group normalisation.
+normalization (630 against 540 images/s) and an equal one with group normalization.
 """
 
 from __future__ import annotations

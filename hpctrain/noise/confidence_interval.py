@@ -1,6 +1,6 @@
 """Fieller confidence intervals for the ratio of two weighted means over training steps.
 
-The steps are grouped into blocks of about equal weight, because neighbouring steps may be
+The steps are grouped into blocks of about equal weight, because neighboring steps may be
 correlated and a block's mean is closer to normal than a single step. The interval contains all r
 with
 

@@ -20,8 +20,8 @@ _GroupKey = tuple[float, float, float]
 """The values that a kernel group shares: weight decay, missed updates and missed samples."""
 
 
-class AdamWOptimiser(Optimiser):
-    """Fused AdamW on the flat parameter vector; the keyword arguments are keys of [optimiser]."""
+class AdamWOptimizer(Optimiser):
+    """Fused AdamW on the flat parameter vector; the keyword arguments are keys of [optimizer]."""
 
     def __init__(
         self,

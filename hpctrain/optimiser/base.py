@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 class Optimiser(ABC):
     """Base class of optimizers that update all model parameters as one flat vector.
 
-    Each is built from the [optimiser] section of the configuration.
+    Each is built from the [optimizer] section of the configuration.
 
     Attributes:
         vectors: The optimizer state, as flat vectors in parameter order: "momentum_buffer" (SGD
@@ -221,7 +221,7 @@ class Optimiser(ABC):
         self._samples = round(samples or updates * (self._half_life_batch or 0))
 
 
-class NoOpOptimiser:
+class NoOpOptimizer:
     """An optimizer that does nothing, for when gradient communication also updates the weights.
 
     Top-k sparsification, for example, applies SGD or AdamW before it selects what to send.

@@ -108,9 +108,9 @@ class Sgd(OptimiserTable):
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
         """Create the SGD optimizer for a model's parameters, or for this rank's shard. Local."""
-        from hpctrain.optimiser.sgd import SgdOptimiser
+        from hpctrain.optimiser.sgd import SgdOptimizer
 
-        return SgdOptimiser(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
+        return SgdOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
 
 
 class Group(Table):
@@ -143,9 +143,9 @@ class MuonGroup(Group):
         Raises:
             ConfigError: not all of them are matrices of hidden layers.
         """
-        from hpctrain.optimiser.muon import MuonOptimiser
+        from hpctrain.optimiser.muon import MuonOptimizer
 
-        return MuonOptimiser(flat, positions, **self.model_dump(exclude={"kind", "match"}))
+        return MuonOptimizer(flat, positions, **self.model_dump(exclude={"kind", "match"}))
 
 
 class ClassGroup(Group):
@@ -164,10 +164,10 @@ class ClassGroup(Group):
         Raises:
             ConfigError: the class cannot be imported or used.
         """
-        from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimiser
+        from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimizer
 
         group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
-        return build_torch_optimiser("optimizer.group.kind", self.kind, self.args, [group], flat)
+        return build_torch_optimizer("optimizer.group.kind", self.kind, self.args, [group], flat)
 
 
 class SameGroup(Group):
@@ -233,12 +233,12 @@ class AdamW(OptimiserTable):
         Parameter groups that are configured with another optimizer get their own.
         """
         if self.group:
-            from hpctrain.optimiser.param_groups import build_grouped_optimiser
+            from hpctrain.optimiser.param_groups import build_grouped_optimizer
 
-            return build_grouped_optimiser(self, flat)
-        from hpctrain.optimiser.adamw import AdamWOptimiser
+            return build_grouped_optimizer(self, flat)
+        from hpctrain.optimiser.adamw import AdamWOptimizer
 
-        return AdamWOptimiser(flat, shard, **self.model_dump(exclude={"kind", "sharded", "group"}))
+        return AdamWOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded", "group"}))
 
 
 class CustomOptimiser(OptimiserTable):
@@ -276,9 +276,9 @@ class CustomOptimiser(OptimiserTable):
         Raises:
             ConfigError: a class cannot be imported or used, or a group matches no parameter.
         """
-        from hpctrain.optimiser.param_groups import build_grouped_optimiser
+        from hpctrain.optimiser.param_groups import build_grouped_optimizer
 
-        return build_grouped_optimiser(self, flat)
+        return build_grouped_optimizer(self, flat)
 
 
 OptimiserConfig = Annotated[

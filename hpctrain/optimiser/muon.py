@@ -34,8 +34,8 @@ from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.transport.communicator import Communicator
 
 
-class MuonOptimiser(Optimiser):
-    """Muon for one parameter group; the keyword arguments are keys of [[optimiser.group]].
+class MuonOptimizer(Optimiser):
+    """Muon for one parameter group; the keyword arguments are keys of [[optimizer.group]].
 
     Args:
         flat: The model.

@@ -1,4 +1,4 @@
-"""Parameter groups, [[optimiser.group]], with their own arguments or their own optimizer."""
+"""Parameter groups, [[optimizer.group]], with their own arguments or their own optimizer."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
 from hpctrain.optimiser.param_shard import ParameterShard
-from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimiser
+from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimizer
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
 
-def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
+def build_grouped_optimizer(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
     """Create the optimizer for a model whose parameters are divided into groups. Local.
 
     Each group that names a `kind` gets its own optimizer; the main one updates the rest.
@@ -41,16 +41,16 @@ def build_grouped_optimiser(config: AdamW | CustomOptimiser, flat: FlatModel) ->
         ungrouped = config.model_copy(update={"group": [], "clip_norm": clip_norm})
         shard = ParameterShard([flat.slices[i] for i in rest.values()], None)
         first = {"rest": ungrouped.build(flat, shard)}
-        return GroupedOptimiser(flat, first | others, config.clip_norm, config.half_life_batch)
+        return GroupedOptimizer(flat, first | others, config.clip_norm, config.half_life_batch)
     if rest:
         params = [flat.parameters[i] for i in rest.values()]
         groups.append({"params": params, "lr_scale": 1.0})
     if groups:
-        main = build_torch_optimiser("optimizer", config.kind, config.args, groups, flat, clip_norm)
+        main = build_torch_optimizer("optimizer", config.kind, config.args, groups, flat, clip_norm)
         if not others:
             return main
         others = {"rest": main} | others
-    return GroupedOptimiser(flat, others, config.clip_norm, None)
+    return GroupedOptimizer(flat, others, config.clip_norm, None)
 
 
 def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
@@ -68,7 +68,7 @@ def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     return matches
 
 
-class GroupedOptimiser(Optimiser):
+class GroupedOptimizer(Optimiser):
     """Steps several optimizers, each of which updates a subset of the parameters.
 
     Args:

@@ -1,6 +1,6 @@
 """The shard of the flat parameter vector that one optimizer updates on this rank.
 
-With `optimiser.sharded`, each rank has a different shard. If an [[optimiser.group]] has its own
+With `optimizer.sharded`, each rank has a different shard. If an [[optimizer.group]] has its own
 optimizer, the main optimizer's shard is the remaining parameters, the same on all ranks.
 
 Source: Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, stage 1. ZeRO splits the flat vector once;

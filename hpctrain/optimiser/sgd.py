@@ -9,8 +9,8 @@ from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
 
 
-class SgdOptimiser(Optimiser):
-    """Fused SGD on the flat parameter vector; the keyword arguments are keys of [optimiser]."""
+class SgdOptimizer(Optimiser):
+    """Fused SGD on the flat parameter vector; the keyword arguments are keys of [optimizer]."""
 
     def __init__(
         self,

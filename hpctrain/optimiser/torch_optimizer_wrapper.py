@@ -25,14 +25,14 @@ _AS_PAIRS = " as pairs"
 """Ends the key of a complex128 state tensor, which safetensors can only store as real pairs."""
 
 
-def build_torch_optimiser(
+def build_torch_optimizer(
     key: str,
     kind: str,
     args: Mapping[str, Any],
     groups: list[dict[str, Any]],
     flat: FlatModel,
     clip_norm: float | None = None,
-) -> TorchOptimiserWrapper:
+) -> TorchOptimizerWrapper:
     """Import and instantiate a torch optimizer class for some of a model's parameters. Local.
 
     Args:
@@ -61,10 +61,10 @@ def build_torch_optimiser(
             f'"{kind}" in [optimizer] computes the loss itself, several times a step; '
             "train with it in a custom training loop (hpctrain.attach)"
         )
-    return TorchOptimiserWrapper(flat, optimizer, clip_norm)
+    return TorchOptimizerWrapper(flat, optimizer, clip_norm)
 
 
-class TorchOptimiserWrapper(Optimiser):
+class TorchOptimizerWrapper(Optimiser):
     """Wraps a `torch.optim.Optimizer` in the `Optimiser` interface.
 
     Its state is not in flat vectors, so [[sync]] methods leave it unchanged.

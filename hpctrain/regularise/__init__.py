@@ -1,4 +1,4 @@
-"""Regularizers that act on the gradient or the parameters in each step: `[[regulariser]]`.
+"""Regularizers that act on the gradient or the parameters in each step: `[[regularizer]]`.
 
 One file per `kind`:
 
@@ -9,7 +9,7 @@ One file per `kind`:
 
 Shared by all:
 
-    config.py         the `[[regulariser]]` configuration sections
+    config.py         the `[[regularizer]]` configuration sections
     regularisers.py   the `Regulariser` base class; start here to add a regularizer
 """
 
@@ -47,7 +47,7 @@ def require_fit(regularisers: Sequence[RegulariserConfig], gives: str) -> None:
     Local, pure.
 
     Args:
-        regularisers: The [[regulariser]] sections.
+        regularisers: The [[regularizer]] sections.
         gives: The value of `exchange.gives`: "gradient" or "update".
 
     Raises:

@@ -46,7 +46,7 @@ class GradientNoise(Regulariser):
     """Regularizer that adds Gaussian noise to the all-reduced gradient. Local.
 
     Args:
-        config: The [[regulariser]] section.
+        config: The [[regularizer]] section.
         flat: The model.
         replica_seed: A seed that is identical on the ranks of a replica.
     """

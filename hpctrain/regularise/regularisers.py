@@ -55,37 +55,37 @@ class Regulariser:
         """Restore the regularizer's state from a checkpoint."""
 
 
-class RegulariserChain:
+class RegularizerChain:
     """Applies a run's regularizers in configuration order; the list may be empty. Local.
 
     Args:
-        regularisers: Pairs of (kind, regularizer); each kind at most once.
+        regularizers: Pairs of (kind, regularizer); each kind at most once.
     """
 
-    def __init__(self, regularisers: Sequence[tuple[str, Regulariser]]) -> None:
-        self._by_kind = dict(regularisers)
+    def __init__(self, regularizers: Sequence[tuple[str, Regulariser]]) -> None:
+        self._by_kind = dict(regularizers)
 
     def perturb_parameters(self, step: int, gradient: Callable[[], None]) -> None:
         """Let each regularizer perturb the parameters before the gradient is computed (SAM)."""
-        for regulariser in self._by_kind.values():
-            regulariser.perturb(step, gradient)
+        for regularizer in self._by_kind.values():
+            regularizer.perturb(step, gradient)
 
     def restore_parameters(self) -> None:
         """Undo the regularizers' parameter perturbations, in reverse order."""
-        for regulariser in reversed(self._by_kind.values()):
-            regulariser.restore()
+        for regularizer in reversed(self._by_kind.values()):
+            regularizer.restore()
 
-    def add_regulariser_gradients(self, step: int, samples: int) -> None:
+    def add_regularizer_gradients(self, step: int, samples: int) -> None:
         """Add each regularizer's term to the all-reduced flat gradient."""
-        for regulariser in self._by_kind.values():
-            regulariser.adjust_gradient(step, samples)
+        for regularizer in self._by_kind.values():
+            regularizer.adjust_gradient(step, samples)
 
     def collect_metrics(self) -> dict[str, float]:
         """Return all regularizers' metrics, with keys of the form KIND.NAME."""
         return {
             f"{kind}.{name}": value
-            for kind, regulariser in self._by_kind.items()
-            for name, value in regulariser.tally().items()
+            for kind, regularizer in self._by_kind.items()
+            for name, value in regularizer.tally().items()
         }
 
     def state(self) -> State:
@@ -98,5 +98,5 @@ class RegulariserChain:
         Raises:
             ConfigError: the checkpoint was written with other regularizers or another model.
         """
-        for kind, regulariser in self._by_kind.items():
-            regulariser.load_state(state.below(kind))
+        for kind, regularizer in self._by_kind.items():
+            regularizer.load_state(state.below(kind))

@@ -4,8 +4,8 @@
     average:  e = rho * z / sqrt(P),  z standard normal, identical on the ranks of a replica
     w <- w - lr * (gradient at w + e)
 
-"ascent" minimizes the worst loss in a neighbourhood and costs a second forward and backward pass.
-"average" minimizes the mean loss in a neighbourhood and costs only the random numbers. rho is the
+"ascent" minimizes the worst loss in a neighborhood and costs a second forward and backward pass.
+"average" minimizes the mean loss in a neighborhood and costs only the random numbers. rho is the
 norm of e (its root mean square for "average"). The logged loss is the loss at w + e.
 
 Source: Foret et al. 2021, arXiv 2010.01412, algorithm 1 with m = batch_local (ascent; each rank has
@@ -32,7 +32,7 @@ class SharpnessAwarePerturbation(Regulariser):
     """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
 
     Args:
-        config: The [[regulariser]] section.
+        config: The [[regularizer]] section.
         flat: The model.
         replica_seed: A seed that is identical on the ranks of a replica.
     """

@@ -47,7 +47,7 @@ class SpectralPenalty(Regulariser):
     """Regularizer that pulls each weight matrix's largest singular value towards one. Local.
 
     Args:
-        config: The [[regulariser]] section.
+        config: The [[regularizer]] section.
         flat: The model; its module types identify the scales of norm layers.
     """
 

@@ -41,7 +41,7 @@ class WassersteinPenalty(Regulariser):
     """Regularizer that penalizes each parameter's drift from its initial distribution. Local.
 
     Args:
-        config: The [[regulariser]] section.
+        config: The [[regularizer]] section.
         flat: The model at its initial parameters.
     """
 
@@ -93,6 +93,6 @@ class WassersteinPenalty(Regulariser):
 
 def fast_argsort(values_D: Tensor) -> Tensor:
     """Return the (D,) int64 indices that sort the values in ascending order. Local, pure."""
-    if values_D.device.type == "cpu":  # NumPy's sort is vectorised, five times as fast as torch's.
+    if values_D.device.type == "cpu":  # NumPy's sort is vectorized, five times as fast as torch's.
         return torch.from_numpy(np.argsort(values_D.numpy()))
     return values_D.argsort(stable=True)

@@ -1,7 +1,7 @@
 """Local SGD: replicas train independently and their parameters are averaged periodically.
 
-    every `every` steps:  mean = sum of w_i x_i;  centre = outer(x_start, mean)
-                          x_i <- x_i + pull * (centre - x_i)
+    every `every` steps:  mean = sum of w_i x_i;  center = outer(x_start, mean)
+                          x_i <- x_i + pull * (center - x_i)
 
     w_i = 1 / M (weights = "equal") or in proportion to 1 / |g_i| ("inverse_gradient_norm")
 

@@ -1,13 +1,13 @@
 """DOWNPOUR: replicas asynchronously push parameter updates to a sharded parameter server.
 
-    every `every` local steps a replica pushes x_i - base to the centre, c <- c + (x_i - base),
-    and requests the centre; when it arrives, some steps later:
+    every `every` local steps a replica pushes x_i - base to the center, c <- c + (x_i - base),
+    and requests the center; when it arrives, some steps later:
         x_i <- c + (x_i - base);   base <- c            (base: x_i at the push, or c since)
 
-With every = 1 this is asynchronous SGD. The centre is sharded over the replicas, no replica waits,
+With every = 1 this is asynchronous SGD. The center is sharded over the replicas, no replica waits,
 and a push is as stale as the replica's last fetch. The replicas' updates are summed, so the
 learning rate must be small or divided by their number. Buffers and momentum in the payload are not
-summed: a push moves the centre's values 1 / M of the way to the replica's, and a fetch overwrites
+summed: a push moves the center's values 1 / M of the way to the replica's, and a fetch overwrites
 the replica's. Per exchange a replica sends and receives the vector once each.
 
 Source: Dean et al. 2012, "Large Scale Distributed Deep Networks", NeurIPS 25, algorithm 1.
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class DownpourRule(ParameterServerRule):
     """DOWNPOUR SGD: each replica asynchronously pushes its updates to a parameter server.
 
-    It then fetches the server's parameters (the centre variable) and continues training from them.
+    It then fetches the server's parameters (the center variable) and continues training from them.
     """
 
     def __init__(self, config: Downpour, context: RuleContext) -> None:

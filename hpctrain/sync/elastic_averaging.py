@@ -1,15 +1,15 @@
-"""Elastic averaging SGD (EASGD): replicas and a centre variable are pulled towards each other.
+"""Elastic averaging SGD (EASGD): replicas and a center variable are pulled towards each other.
 
     every `every` steps, at the parameters x_i where the gradient was computed:
         x_i <- x_i - (beta / M) * (x_i - c)
         c   <- c + beta * (mean of x_i - c)          (x_i before the line above)
 
-Without gradients the sum of all x_i and c is conserved. The centre starts at the replicas' initial
+Without gradients the sum of all x_i and c is conserved. The center starts at the replicas' initial
 parameters and is evaluated in addition to their average. On top of SGD with Nesterov momentum this
 is EAMSGD. Each round costs one all-reduce; the rule keeps one extra vector.
 
 Source: Zhang, Choromanska, LeCun 2015, "Deep learning with Elastic Averaging SGD", arXiv 1412.6651,
-equations 5 and 6 with alpha = beta / M. Differences: every rank keeps the centre instead of a
+equations 5 and 6 with alpha = beta / M. Differences: every rank keeps the center instead of a
 server, and a single replica is left unchanged.
 """
 
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 
 
 class ElasticAveragingRule(PeriodicRule):
-    """Synchronous elastic averaging SGD (EASGD), with a copy of the centre variable on each rank.
+    """Synchronous elastic averaging SGD (EASGD), with a copy of the center variable on each rank.
 
     Attributes:
-        centre_N: (N,) the centre variable, identical on all replicas.
+        center_N: (N,) the center variable, identical on all replicas.
     """
 
     phase: Phase = "before_update"
@@ -51,9 +51,9 @@ class ElasticAveragingRule(PeriodicRule):
         self.centre_N = context.payload.pack().clone()
 
     def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
-        """Run one EASGD step: move this replica and the centre variable towards each other.
+        """Run one EASGD step: move this replica and the center variable towards each other.
 
-        The centre variable is the consensus copy of the parameters that all replicas share. Logs
+        The center variable is the consensus copy of the parameters that all replicas share. Logs
         the distance to it, sqrt(mean of |x_i - c|^2). Collective over the group.
         """
         if self.members.size == 1:
@@ -71,23 +71,23 @@ class ElasticAveragingRule(PeriodicRule):
         self.centre_N[where] = vector_N[where]
 
     def state(self) -> State:
-        """Return EASGD's centre variable and the time of the last sync, to checkpoint. Local."""
+        """Return EASGD's center variable and the time of the last sync, to checkpoint. Local."""
         return State({"centre": Placed(self.centre_N)}, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
-        """Restore EASGD's centre variable and the last sync time from a checkpoint. Local."""
+        """Restore EASGD's center variable and the last sync time from a checkpoint. Local."""
         self.centre_N.copy_(state.tensors["centre"].tensor)
         self._trigger.load_checkpoint_counters(state.counters)
 
 
 class AsyncElasticAveragingRule(ParameterServerRule):
-    """Asynchronous elastic averaging SGD, with the centre variable sharded over the replicas.
+    """Asynchronous elastic averaging SGD, with the center variable sharded over the replicas.
 
-        every `every` local steps a replica requests the centre; when it arrives, steps later:
+        every `every` local steps a replica requests the center; when it arrives, steps later:
             e = alpha * (x_i - c);   x_i <- x_i - e;   c <- c + e        (alpha = beta / M)
 
     No replica waits. c is assembled from shards that their owners may have updated in the meantime.
-    The centre gains what a replica loses, so the sum of all x_i and c is conserved. Per exchange a
+    The center gains what a replica loses, so the sum of all x_i and c is conserved. Per exchange a
     replica sends and receives the vector once each.
 
     Source: Zhang et al. 2015, arXiv 1412.6651, algorithm 1. Differences: the replica keeps training
@@ -108,8 +108,8 @@ class AsyncElasticAveragingRule(ParameterServerRule):
 
         The server is sent the opposite update, which moves its parameters towards this replica's.
         """
-        n_params, centre_N = self._payload.n_params, self.centre.fetched_N
+        n_params, center_N = self._payload.n_params, self.centre.fetched_N
         update_N = vector_N.clone()
-        update_N[:n_params].sub_(centre_N[:n_params]).mul_(self._alpha)
-        vector_N.lerp_(centre_N, self._alpha)
+        update_N[:n_params].sub_(center_N[:n_params]).mul_(self._alpha)
+        vector_N.lerp_(center_N, self._alpha)
         self.centre.push_update(update_N)

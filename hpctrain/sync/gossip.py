@@ -1,4 +1,4 @@
-"""Decentralized SGD: each replica averages with its neighbours, without a global all-reduce.
+"""Decentralized SGD: each replica averages with its neighbors, without a global all-reduce.
 
     every `every` steps:  x_i <- sum over j of W[i, j] x_j
     order = "before": on the parameters where the gradient was computed, so that a step is
@@ -6,7 +6,7 @@
     order = "after":  on the parameters after the optimizer step             (adapt then combine)
 
 W is doubly stochastic, so the mean of all replicas moves as under exact averaging. In each round a
-replica sends its vector to every neighbour and buffers one vector per neighbour. `gossip_mixing.py`
+replica sends its vector to every neighbor and buffers one vector per neighbor. `gossip_mixing.py`
 defines the graphs.
 
 Source: Lian et al. 2017, arXiv 1705.09056, algorithm 1; Zhu et al. 2023, arXiv 2306.02913, equation
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class GossipRule(PeriodicRule):
-    """Gossip averaging: sets each replica to a weighted mean of itself and its neighbours."""
+    """Gossip averaging: sets each replica to a weighted mean of itself and its neighbors."""
 
     def __init__(self, config: Gossip, context: RuleContext) -> None:
         self.phase: Phase = "before_update" if config.order == "before" else "after_update"
@@ -46,7 +46,7 @@ class GossipRule(PeriodicRule):
         self._n_rounds = 0
 
     def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
-        """Run one gossip step: average this replica's parameters with its graph neighbours'.
+        """Run one gossip step: average this replica's parameters with its graph neighbors'.
 
         The weighted average replaces `vector_N` in place. Collective over the group.
         """

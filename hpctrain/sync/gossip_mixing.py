@@ -2,13 +2,13 @@
 
     W[i, j] = weight of replica j in the new value of replica i; no weight is negative
 
-    ring         1/3 each for the replica and its two neighbours
+    ring         1/3 each for the replica and its two neighbors
     grid         a torus of rows x columns, as square as M allows; Metropolis weights
     exponential  equal weights for the replica and those at offsets 1, 2, 4, ...
     one_peer     in round t, 1/2 each for the replica and the one at offset 2^(t mod ceil(log2 M))
     full         1/M for every replica: exact averaging
 
-Metropolis: W[i, j] = 1 / (1 + max(degree i, degree j)) for neighbours, and the remainder on the
+Metropolis: W[i, j] = 1 / (1 + max(degree i, degree j)) for neighbors, and the remainder on the
 diagonal. If M is a power of two, log2(M) rounds of one_peer give the exact average.
 
 Source: Xiao, Boyd, Kim 2007 (Metropolis weights); Ying et al. 2021, arXiv 2110.13363 (one-peer

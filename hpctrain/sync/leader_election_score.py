@@ -4,7 +4,7 @@
     probe:      the mean loss on a fixed batch, shared by all replicas, that none trains on
 
 The paper uses the training loss, which is fair if every worker samples from the full dataset. With
-fixed shards it favours the worker with the easiest samples, which then leads nearly always. The
+fixed shards it favors the worker with the easiest samples, which then leads nearly always. The
 probe loss has no such bias. It costs one forward pass over `probe_samples` per election, split
 among the ranks of a replica.
 

@@ -1,12 +1,12 @@
 """A sharded parameter server for asynchronous EASGD and DOWNPOUR, hosted on the replicas.
 
-Each replica owns one shard of the centre variable and serves requests for it. A message is a fetch
+Each replica owns one shard of the center variable and serves requests for it. A message is a fetch
 request (empty), the current value of a shard, or an update to a shard. A replica requests all
-shards at once and keeps training. When all have arrived it has a copy of the centre in which each
+shards at once and keeps training. When all have arrived it has a copy of the center in which each
 shard may be a few versions old. No replica ever waits for another.
 
-Parameter updates are added to the centre. For buffers and momentum a stale difference could produce
-invalid values, such as a negative variance, so replicas send the values themselves and the centre
+Parameter updates are added to the center. For buffers and momentum a stale difference could produce
+invalid values, such as a negative variance, so replicas send the values themselves and the center
 interpolates towards them.
 """
 
@@ -29,20 +29,20 @@ _MSG_REQUEST, _MSG_SHARD, _MSG_UPDATE = 0, 1, 2
 class ShardedParameterServer:
     """An asynchronous parameter server whose parameters are sharded over the model replicas.
 
-    Each replica holds one shard of the server's parameters (the centre variable), and its last
+    Each replica holds one shard of the server's parameters (the center variable), and its last
     fetched copy of all shards.
 
     Construction is collective over the group.
 
     Args:
-        members: The replicas that share the centre variable.
-        start_N: (N,) initial value of the centre, identical on all replicas.
+        members: The replicas that share the center variable.
+        start_N: (N,) initial value of the center, identical on all replicas.
         n_params: Number of leading elements that are parameters; buffers and momentum follow.
         share: Interpolation weight with which buffers and momentum move to a replica's values.
 
     Attributes:
         piece_K: (K,) the shard that this replica owns, updated in place.
-        arrived_N: (N,) the most recently fetched copy of the centre.
+        arrived_N: (N,) the most recently fetched copy of the center.
         version: Number of updates applied to this replica's shard.
     """
 
@@ -116,18 +116,18 @@ class ShardedParameterServer:
 
         Call it after `drain_messages`. Collective over the group.
         """
-        centre_N = torch.zeros_like(self.fetched_N)
-        centre_N[self._local_slice] = self.shard_K
-        self._members.sum(centre_N.numpy())
-        return centre_N
+        center_N = torch.zeros_like(self.fetched_N)
+        center_N[self._local_slice] = self.shard_K
+        self._members.sum(center_N.numpy())
+        return center_N
 
-    def load_server_params(self, centre_N: Tensor) -> None:
+    def load_server_params(self, center_N: Tensor) -> None:
         """Set the server's parameters from a full (N,) vector, as on a resume. Local.
 
         Both this replica's shard and its fetched copy of all shards are overwritten.
         """
-        self.shard_K.copy_(centre_N[self._local_slice])
-        self.fetched_N.copy_(centre_N)
+        self.shard_K.copy_(center_N[self._local_slice])
+        self.fetched_N.copy_(center_N)
 
     def _handle_messages(self, messages: list[tuple[int, np.ndarray]]) -> bool:
         """Process received parameter server messages: shard requests, replies and updates.
@@ -172,11 +172,11 @@ class ShardedParameterServer:
 class ParameterServerRule(AsyncSyncRule, ABC):
     """Base class of asynchronous SGD methods that use a parameter server (DOWNPOUR, EASGD).
 
-    Each replica keeps training while it fetches the server's parameters, the centre variable.
+    Each replica keeps training while it fetches the server's parameters, the center variable.
 
     Args:
         period: Maps the epoch to this replica's number of steps between two fetches.
-        share: Interpolation weight with which the centre's buffers and momentum are updated.
+        share: Interpolation weight with which the center's buffers and momentum are updated.
         context: The replica group and the payload.
     """
 

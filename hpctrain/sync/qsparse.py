@@ -1,14 +1,14 @@
 """Qsparse-local-SGD and SparseLoCo: local SGD that exchanges only the top-k of parameter changes.
 
-    every `every` steps:  m_i <- residual_decay * m_i + (centre - x_i)
+    every `every` steps:  m_i <- residual_decay * m_i + (center - x_i)
                           sent_i = the largest elements of m_i (of each `chunk`), rounded to the
                                    wire format;  m_i <- m_i - sent_i
                           sent_i <- sent_i * min(1, median_j |sent_j| / |sent_i|)  (clip_to_median)
-                          centre <- centre - outer_lr * (sum of sent_i) / n;  x_i <- centre
+                          center <- center - outer_lr * (sum of sent_i) / n;  x_i <- center
 
 n is the number of replicas, or with mean_over = "senders", for each element, the number of replicas
 that sent it. The error-feedback residual m_i holds the change that a replica has not sent yet. With
-the default keys, the centre minus the mean of all m_i is what plain averaging would give, and with
+the default keys, the center minus the mean of all m_i is what plain averaging would give, and with
 density = 1 in float32 this is local SGD. Each round costs one all-gather of density * P elements
 per rank (4 bytes each in float16). The rule keeps three extra vectors. A single replica is left
 unchanged. Buffers and momentum in the payload are averaged without compression.
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     """Return the outer learning rate that gives a lasting parameter change the right total gain.
 
-    Three factors multiply such a change on its way to the centre: the outer learning rate, the
+    Three factors multiply such a change on its way to the center: the outer learning rate, the
     amplification A, and the fraction g that is sent before the residual's decay has removed it:
 
         g = 1 / (1 + (1 - decay) * (1 / density - 1) / 6)
@@ -82,7 +82,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         super().__init__(config, context)
         params_P = context.payload.pack()[: context.payload.n_params]
         check_param_dtype(config, params_P)
-        self._centre_P = params_P.clone()
+        self._center_P = params_P.clone()
         self._residual_P = torch.zeros_like(params_P)
         self._part = slice(*context.members.part.indices(context.payload.n_params)[:2])
         n = max(self._part.stop - self._part.start, 0)
@@ -97,11 +97,11 @@ class QsparseLocalSgdRule(PeriodicRule):
     def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.
 
-        The mean of these sparse changes is applied to the shared parameters (the centre), which
+        The mean of these sparse changes is applied to the shared parameters (the center), which
         every replica then adopts. Logs the norm of the error-feedback residual, sqrt(mean of
         |m_i|^2). Collective over the group.
         """
-        members, n_params = self.members, len(self._centre_P)
+        members, n_params = self.members, len(self._center_P)
         if members.size == 1:
             self.held(at, {})
             return
@@ -116,8 +116,8 @@ class QsparseLocalSgdRule(PeriodicRule):
         if self._config.clip_to_median:
             self._clip_to_median_norm(messages)
         outer_lr = self._apply_messages(messages)
-        members.spread(self._centre_P.numpy())
-        vector_N[:n_params] = self._centre_P
+        members.spread(self._center_P.numpy())
+        vector_N[:n_params] = self._center_P
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
         self._residual_gathered = members.inside.size == 1
@@ -126,12 +126,12 @@ class QsparseLocalSgdRule(PeriodicRule):
         self.held(at, metrics if outer_lr == 1.0 else metrics | {"outer_lr": outer_lr})
 
     def restart_round_from(self, params_P: Tensor) -> None:
-        """Take the (P,) parameters that an outer rule has set as the new centre. Local."""
-        self._centre_P.copy_(params_P)
+        """Take the (P,) parameters that an outer rule has set as the new center. Local."""
+        self._center_P.copy_(params_P)
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Take `vector_N[where]` as the center, and zero its residual. Local."""
-        self._centre_P[where] = vector_N[: len(self._centre_P)][where]
+        self._center_P[where] = vector_N[: len(self._center_P)][where]
         self._residual_P[where] = 0.0
 
     def finish_pending(self) -> None:
@@ -145,7 +145,7 @@ class QsparseLocalSgdRule(PeriodicRule):
 
         Call it after `finish_pending`. Local.
         """
-        tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._residual_P)}
+        tensors = {"centre": Placed(self._center_P), "memory": Placed(self._residual_P)}
         return State(tensors, self._trigger.checkpoint_counters() | {"meetings": self._n_rounds})
 
     def load_state(self, state: State) -> None:
@@ -153,7 +153,7 @@ class QsparseLocalSgdRule(PeriodicRule):
 
         If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
         """
-        self._centre_P.copy_(state.tensors["centre"].tensor)
+        self._center_P.copy_(state.tensors["centre"].tensor)
         self._residual_P.copy_(state.tensors["memory"].tensor)
         self._trigger.load_checkpoint_counters(state.counters)
         self._n_rounds = int(state.counters["meetings"] or 0)
@@ -168,8 +168,8 @@ class QsparseLocalSgdRule(PeriodicRule):
             squared norm of that part of the residual.
         """
         config, part, coding = self._config, self._part, self._coding
-        residual_K, centre_K = self._residual_P[part].numpy(), self._centre_P[part].numpy()
-        change = residual_K, config.residual_decay, centre_K, vector_N[part].numpy()
+        residual_K, center_K = self._residual_P[part].numpy(), self._center_P[part].numpy()
+        change = residual_K, config.residual_decay, center_K, vector_N[part].numpy()
         if config.chunk is None:
             add_change(*change)
             picked = self._topk.select_topk(residual_K, self._k)
@@ -207,18 +207,18 @@ class QsparseLocalSgdRule(PeriodicRule):
                 message.values_K[:] *= np.float32(math.sqrt(median / square))
 
     def _apply_messages(self, messages: list[SparseEntries]) -> float:
-        """Subtract the mean of the messages, times the outer learning rate, from the centre.
+        """Subtract the mean of the messages, times the outer learning rate, from the center.
 
-        Only this rank's part of the centre changes. Collective over the replica.
+        Only this rank's part of the center changes. Collective over the replica.
 
         Returns:
             The outer learning rate of this round.
         """
-        config, centre_K = self._config, self._centre_P[self._part].numpy()
+        config, center_K = self._config, self._center_P[self._part].numpy()
         senders, amplification = None, 1.0
         if config.mean_over == "senders":
             indices = [message.indices_K for message in messages]
-            senders, n_distinct = count_senders(indices, len(centre_K), self._topk.kernel)
+            senders, n_distinct = count_senders(indices, len(center_K), self._topk.kernel)
             counts = np.array([n_distinct, sum(map(len, indices))], np.float64)
             self._sum_over_replica(counts)
             if counts[1]:
@@ -226,7 +226,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         lr = config.outer_lr or auto_outer_lr(amplification, config.density, config.residual_decay)
         for replica, message in enumerate(messages):
             count = np.float32(self.members.size) if senders is None else senders[replica]
-            np.subtract.at(centre_K, message.indices_K, message.values_K / count * np.float32(lr))
+            np.subtract.at(center_K, message.indices_K, message.values_K / count * np.float32(lr))
         return lr
 
     def _sum_over_replica(self, numbers: np.ndarray) -> None:

@@ -1,8 +1,8 @@
 """Checks that several synchronization rules can be nested, innermost first.
 
-An inner rule with a centre (`qsparse`, or `average` with an outer optimizer) sends the parameter
+An inner rule with a center (`qsparse`, or `average` with an outer optimizer) sends the parameter
 change since its last round. It would mistake the changes of an outer rule for training progress,
-so its centre is reset after each outer round. That is only correct if the outer rule leaves all
+so its center is reset after each outer round. That is only correct if the outer rule leaves all
 replicas of an inner group with identical parameters.
 """
 
@@ -15,7 +15,7 @@ from hpctrain.sync.config import Average, FedAware, Leader, Qsparse, RuleTable
 
 
 def check_rule_order(rules: Sequence[RuleTable]) -> None:
-    """Check that each inner rule with a centre is followed only by suitable outer rules. Local.
+    """Check that each inner rule with a center is followed only by suitable outer rules. Local.
 
     Raises:
         ValueError: the rules cannot be nested in this order; the message says what is allowed.
@@ -39,7 +39,7 @@ def check_rule_order(rules: Sequence[RuleTable]) -> None:
 
 
 def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[int]]) -> None:
-    """Check that no outer rule splits a group of an inner rule that has a centre. Local.
+    """Check that no outer rule splits a group of an inner rule that has a center. Local.
 
     Args:
         rules: The rules, innermost first.

@@ -20,7 +20,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.optimiser.base import NoOpOptimiser, Optimiser
+from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
@@ -32,7 +32,7 @@ from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.rule_order import check_groups_nested
 from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_gradient_reducer, register_horovod_process_sets
+from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def make_rank_group_resolver(run: Run, comm: Communicator) -> ScopeResolver:
 
 def build_exchange_and_optimizer(
     run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver
-) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimiser]:
+) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimizer]:
     """Build the optimizer and the object that reduces gradients across ranks.
 
     The ranks are first divided into replicas, which are groups that reduce their gradients together
@@ -67,15 +67,15 @@ def build_exchange_and_optimizer(
     device = flat.params_P.device
     replicas = ReplicaLayout.from_replica_indices(comm, scopes(run.exchange.scope))
     reducers = partial(
-        make_gradient_reducer,
+        make_dense_reducer,
         comm=replicas.replica_comm,
         device=device,
         stall_check_s=run.watchdog.warn_s,
         abort_s=run.watchdog.abort_s or None,
     )
-    for regulariser in run.regulariser:
-        if regulariser.draws_on_device:
-            check_same_gpu_model(replicas.replica_comm, device, regulariser.kind)
+    for regularizer in run.regulariser:
+        if regularizer.draws_on_device:
+            check_same_gpu_model(replicas.replica_comm, device, regularizer.kind)
     context = ExchangeContext(
         flat, replicas.replica_comm, reducers, run.optimiser, moved=bool(run.regulariser)
     )
@@ -84,7 +84,7 @@ def build_exchange_and_optimizer(
             register_horovod_process_sets(comm, groups, run.watchdog.warn_s)
         exchange = run.exchange.build(context)
     optimizer = (
-        NoOpOptimiser() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
+        NoOpOptimizer() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
     )
     optimizer.distribute_work(replicas.replica_comm)
     return replicas.with_compression_group_counts(comm, exchange.state()), exchange, optimizer
@@ -96,7 +96,7 @@ def build_sync_rules(
     replicas: ReplicaLayout,
     comm: Communicator,
     flat: FlatModel,
-    optimizer: Optimiser | NoOpOptimiser,
+    optimizer: Optimiser | NoOpOptimizer,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
     shard_source: ShardedParameterCopy | None = None,

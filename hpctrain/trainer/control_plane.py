@@ -135,7 +135,7 @@ class StopRequestAllreducer:
             self._interval_steps = min(max(int(steps), 1), REDUCE_EVERY_STEPS)
 
 
-class StepStatsAllreducer:
+class ControlPlane:
     """All-reduces each training step's loss, inf/NaN flag, stop request and checkpoint progress.
 
     This lets all ranks log the same values and take the same decisions. The constructor is

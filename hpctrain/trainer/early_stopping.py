@@ -71,9 +71,8 @@ class EarlyStopping:
         if not self._name:
             return False
         self.check_metric_exists(results)
-        if (
-            step == self._last_eval_step
-        ):  # repeated after a resume: the model may not be on disk yet
+        # An evaluation is repeated after a resume, when the model may not be on disk yet.
+        if step == self._last_eval_step:
             return step == self.step
         value, self._last_eval_step, self.metric = (
             results[self._name],

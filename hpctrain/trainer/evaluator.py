@@ -41,9 +41,8 @@ class Evaluator:
         It returns True only once per interval. Local, and identical on all ranks.
         """
         clock = self._ctx.clock
-        due = self._by_epochs.should_fire(clock.epoch) | self._by_steps.should_fire(
-            clock.step
-        )  # advances both
+        # Unlike `or`, the operator `|` advances both triggers.
+        due = self._by_epochs.should_fire(clock.epoch) | self._by_steps.should_fire(clock.step)
         if due and self._ctx.budget:
             self._ctx.budget.exclude_evaluation_time(clock.samples)
         return due

@@ -25,7 +25,7 @@ def run_validation_sanity_check(
     The model's buffers and the RNG state stay unchanged. Local.
 
     Raises:
-        ConfigError: Batch normalisation would get a single sample, or [evaluate] names a metric
+        ConfigError: Batch normalization would get a single sample, or [evaluate] names a metric
             that does not exist.
     """
     _check_batchnorm_batch_size(ctx)
@@ -51,7 +51,7 @@ def run_validation_sanity_check(
 
 
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
-    """Raise ConfigError if batch normalisation would get a batch of a single sample. Local."""
+    """Raise ConfigError if batch normalization would get a batch of a single sample. Local."""
     batch = ctx.config.batch
     if ctx.loader.avoids_batches_of_one and batch.micro_batch == 1:
         raise ConfigError(

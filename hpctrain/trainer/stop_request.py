@@ -184,7 +184,7 @@ class StopRequestWatcher:
         self._queried_end_s = math.inf
         """The end time for which SLURM was last queried."""
         self._stop_file = stop_file
-        self._signalled = _early_signal
+        self._signaled = _early_signal
         self._reason = NONE
         self._stop_file_seen = False
         self._poll_s = 0.0
@@ -233,7 +233,7 @@ class StopRequestWatcher:
                 self._reason = max(self._reason, DEADLINE)
         if self._stop_file_seen:
             self._reason = max(self._reason, STOP_FILE)
-        return max(self._reason, self._signalled)
+        return max(self._reason, self._signaled)
 
     def must_checkpoint_now(self, save_s: float) -> bool:
         """Return True if the job's time limit is so near that a checkpoint must start now.
@@ -268,9 +268,9 @@ class StopRequestWatcher:
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
         global _early_signal
         code = _SIGNALS[signal.Signals(number)]
-        if code == INT and self._signalled == INT:
+        if code == INT and self._signaled == INT:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
-        self._signalled = max(self._signalled, code)
+        self._signaled = max(self._signaled, code)
         if code != INT:  # later runs of the same script must stop too
             _early_signal = code

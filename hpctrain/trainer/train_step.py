@@ -119,7 +119,7 @@ class StepRunner(ABC):
         the update by itself if the gradient's squared norm `norm_sq` is not finite.
         """
         ctx = self._ctx
-        ctx.regularizers.add_regulariser_gradients(ctx.clock.local_step, batch.batch_replica)
+        ctx.regularizers.add_regularizer_gradients(ctx.clock.local_step, batch.batch_replica)
         norm = ctx.optimizer.step(lr, batch.batch_replica, norm_sq, unused)
         ctx.clipping.record_gradient_clipping(norm, ctx.config.optimiser.clip_norm)
         ctx.exchange.spread()  # all-gathers the parameters of a sharded optimizer
@@ -292,9 +292,8 @@ class NonBlockingGpuStepRunner(StepRunner):
     def run_step(self, batch: RankBatch, lr: float, started_s: float) -> ReducedStepStats:
         step = self._enqueue_step_on_gpu(batch, lr, started_s)
         if self.defers_readback:
-            control = (
-                self.log_pending_step()
-            )  # of the previous step, which the GPU has finished meanwhile
+            # Log the previous step, which the GPU has finished meanwhile.
+            control = self.log_pending_step()
             self._pending = step
         else:
             control = self._read_loss_and_log_step(step)

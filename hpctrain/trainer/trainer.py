@@ -51,9 +51,8 @@ class Trainer:
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         while not ctx.clock.done:
-            if (
-                evaluator.is_validation_due() or early_stopping.should_stop
-            ):  # possibly before a resume
+            # Early stopping may have been decided before a resume.
+            if evaluator.is_validation_due() or early_stopping.should_stop:
                 self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
                 evaluator.run_validation()
                 if early_stopping.should_stop:
@@ -79,9 +78,8 @@ class Trainer:
                 ctx.run_manager.advance_async_checkpoint(ctx.clock, control.maxima.saves)
             if ctx.run_manager.checkpointer.should_save(ctx.clock.step):
                 self._start_checkpoint()
-        self._save_final_checkpoint(
-            stopped=False
-        )  # before the evaluation, whose user code may fail
+        # Save before the evaluation, whose user code may fail.
+        self._save_final_checkpoint(stopped=False)
         evaluator.run_validation()
         return None
 

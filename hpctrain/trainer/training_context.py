@@ -33,7 +33,7 @@ from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
-from hpctrain.regularise.regularisers import RegulariserChain
+from hpctrain.regularise.regularisers import RegularizerChain
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
@@ -47,7 +47,7 @@ from hpctrain.trainer.build_exchange_and_sync import (
     make_rank_group_resolver,
     split_off_comparison_samples,
 )
-from hpctrain.trainer.control_plane import StepStatsAllreducer
+from hpctrain.trainer.control_plane import ControlPlane
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.trainer.run_manager import RunManager
@@ -128,18 +128,16 @@ class TrainingContext:
         self.loader = PrefetchingLoader(
             train, sampler, micro_batch, prefetch, self.device, data.processes
         )
-        self.control_plane = StepStatsAllreducer(
-            comm, self.replicas, asynchronous=config.is_asynchronous
-        )
+        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
         seed = config.seed + self.replicas.replica_index
-        self.regularizers = RegulariserChain(
+        self.regularizers = RegularizerChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
         )
         self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm)
         self.eval_needs_two_samples = self._batchnorm_rejects_single_sample(
             data.test, training=False
         )
-        """True if batch normalisation forbids validation batches of a single sample."""
+        """True if batch normalization forbids validation batches of a single sample."""
         data_config = config.data.model_copy(update=data.found)
         self.resolved_config = config.model_copy(update={"data": data_config})
         """The configuration, completed with the values that were inferred from the data."""
@@ -267,7 +265,7 @@ class TrainingContext:
         return [layer for layer in layers if isinstance(layer, torch_compat.BatchNormBase)]
 
     def _batchnorm_rejects_single_sample(self, samples: Samples, *, training: bool) -> bool:
-        """Return True if batch normalisation fails on a batch of one sample. Local.
+        """Return True if batch normalization fails on a batch of one sample. Local.
 
         It fails behind a dense layer or after global pooling, but not on an image with several
         pixels. So the first sample is tried, which gives the same answer on all ranks. In

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _NO_TIMEOUT_S = 1e8
 
 
-def make_gradient_reducer(
+def make_dense_reducer(
     backend: Literal["auto", "horovod", "mpi", "nccl"],
     wire_dtype: Literal["native", "float32", "float16", "bfloat16"],
     names: Sequence[str],
@@ -88,7 +88,7 @@ def make_gradient_reducer(
 def register_horovod_process_sets(
     comm: Communicator, labels: Sequence[Hashable], stall_check_s: float
 ) -> None:
-    """Register a Horovod process set for each group of equally labelled ranks.
+    """Register a Horovod process set for each group of equally labeled ranks.
 
     Each group can then create its own Horovod reducers. Collective over all ranks.
 

@@ -20,7 +20,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import OptimiserConfig, Sgd
 from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_gradient_reducer
+from hpctrain.transport.dense_reducer import make_dense_reducer
 
 Shapes = Sequence[tuple[int, ...]]
 SHAPES: Shapes = ((9, 40), (6,), (7, 11), (1, 5), (5, 13, 2), (3,))
@@ -72,7 +72,7 @@ class ExchangeRig:
         self.comm, self.row = comm, row
         self.flat = FlatModel(ShapedParameters(shapes).to(dtype), row.config.comes_last)
         reducers = partial(
-            make_gradient_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
+            make_dense_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
         )
         self.exchange = row.config.build(ExchangeContext(self.flat, comm, reducers, row.optimiser))
         self.n = self.flat.n_params

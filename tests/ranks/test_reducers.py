@@ -15,7 +15,7 @@ from contract import reducers
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_gradient_reducer
+from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.horovod_reducer import HorovodReducer, get_horovod_build_info
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.nccl_reducer import (
@@ -214,10 +214,10 @@ def test_auto_selects_horovod_if_installed_and_mpi_otherwise(
 
     def names() -> list[str]:
         created = [
-            make_gradient_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0),
-            make_gradient_reducer("auto", "bfloat16", ["a"], comm, torch.device("cpu"), 60.0),
+            make_dense_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0),
+            make_dense_reducer("auto", "bfloat16", ["a"], comm, torch.device("cpu"), 60.0),
             # Horovod knows the ranks in the launcher's order only.
-            make_gradient_reducer("auto", "native", ["a"], part, torch.device("cpu"), 60.0),
+            make_dense_reducer("auto", "native", ["a"], part, torch.device("cpu"), 60.0),
         ]
         for reducer in created:
             assert reducer is not None

@@ -22,7 +22,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
-from hpctrain.optimiser.sgd import SgdOptimiser
+from hpctrain.optimiser.sgd import SgdOptimizer
 from hpctrain.sync import Average, DiLoCo
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
@@ -464,13 +464,13 @@ def test_a_gradient_that_is_not_finite_updates_nothing(device, tmp_path, monkeyp
         "train": TREE["train"] | {"device": device},
     }
     observed = []
-    stepped = SgdOptimiser.step
+    stepped = SgdOptimizer.step
 
     def step(optimiser, *args):
         stepped(optimiser, *args)
         observed.append(bool(torch.isfinite(optimiser._flat.params_P).all()))
 
-    monkeypatch.setattr(SgdOptimiser, "step", step)
+    monkeypatch.setattr(SgdOptimizer, "step", step)
     refused = pytest.raises(RankError, match="a gradient of step 3 is inf or NaN")
     with place(device, monkeypatch), refused:
         train(tree, tmp_path / "run")

@@ -1,4 +1,4 @@
-"""Draws line charts with matplotlib as inline SVG whose colours come from the page's CSS."""
+"""Draws line charts with matplotlib as inline SVG whose colors come from the page's CSS."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
 MAX_POINTS = 240
 """Maximum number of points per line, which exceeds a small chart's resolution."""
-COLOURS = 8
-"""Number of line colours; the page defines them as --line-0 and so on."""
+COLORS = 8
+"""Number of line colors; the page defines them as --line-0 and so on."""
 _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
 """Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
 _SMOOTHING_PARTS = 15
 """The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
 _INK, _RULE = "#010101", "#020202"
-_LINES = [f"#0303{number:02x}" for number in range(COLOURS)]
-_CSS_COLOURS = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
-    colour: f"var(--line-{number})" for number, colour in enumerate(_LINES)
+_LINES = [f"#0303{number:02x}" for number in range(COLORS)]
+_CSS_COLORS = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
+    color: f"var(--line-{number})" for number, color in enumerate(_LINES)
 }
 _ids = count()
 
@@ -38,7 +38,7 @@ class ChartCurve:
 
     Attributes:
         x, y: (n,) float64; points with NaN are skipped.
-        colour: The index of its colour.
+        color: The index of its color.
         low, high: (n,) bounds of a band around it, such as a confidence interval.
         dashed: Draw it dashed, to set a measured quantity apart from a chosen one.
         noisy: Also draw a smoothed line, which the page can show instead.
@@ -48,7 +48,7 @@ class ChartCurve:
 
     x: np.ndarray
     y: np.ndarray
-    colour: int
+    color: int
     low: np.ndarray | None = None
     high: np.ndarray | None = None
     dashed: bool = False
@@ -135,14 +135,14 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
     x, y = curve.x[finite], curve.y[finite]
     if not len(x):
         return
-    colour = _LINES[curve.colour % COLOURS]
+    color = _LINES[curve.color % COLORS]
     for mark in curve.marks:
-        axes.axvline(mark, color=colour, linewidth=1, linestyle=":")
+        axes.axvline(mark, color=color, linewidth=1, linestyle=":")
     if curve.labels:
         # A mean of labels means nothing: keep each label once per part of the axis.
         part = np.floor((x - x[0]) * MAX_POINTS / (np.ptp(x) or 1.0))
         rows = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
-        axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=colour)
+        axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=color)
         return
     at, mean, lower, upper = downsample_curve(x, y)
     if curve.low is not None and curve.high is not None:
@@ -150,10 +150,10 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
         _, _, lower, _ = downsample_curve(x, np.where(np.isfinite(low), low, y))
         _, _, _, upper = downsample_curve(x, np.where(np.isfinite(high), high, y))
     if (lower < upper).any():
-        axes.fill_between(at, lower, upper, color=colour, alpha=0.25, linewidth=0, gid="raw")
+        axes.fill_between(at, lower, upper, color=color, alpha=0.25, linewidth=0, gid="raw")
     marker = "o" if len(at) < 12 else None
-    kind = "--" if curve.dashed else _DASHES[min(curve.colour // COLOURS, len(_DASHES) - 1)]
-    style: dict[str, Any] = {"linestyle": kind, "color": colour, "linewidth": 1.5}
+    kind = "--" if curve.dashed else _DASHES[min(curve.color // COLORS, len(_DASHES) - 1)]
+    style: dict[str, Any] = {"linestyle": kind, "color": color, "linewidth": 1.5}
     axes.plot(at, mean, marker=marker, markersize=3.5, gid="raw", **style)
     if curve.noisy and len(at) >= 2 * _SMOOTHING_PARTS:
         axes.plot(at, moving_average(mean), gid="smooth", **style)
@@ -166,7 +166,7 @@ def _remove_between(text: str, start: str, end: str) -> str:
 
 
 def _make_inline_svg(svg: str) -> str:
-    """Minify matplotlib's SVG, make its ids unique, and map its colours to CSS variables."""
+    """Minify matplotlib's SVG, make its ids unique, and map its colors to CSS variables."""
     svg = svg[svg.index("<svg") :]
     svg = _remove_between(_remove_between(svg, "<metadata>", "</metadata>"), "<!--", "-->")
     svg = re.sub(r'^<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1">', svg)
@@ -176,6 +176,6 @@ def _make_inline_svg(svg: str) -> str:
     svg = re.sub(r' id="([^"]*)"', lambda m: f' id="s{number}-{m[1]}"' if m[1] in used else "", svg)
     svg = re.sub(r'(url\(#|href="#)', rf"\1s{number}-", svg)
     svg = re.sub(r' d="[^"]*"', lambda path: re.sub(r"(\.\d{2})\d+", r"\1", path[0]), svg)
-    for colour, variable in _CSS_COLOURS.items():
-        svg = svg.replace(colour, variable)
+    for color, variable in _CSS_COLORS.items():
+        svg = svg.replace(color, variable)
     return svg.replace("xlink:href", "href").strip()

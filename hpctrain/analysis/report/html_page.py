@@ -15,7 +15,7 @@ import numpy as np
 
 from hpctrain.analysis.report import run_comparison
 from hpctrain.analysis.report.chart_titles import replica_sync_chart_titles
-from hpctrain.analysis.report.charts import COLOURS, ChartCurve, render_chart
+from hpctrain.analysis.report.charts import COLORS, ChartCurve, render_chart
 from hpctrain.analysis.report.run_comparison import format_name_list, format_number
 from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
 from hpctrain.errors import escape_control_chars
@@ -81,9 +81,9 @@ def render_html_report(
 
 
 def _legend_swatch(number: int) -> str:
-    """Return the HTML of a legend marker: a short line in the colour and style of a run."""
-    line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
-    return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
+    """Return the HTML of a legend marker: a short line in the color and style of a run."""
+    line = ("solid", "dashed", "dotted")[min(number // COLORS, 2)]
+    return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLORS})"></i>'
 
 
 def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
@@ -151,9 +151,9 @@ def _render_chart_controls(runs: Runs, unit: str) -> str:
 def _render_legend(runs: Runs) -> str:
     """Return the HTML legend of run names, which stays in view while the page scrolls.
 
-    Returns "" for one run, or for more runs than there are colours.
+    Returns "" for one run, or for more runs than there are colors.
     """
-    if not 1 < len(runs) <= COLOURS:
+    if not 1 < len(runs) <= COLORS:
         return ""
     names = "".join(f"<li>{_legend_swatch(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
     return f'<ul class="legend">{names}</ul>'
@@ -350,7 +350,7 @@ def _chart_alt_text(runs: Runs, curves: Sequence[ChartCurve]) -> str:
     for curve in curves:
         y = curve.y[np.isfinite(curve.y)]
         first, last, low, high = map(format_number, (y[0], y[-1], y.min(), y.max()))
-        parts.append(f"{runs[curve.colour].name}: from {first} to {last}, least {low}, most {high}")
+        parts.append(f"{runs[curve.color].name}: from {first} to {last}, least {low}, most {high}")
     return "; ".join(parts)
 
 
@@ -358,7 +358,7 @@ def _chart_data_table(runs: Runs, curves: Sequence[ChartCurve], x_label: str) ->
     """Return an HTML table of evenly spaced points from each curve."""
     rows = []
     for curve in curves:
-        run = runs[curve.colour]
+        run = runs[curve.color]
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
         for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
             rows.append([escape(run.name), *map(format_number, (curve.x[row], curve.y[row]))])

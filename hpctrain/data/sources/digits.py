@@ -1,7 +1,7 @@
 """Loads the bundled handwritten digits dataset: 1797 images of 8x8 pixels in 10 classes.
 
 Source: E. Alpaydin, C. Kaynak, "Optical recognition of handwritten digits", UCI machine learning
-repository, 1998, its test part; `digits.txt` says more, and names the licence.
+repository, 1998, its test part; `digits.txt` says more, and names the license.
 """
 
 from __future__ import annotations

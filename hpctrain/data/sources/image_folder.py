@@ -309,7 +309,7 @@ def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.n
 def _to_8_bit(image: Any, file: str) -> Any:
     """Scale a 16-bit image to 8 bits, because Pillow would clip values above 255 to white.
 
-    X-rays and microscopes give 16 bits of grey, from 0 to 65535; Pillow has some as 32-bit numbers.
+    X-rays and microscopes give 16 bits of gray, from 0 to 65535; Pillow has some as 32-bit numbers.
     """
     from PIL import Image
 

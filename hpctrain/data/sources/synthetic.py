@@ -32,7 +32,7 @@ _SPLITS = ("train", "test")
 
 
 def generate_synthetic_dataset(config: Synthetic, node: Communicator, seed: int) -> DataSets:
-    """Generate a random dataset, labelled by a random teacher model, in shared memory.
+    """Generate a random dataset, labeled by a random teacher model, in shared memory.
 
     Collective over the node.
 

@@ -1,4 +1,4 @@
-"""Loads a text file for language modelling, as bytes, characters or tokenizer tokens.
+"""Loads a text file for language modeling, as bytes, characters or tokenizer tokens.
 
 A plain file taken by bytes is mapped into memory; the system reads what is used, and all ranks of a
 node share it. Other texts are unpacked and encoded once per node into shared memory.

@@ -1,4 +1,4 @@
-"""Byte- and character-level text corpora, and the token windows for language modelling."""
+"""Byte- and character-level text corpora, and the token windows for language modeling."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _CODE_POINTS = 0x110000
 
 @dataclass
 class ChunkedTextCorpus:
-    """A text file for byte- or character-level language modelling, held in memory as chunks.
+    """A text file for byte- or character-level language modeling, held in memory as chunks.
 
     The chunks are freed one by one as they are converted to token ids.
     """
@@ -132,7 +132,7 @@ class CharVocabulary:
 
 @dataclass(frozen=True)
 class TokenWindowDataset:
-    """A language-modelling dataset that cuts a text into non-overlapping windows of tokens.
+    """A language-modeling dataset that cuts a text into non-overlapping windows of tokens.
 
     It implements the `Samples` protocol for next-token prediction.
 

@@ -128,8 +128,8 @@ class DenseAllreduceFallback:
     def _choose_sparse_or_dense(self) -> None:
         sparse, dense = self._median_bucket_seconds()
         hysteresis = self._hysteresis if self._has_chosen else 1.0
-        favour = np.where(self._choice, hysteresis, 1 / hysteresis)
-        faster = (dense < favour * sparse).tolist()
+        favor = np.where(self._choice, hysteresis, 1 / hysteresis)
+        faster = (dense < favor * sparse).tolist()
         rounds = len(self._timings[_DENSE]) if self._has_chosen else 1
         if self._has_chosen and rounds == 1 and faster != self._choice:
             self._start_timing_mode(_SPARSE)

@@ -85,10 +85,10 @@ class TopkExchange(Exchange):
         self._bucket_hooks = ReadyBuckets(flat, self._buckets, self._on_bucket_ready)
         self._armed = False
         self._divisor = context.divisor
-        optimiser = context.optimiser if self.gives == "update" else None
-        self._weight_decay = optimiser.weight_decay if isinstance(optimiser, AdamW) else 0.0
+        optimizer = context.optimiser if self.gives == "update" else None
+        self._weight_decay = optimizer.weight_decay if isinstance(optimizer, AdamW) else 0.0
         """AdamW's decoupled weight decay; that of SGD is added to the gradient instead."""
-        shifts_params = isinstance(optimiser, AdamW) and config.feedback and self._groups.count > 1
+        shifts_params = isinstance(optimizer, AdamW) and config.feedback and self._groups.count > 1
         self._saved_params_P = flat.params_P.clone() if shifts_params else None
         """The true parameters, while `look_ahead` has shifted the model's."""
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
@@ -99,8 +99,8 @@ class TopkExchange(Exchange):
         layout = ",".join(flat.names)
         self._fingerprint: dict[str, Counter] = {"gives": self.gives, "layout": layout}
         """Counters that identify the settings with which a checkpointed state was saved."""
-        if isinstance(optimiser, AdamW):
-            self._fingerprint["optimiser"] = optimiser.kind
+        if isinstance(optimizer, AdamW):
+            self._fingerprint["optimiser"] = optimizer.kind
         self._step, self._exposed_s = 0, 0.0
         self._lr, self._clip = math.nan, 1.0
         self._metrics: dict[str, float] = {}

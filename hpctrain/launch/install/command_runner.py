@@ -95,7 +95,7 @@ KNOWN_FAILURES = (
 
 
 def suggest_install_error_fix(log_text: str) -> str:
-    """Return advice for a known failure in a command's output, or "" if none is recognised."""
+    """Return advice for a known failure in a command's output, or "" if none is recognized."""
     for patterns, advice in KNOWN_FAILURES:
         if any(pattern in log_text for pattern in patterns):
             return advice

@@ -140,7 +140,7 @@ class RunLogger:
         source: BytesSource,
         exchange: dict[str, float],
         sync: dict[str, float],
-        regulariser: dict[str, float],
+        regularizer: dict[str, float],
         noise: NoiseFn,
         covered: tuple[int, int] | None = None,
     ) -> None:
@@ -156,7 +156,7 @@ class RunLogger:
             source: The origin of the byte counts.
             exchange: The gradient exchange's metrics.
             sync: The sync rules' metrics.
-            regulariser: The regularizers' metrics.
+            regularizer: The regularizers' metrics.
             noise: Returns the gradient noise metrics. Called only if a line is written.
             covered: The first and last step of the loss in `sums`, unless it is this step's.
         """
@@ -168,7 +168,7 @@ class RunLogger:
             "passes": passes,
             "bytes_source": source,
             "sync": sync or None,
-            "regulariser": regulariser or None,
+            "regulariser": regularizer or None,
             **exchange,
         }
         if sums is not None:

@@ -17,7 +17,7 @@ import mpi4py
 import numpy as np
 
 from hpctrain.errors import EXIT_PROCESS_LOST
-from hpctrain.transport import openmpi_tuning as algorithm
+from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
@@ -69,19 +69,21 @@ def start() -> MpiCommunicator:
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
     if not MPI.Is_initialized():
-        files = algorithm.find_mca_param_files(os.environ, algorithm.find_loaded_library())
-        bridges = algorithm.find_virtual_bridges()
-        algorithm.check_session_dir_owner(os.environ)
-        memory = algorithm.private_shm_dir()
-        choice = algorithm.choose_mca_params(library, os.environ, files, bridges, memory)
-        with algorithm.set_mca_params_in_env(choice):
+        files = openmpi_tuning.find_mca_param_files(
+            os.environ, openmpi_tuning.find_loaded_library()
+        )
+        bridges = openmpi_tuning.find_virtual_bridges()
+        openmpi_tuning.check_session_dir_owner(os.environ)
+        memory = openmpi_tuning.private_shm_dir()
+        choice = openmpi_tuning.choose_mca_params(library, os.environ, files, bridges, memory)
+        with openmpi_tuning.set_mca_params_in_env(choice):
             MPI.Init_thread(MPI.THREAD_MULTIPLE)
         if launch.family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
             # A rank that is still inside MPI_Init crashes when a message of a faster one arrives
             # (open-mpi/ompi issue 12495); ranks that srun started leave it at different times.
             time.sleep(_INIT_DELAY_S)
         atexit.register(_finalize_mpi)
-        _MpiState.allreduce = algorithm.describe_mpi_allreduce(choice, os.environ)
+        _MpiState.allreduce = openmpi_tuning.describe_mpi_allreduce(choice, os.environ)
     check_launcher_matches_mpi(launch, MPI.COMM_WORLD.Get_size(), library)
     _MpiState.launcher = launch.title
 
@@ -89,7 +91,7 @@ def start() -> MpiCommunicator:
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     node_leader = node.bcast(comm.Get_rank())
     node.Free()
-    local = node_leader, socket.gethostname(), algorithm.is_ring_over_tcp(_MpiState.allreduce)
+    local = node_leader, socket.gethostname(), openmpi_tuning.is_ring_over_tcp(_MpiState.allreduce)
     leaders, hosts, over_tcp = zip(*comm.allgather(local), strict=True)
     topology = Topology.from_node_labels(leaders, hosts)
     world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce, all(over_tcp))

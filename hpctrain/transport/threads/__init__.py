@@ -56,7 +56,7 @@ def run_threads(
             call. This is much faster, and gives the same results unless they depend on timing.
 
     Raises:
-        RankError: A rank raised. Its exception is the cause, and the other ranks were cancelled.
+        RankError: A rank raised. Its exception is the cause, and the other ranks were canceled.
         DeadlockError: Every rank waited for another one.
         ValueError: `node_of` does not have `size` elements.
     """

@@ -32,7 +32,7 @@ class DeadlockError(RuntimeError):
     """Raised when every simulated rank waits for another one; the message lists the waits."""
 
 
-class RankCancelled(BaseException):
+class RankCanceled(BaseException):
     """Raised in a simulated rank to unwind it after another rank has failed.
 
     It does not derive from `Exception`, so that user code does not catch it.
@@ -203,7 +203,7 @@ class RankThreadScheduler:
             if self.failure is None:
                 self._states[rank].restore()
                 body()
-        except RankCancelled:
+        except RankCanceled:
             pass
         except BaseException as error:  # run() reports whatever a rank raises
             if self.failure is None:
@@ -222,7 +222,7 @@ class RankThreadScheduler:
         The global RNG states are swapped too. Returns when this rank is scheduled again.
         """
         if self.failure is not None:
-            raise RankCancelled
+            raise RankCanceled
         next_rank = self._pick_next_rank(rank)
         assert next_rank is not None
         if next_rank != rank:
@@ -232,7 +232,7 @@ class RankThreadScheduler:
             if self.failure is None:
                 self._states[rank].restore()
         if self.failure is not None:
-            raise RankCancelled
+            raise RankCanceled
 
     def _pick_next_rank(self, rank: int) -> int | None:
         """Return the simulated rank whose thread runs next, or None if all have finished.

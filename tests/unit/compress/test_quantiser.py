@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpctrain.compress.quantiser import Quantiser
+from hpctrain.compress.quantiser import Quantizer
 
 CODINGS = [("sign", 1), ("qsgd", 2), ("qsgd", 4), ("qsgd", 8)]
 LENGTHS = [0, 1, 31, 32, 100, 512, 70_001, 200_000]
@@ -34,7 +34,7 @@ def round_trip(levels, x, seed=0):
 @pytest.mark.parametrize("n", LENGTHS)
 @pytest.mark.parametrize("chunk", [32, 512])
 def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chunk):
-    levels = Quantiser(n, scheme, bits, chunk)
+    levels = Quantizer(n, scheme, bits, chunk)
     chunks = -(-n // chunk)
     assert levels.message_bytes == chunks * (4 + chunk * bits // 8)
     read, message = round_trip(levels, random_for(n).standard_normal(n))
@@ -46,7 +46,7 @@ def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chu
 @pytest.mark.parametrize("n", LENGTHS)
 def test_signs_are_those_of_the_formula(n):
     x = random_for(n).standard_normal(n).astype(np.float32)
-    read, _ = round_trip(Quantiser(n, "sign", 1, 64), x)
+    read, _ = round_trip(Quantizer(n, "sign", 1, 64), x)
     for start in range(0, n, 64):
         part = x[start : start + 64].astype(np.float64)
         expected = np.abs(part).mean() * np.where(part >= 0, 1, -1)
@@ -58,7 +58,7 @@ def test_signs_are_those_of_the_formula(n):
 def test_levels_are_those_of_the_formula(bits, n):
     x = random_for(n).standard_normal(n).astype(np.float32)
     top = 2 ** (bits - 1) - 1
-    levels = Quantiser(n, "qsgd", bits, 64, unbiased=True)
+    levels = Quantizer(n, "qsgd", bits, 64, unbiased=True)
     read, _ = round_trip(levels, x, seed=5)
     draws = random_for(5).random(levels.padded_length, np.float32)
     for start in range(0, n, 64):
@@ -73,7 +73,7 @@ def test_levels_are_those_of_the_formula(bits, n):
 @pytest.mark.parametrize("bits", [2, 4, 8])
 def test_unbiased_levels_have_the_right_expectation(bits):
     x = random_for(1).standard_normal(96)
-    draws = [round_trip(Quantiser(96, "qsgd", bits, 32, True), x, seed)[0] for seed in range(4000)]
+    draws = [round_trip(Quantizer(96, "qsgd", bits, 32, True), x, seed)[0] for seed in range(4000)]
     step = np.abs(x).max() / (2 ** (bits - 1) - 1)
     np.testing.assert_allclose(np.mean(draws, axis=0), x, atol=5 * step / 2 / np.sqrt(4000))
 
@@ -81,7 +81,7 @@ def test_unbiased_levels_have_the_right_expectation(bits):
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
 @pytest.mark.parametrize("tail", [0.3, 1, 3])
 def test_the_error_has_a_smaller_norm_than_the_input(scheme, bits, tail):
-    levels = Quantiser(1000, scheme, bits, 128)
+    levels = Quantizer(1000, scheme, bits, 128)
     for seed in range(20):
         x = random_for(seed).standard_normal(1000)
         x = np.sign(x) * np.abs(x) ** tail
@@ -94,7 +94,7 @@ def test_the_error_has_a_smaller_norm_than_the_input(scheme, bits, tail):
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
 @pytest.mark.parametrize("unbiased", [False, True])
 def test_vectors_made_of_levels_are_kept_exactly(scheme, bits, unbiased):
-    levels = Quantiser(64, scheme, bits, 32, unbiased)
+    levels = Quantizer(64, scheme, bits, 32, unbiased)
     x = (
         random_for(0)
         .integers(-levels.max_quantization_level, levels.max_quantization_level + 1, 64)
@@ -109,7 +109,7 @@ def test_vectors_made_of_levels_are_kept_exactly(scheme, bits, unbiased):
 
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
 def test_extreme_vectors(scheme, bits):
-    levels = Quantiser(70, scheme, bits, 32)
+    levels = Quantizer(70, scheme, bits, 32)
     assert not round_trip(levels, np.zeros(70))[0].any()
     lone = np.zeros(70)
     lone[40] = -3.0
@@ -127,7 +127,7 @@ def test_a_draw_next_to_one_does_not_leave_the_levels():
         def random(self, shape, dtype):
             return np.full(shape, np.nextafter(dtype(1), dtype(0)), dtype)
 
-    levels = Quantiser(32, "qsgd", 8, 32, True)
+    levels = Quantizer(32, "qsgd", 8, 32, True)
     message = np.zeros(levels.message_bytes, np.uint8)
     levels.encode(np.full(32, -5, np.float32), message, Draws())
     read = np.empty(32, np.float32)
@@ -138,7 +138,7 @@ def test_a_draw_next_to_one_does_not_leave_the_levels():
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
 def test_messages_add_up_in_rank_order(scheme, bits):
     n = 66_000
-    levels = Quantiser(n, scheme, bits, 512)
+    levels = Quantizer(n, scheme, bits, 512)
     xs = [random_for(rank).standard_normal(n) for rank in range(3)]
     read, messages = zip(*(round_trip(levels, x, rank) for rank, x in enumerate(xs)), strict=True)
     total, acc = np.empty(levels.padded_length, np.float32), padded(levels, xs[1])
@@ -149,7 +149,7 @@ def test_messages_add_up_in_rank_order(scheme, bits):
 
 
 def test_a_sum_out_of_range_is_refused_and_nothing_changes():
-    levels = Quantiser(32, "qsgd", 8, 32)
+    levels = Quantizer(32, "qsgd", 8, 32)
     _, message = round_trip(levels, np.full(32, 1e38))
     total, acc = np.zeros(32, np.float32), np.ones(32, np.float32)
     assert not levels.decode_and_sum(np.stack([message] * 4), total, 0, acc)

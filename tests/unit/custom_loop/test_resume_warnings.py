@@ -175,7 +175,7 @@ def near_the_deadline(request):
 
 
 @pytest.mark.parametrize(
-    "request_stop", [near_the_deadline, lambda r: setattr(r, "_signalled", stop_request.TERM)]
+    "request_stop", [near_the_deadline, lambda r: setattr(r, "_signaled", stop_request.TERM)]
 )
 def test_an_urgent_stop_checkpoints_and_warns_of_lost_gradients(
     request_stop, tmp_path, monkeypatch

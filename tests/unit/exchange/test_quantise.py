@@ -7,7 +7,7 @@ import pytest
 from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, train
 from pydantic import ValidationError
 
-from hpctrain.compress.quantiser import Quantiser
+from hpctrain.compress.quantiser import Quantizer
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import Quantise
 from hpctrain.transport.threads import run_threads
@@ -120,7 +120,7 @@ def test_gradients_made_of_levels_are_sent_without_loss(coding):
 def test_bytes_are_those_of_the_formula(size, coding):
     chunks = -(-N_COARSE // CHUNK)
     message = chunks * (4 + CHUNK * coding[1] // 8)
-    assert Quantiser(N_COARSE, *coding, CHUNK).message_bytes == message
+    assert Quantizer(N_COARSE, *coding, CHUNK).message_bytes == message
 
     def rank_program(comm):
         rig = ExchangeRig(comm, row(coding), SHAPES)

@@ -13,7 +13,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import MuonOptimiser, _newton_schulz, apply_muon_update
+from hpctrain.optimiser.muon import MuonOptimizer, _newton_schulz, apply_muon_update
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -197,7 +197,7 @@ def test_muon_matches_torch_except_for_its_iteration(nesterov, torchs_muon):
     flat, reference = FlatModel(nn.Linear(8, 4, bias=False)), nn.Linear(8, 4, bias=False)
     reference.weight.data.copy_(flat.params_P.view(4, 8))
     keys = {"momentum": 0.8, "nesterov": nesterov, "weight_decay": 0.3}
-    muon = MuonOptimiser(flat, [0], lr_scale=0.5, **keys)
+    muon = MuonOptimizer(flat, [0], lr_scale=0.5, **keys)
     theirs = torchs_muon(reference.parameters(), lr=0.1, adjust_lr_fn="match_rms_adamw", **keys)
     for _ in range(4):
         reference.weight.grad = torch.randn(4, 8)
@@ -211,7 +211,7 @@ def test_distributed_muon_matches_a_single_rank(tmp_path, monkeypatch):
     both = {"kind": "adamw", "apart": False}
     both["group"] = [{"kind": "muon", "match": ["hidden*.weight"]}]
     shared = train(tmp_path / "shared", 6, ranks=3, **both)
-    monkeypatch.setattr(MuonOptimiser, "distribute_work", lambda self, comm: None)
+    monkeypatch.setattr(MuonOptimizer, "distribute_work", lambda self, comm: None)
     assert train(tmp_path / "alone", 6, ranks=3, **both) == shared
 
 

@@ -18,7 +18,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
-from hpctrain.regularise.regularisers import Regulariser, RegulariserChain
+from hpctrain.regularise.regularisers import Regulariser, RegularizerChain
 from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation
 from hpctrain.regularise.spectral_penalty import power_iteration_step
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
@@ -369,7 +369,7 @@ def test_invalid_configurations_are_rejected(tables, message):
 def test_a_state_of_another_model_is_refused():
     flat, other = make_flat(), FlatModel(nn.Linear(3, 2, dtype=torch.float64))
     for config in (Spectral(), Wasserstein()):
-        stored = RegulariserChain([(config.kind, config.build(flat, 0))]).state()
-        running = RegulariserChain([(config.kind, config.build(other, 0))])
+        stored = RegularizerChain([(config.kind, config.build(flat, 0))]).state()
+        running = RegularizerChain([(config.kind, config.build(other, 0))])
         with pytest.raises(ConfigError, match="Resume with"):
             running.load_state(stored)

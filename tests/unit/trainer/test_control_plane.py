@@ -10,7 +10,7 @@ from hpctrain import read
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, StepStatsAllreducer
+from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, ControlPlane
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
@@ -22,9 +22,7 @@ STEPS, REQUESTED_AT, STOP = 200, 100, 3
 
 def run_control_plane(comm: Communicator, step_s: float) -> tuple[int, float, list[int]]:
     """Return the step at which rank 1's stop request arrives, the total loss, and its steps."""
-    control_plane = StepStatsAllreducer(
-        comm, ReplicaLayout.from_replica_indices(comm, range(comm.size))
-    )
+    control_plane = ControlPlane(comm, ReplicaLayout.from_replica_indices(comm, range(comm.size)))
     stopped_at, losses, steps = 0, 0.0, []
     for step in range(1, STEPS + 1):
         is_requested = comm.rank == 1 and step >= REQUESTED_AT
