@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from hpctrain.batch import Seen, StepTimes
+from hpctrain.batch import PolicyInputs, StepTimes
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 N = 10_000
@@ -20,7 +20,7 @@ def make_noise(b_s, low=None, high=None, *, s2=1000.0):
 
 def make_inputs(step, *, samples=None, ranks=4, **known):
     samples = 128 * step if samples is None else samples
-    return Seen(step, samples, samples / N, N, ranks, **known)
+    return PolicyInputs(step, samples, samples / N, N, ranks, **known)
 
 
 def make_times(b_half, per_sample_s=1e-4):

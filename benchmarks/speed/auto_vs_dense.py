@@ -80,7 +80,7 @@ def rank_main(n: int, blocks: int, steps: int) -> None:
     for index in range(blocks):
         for name in list(runs)[:: 1 if index % 2 == 0 else -1]:
             timings[name].append(block(name))
-    tally = runs["auto"][1].tally()
+    tally = runs["auto"][1].metrics_to_log()
     if comm.rank == 0:
         print("RESULT " + json.dumps({"seconds": timings, "tally": tally}), flush=True)
     for _, exchange, _ in runs.values():

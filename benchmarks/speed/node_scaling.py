@@ -161,7 +161,7 @@ def build_method(method: str, n: int, comm: Communicator) -> tuple[Tensor, Calla
 
     def run_round() -> None:
         rule.observe(at)
-        rule.meet(at, packer.pack())
+        rule.run_sync_round(at, packer.pack())
 
     return packer.pack(), run_round
 

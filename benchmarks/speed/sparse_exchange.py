@@ -89,7 +89,7 @@ def rank_main(system: str, n: int) -> None:
         result = {
             "seconds": statistics.median(max(step) for step in zip(*times, strict=True)),
             "link_bytes": statistics.median(max(step) for step in zip(*sent, strict=True)),
-            "formula": exchange.tally().get("bytes_formula"),
+            "formula": exchange.metrics_to_log().get("bytes_formula"),
             "n": flat.n_params,
         }
         print("RESULT " + json.dumps(result), flush=True)

@@ -27,12 +27,12 @@ class HalfwayRule(PeriodicRule):
         super().__init__(table, context)
         self._part = table.part
 
-    def meet(self, at, vector_N):
+    def run_sync_round(self, at, vector_N):
         """Update the parameter vector in place. Replicas communicate through `self.members`."""
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
         vector_N.lerp_(mean_N, self._part)
-        self.held(at, {})
+        self.record_sync_round(at, {})
 
 
 class Doubling(AdaptiveTable):

@@ -47,7 +47,7 @@ from hpctrain.batch.config import (
     Replay,
     Seesaw,
 )
-from hpctrain.batch.policy import BatchPolicy, Decision, Seen, StepTimes
+from hpctrain.batch.policy import BatchPolicy, Decision, PolicyInputs, Seen, StepTimes
 
 __all__ = [
     "AdaBatch",
@@ -62,6 +62,7 @@ __all__ = [
     "Fixed",
     "Goodput",
     "NormTest",
+    "PolicyInputs",
     "Replay",
     "Seen",
     "Seesaw",

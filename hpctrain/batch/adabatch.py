@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, Seen
+from hpctrain.batch.policy import Decision, PolicyInputs
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class AdaBatchPolicy:
         self.n_growths = 0
         """Number of batch size increases so far."""
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the scheduled batch size and learning rate factor for the next step. Local."""
         config = self._config
         period = config.every_epochs * seen.samples_per_epoch

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from hpctrain.batch.plateau import PlateauTest
-from hpctrain.batch.policy import Seen
+from hpctrain.batch.policy import PolicyInputs
 from hpctrain.batch.retreat import BatchIncreaseRollback
 from hpctrain.state import State
 
@@ -37,7 +37,13 @@ class BatchGrowthGuard:
     plateau: PlateauTest = field(default_factory=PlateauTest)
 
     def propose_batch_size_override(
-        self, batch: int, seen: Seen, since: int, high: float, noise: str, sizes: Sequence[int]
+        self,
+        batch: int,
+        seen: PolicyInputs,
+        since: int,
+        high: float,
+        noise: str,
+        sizes: Sequence[int],
     ) -> BatchSizeOverride | None:
         """Return a batch size to impose if a recent increase seems to harm training, else None.
 
@@ -70,7 +76,7 @@ class BatchGrowthGuard:
         return None
 
     def _continue_plateau_test(
-        self, tested: int, batch: int, seen: Seen, since: int
+        self, tested: int, batch: int, seen: PolicyInputs, since: int
     ) -> BatchSizeOverride:
         """Continue the trial of half the batch size that a loss plateau started.
 

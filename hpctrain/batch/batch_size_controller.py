@@ -18,7 +18,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.batch import BatchConfig, Decision, Seen, StepTimes
+from hpctrain.batch import BatchConfig, Decision, PolicyInputs, StepTimes
 from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
@@ -220,7 +220,7 @@ class BatchController:
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
 
-    def _build_policy_inputs(self, clock: TrainingClock) -> Seen:
+    def _build_policy_inputs(self, clock: TrainingClock) -> PolicyInputs:
         """Collect the training progress and measurements from which the batch size is chosen."""
         lr_decay = 1.0
         if self._config.follows_schedule and self._lr_decay:
@@ -229,7 +229,7 @@ class BatchController:
             lr_decay = self._lr.decay_at(
                 clock.samples, clock.total_samples, clock.samples_per_epoch
             )
-        return Seen(
+        return PolicyInputs(
             step=clock.step,
             samples=clock.samples,
             epoch=clock.epoch,
@@ -244,7 +244,7 @@ class BatchController:
             lr_decay=lr_decay,
         )
 
-    def _broadcast_noise_estimate(self, inputs: Seen) -> Seen:
+    def _broadcast_noise_estimate(self, inputs: PolicyInputs) -> PolicyInputs:
         """Broadcast rank 0's gradient noise estimate, so all ranks choose the same batch size.
 
         Collective.
@@ -312,7 +312,7 @@ def add_batch_change_reason(
     Args:
         decision: The policy's decision.
         previous: The decision in force before it; None at the start of the run.
-        splits: `Seen.splits`, which the plan's first line records so that a replay can match it.
+        splits: `PolicyInputs.splits`, which the plan's first line records for a replay to match.
     """
     changes, facts = "", decision.facts
     if previous is None:

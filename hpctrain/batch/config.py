@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from hpctrain.batch.policy import BatchPolicy
 
 MeasurementKind = Literal["noise", "times", "epoch", "oracle"]
-"""A measurement that a batch size policy can require: `Seen.noise` (and `Seen.latest`),
-`Seen.times`, or `Seen.epoch_diversity`, by DiveBatch's estimator ("epoch") or exactly ("oracle").
+"""A measurement that a batch size policy can require in `PolicyInputs`: `noise` (and `latest`),
+`times`, or `epoch_diversity`, by DiveBatch's estimator ("epoch") or exactly ("oracle").
 """
 
 
@@ -56,7 +56,7 @@ class BatchTable(KindConfig):
     adaptive: ClassVar[bool] = False
     """True if the policy changes the batch size during a run."""
     follows_schedule: ClassVar[bool] = False
-    """True if the policy reads the learning rate schedule's factor, `Seen.lr_decay`."""
+    """True if the policy reads the learning rate schedule's factor, `PolicyInputs.lr_decay`."""
 
     @property
     def replays(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import BatchPolicy, Decision, Seen
+from hpctrain.batch.policy import BatchPolicy, Decision, PolicyInputs
 from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
@@ -47,7 +47,7 @@ class ClampedBatchSizePolicy:
         self._policy = policy
         self._config = config
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the wrapped policy's next batch size, clamped to the configured bounds. Local."""
         decision = self._policy.decide(seen)
         return replace(decision, batch_global=self._config.within(decision.batch_global))

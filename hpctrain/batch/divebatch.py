@@ -1,7 +1,7 @@
 """DiveBatch: set the batch size in proportion to the gradient diversity of an epoch.
 
     after every `resize_every` epochs, as long as the batch is below batch_max:
-        target = delta * n * Delta                  n * Delta = `Seen.epoch_diversity` of that epoch
+        target = delta * n * Delta                  n * Delta = `seen.epoch_diversity` of that epoch
         batch  = floor(min(max(target, batch), batch_max))          NaN and infinity: batch_max
         lr     = (the learning rate from [lr]) * batch / batch_global           with rescale_lr
 
@@ -21,7 +21,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class DiveBatchPolicy:
         self.last_resize_epoch = 0
         """Number of epochs completed at the last batch size decision."""
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the next step's global batch size. Local.
 
         After each epoch whose gradient diversity was measured, the batch grows in proportion to

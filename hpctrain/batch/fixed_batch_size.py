@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpctrain.batch.policy import Decision, Seen
+from hpctrain.batch.policy import Decision, PolicyInputs
 from hpctrain.state import State
 
 
@@ -14,7 +14,7 @@ class FixedBatchPolicy:
 
     batch_global: int
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the constant batch size, regardless of the measurements. Local."""
         return Decision(self.batch_global)
 

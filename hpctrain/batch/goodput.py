@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING
 from hpctrain.batch import scaling_efficiency as scaling
 from hpctrain.batch.batch_growth_guard import BatchGrowthGuard
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
-from hpctrain.batch.policy import Decision, DecisionFacts, Seen, StepTimes
+from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs, StepTimes
 from hpctrain.batch.step_time_model import MIN_TIMED_STEPS
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.state import State
@@ -82,7 +82,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         """Batch size before the running timing trial; None if no trial is running."""
         self.guard = BatchGrowthGuard()
 
-    def is_batch_size_check_due(self, seen: Seen) -> bool:
+    def is_batch_size_check_due(self, seen: PolicyInputs) -> bool:
         """Return True if the batch size should be reconsidered at this step. Local.
 
         That is every `check_every` steps, and as soon as the gradient noise estimate first becomes
@@ -90,7 +90,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         """
         return (seen.resolved and not self.noise_resolved) or super().is_batch_size_check_due(seen)
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the next step's global batch size. Local.
 
         Also remembers whether the gradient noise estimate has become reliable, which triggers one
@@ -100,7 +100,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         self.noise_resolved = self.noise_resolved or seen.resolved
         return decision
 
-    def choose_batch_size(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: PolicyInputs) -> Decision:
         """Choose the batch size with the most training progress per second (goodput). Local.
 
         If an earlier increase seems to have harmed training, the batch size that `BatchGrowthGuard`

@@ -21,7 +21,7 @@ import math
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
-from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.batch.scaling_efficiency import gradient_noise_log_fields
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class GradientCosineBatchPolicy(PeriodicBatchPolicy):
 
     _config: Cosine
 
-    def choose_batch_size(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: PolicyInputs) -> Decision:
         """Grow the batch if two half-batch gradients are too dissimilar, else shrink it. Local.
 
         Their cosine similarity is compared with the configured target.

@@ -26,7 +26,7 @@ import math
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
-from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.batch.scaling_efficiency import gradient_noise_log_fields
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
 
     _config: NormTest
 
-    def choose_batch_size(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: PolicyInputs) -> Decision:
         """Return the batch size at which the gradient noise is small enough. Local.
 
         This is the norm test: the noise in a step's gradient must be at most `eta` times that
@@ -67,7 +67,7 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
         facts["action"] = "grow" if batch > self.batch_size else "shrink"
         return self.change_batch_size(batch, reason, facts)
 
-    def _grad_variance_and_norm(self, seen: Seen) -> tuple[float, float] | None:
+    def _grad_variance_and_norm(self, seen: PolicyInputs) -> tuple[float, float] | None:
         """Return the per-sample gradient variance and the batch gradient's squared norm.
 
         The pair (s2, |g_B|²) comes from running averages or from the last step, as `variant`

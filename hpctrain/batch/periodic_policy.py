@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, DecisionFacts, Seen
+from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class PeriodicBatchPolicy(ABC):
         """Step at which the batch size last changed; None if it never has."""
 
     @abstractmethod
-    def choose_batch_size(self, seen: Seen) -> Decision:
+    def choose_batch_size(self, seen: PolicyInputs) -> Decision:
         """Choose the batch size for the coming steps from the latest training measurements.
 
         The returned decision includes a reason for the log.
@@ -39,14 +39,14 @@ class PeriodicBatchPolicy(ABC):
         Local.
         """
 
-    def is_batch_size_check_due(self, seen: Seen) -> bool:
+    def is_batch_size_check_due(self, seen: PolicyInputs) -> bool:
         """Return True if the batch size was last reconsidered `check_every` steps ago or more.
 
         Local.
         """
         return seen.step - self.last_check_step >= self._config.check_every
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the next step's batch size, choosing it anew every `check_every` steps. Local."""
         if not self.is_batch_size_check_due(seen):
             return Decision(self.batch_size)

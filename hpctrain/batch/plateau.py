@@ -34,7 +34,7 @@ SIGMAS = 4.0
 _BACKOFF_FACTOR = 2
 
 LossHistory = Sequence[tuple[int, float]]
-"""Pairs of (step, training loss), oldest first, as in `Seen.losses`."""
+"""Pairs of (step, training loss), oldest first, as in `PolicyInputs.losses`."""
 
 
 @dataclass

@@ -38,7 +38,7 @@ LOSS_HISTORY_LENGTH = 64
 
 
 @dataclass(frozen=True)
-class Seen:
+class PolicyInputs:
     """The inputs of a batch size policy: training progress and the latest measurements."""
 
     step: int
@@ -75,6 +75,10 @@ class Seen:
         return self.times is not None and self.noise is not None and self.noise.resolved
 
 
+Seen = PolicyInputs
+"""Alias of `PolicyInputs`, its name up to release 0.3.0."""
+
+
 @dataclass(frozen=True)
 class Decision:
     """A batch size policy's output: the next step's global batch size and learning rate factor."""
@@ -91,7 +95,7 @@ class Decision:
 class BatchPolicy(Stateful, Protocol):
     """Interface of a policy that chooses each step's batch size, identically on all ranks."""
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the batch size and learning rate factor for the next step. Local.
 
         Set the decision's `reason` whenever a change was considered, even if the batch size stays.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from hpctrain.batch.policy import Decision, Seen
+from hpctrain.batch.policy import Decision, PolicyInputs
 from hpctrain.errors import ConfigError, check_format_version
 from hpctrain.state import State
 
@@ -82,7 +82,7 @@ class RecordedBatchDecision(BaseModel):
     """Learning rate factor of the decision (`Decision.gain`)."""
     reason: str = ""
     splits: bool | None = None
-    """True if the run split batches to measure noise (`Seen.splits`); only on the first line."""
+    """True if the run split batches to measure noise (`PolicyInputs.splits`); first line only."""
     lr_height: float | None = None
     """Learning rate factor of the budget schedule at this point; None if unchanged."""
     ends_at: int | None = None
@@ -137,7 +137,7 @@ class BatchSizeReplayPolicy:
         self._starts = [line.samples for line in lines]
         self.n_replayed = 0
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the recorded batch size and learning rate factor for the next step. Local.
 
         Raises:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from hpctrain.batch.policy import Decision, Seen
+from hpctrain.batch.policy import Decision, PolicyInputs
 from hpctrain.state import State
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class SeesawPolicy:
         self.batch_size = config.batch_global
         """Global batch size of the last decision."""
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         """Return the batch size and learning rate factor that the schedule has reached. Local."""
         config = self._config
         batch = start = config.batch_global

@@ -23,6 +23,7 @@ from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
+from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -106,7 +107,7 @@ class LoopExchange:
 
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the gradient communication, for the metrics file. Local."""
-        return dict(self.exchange.tally())
+        return dict(self.exchange.metrics_to_log())
 
     def close(self, *, collective: bool) -> None:
         """Remove the gradient hooks; with `collective`, all ranks also end the communication."""
@@ -151,7 +152,7 @@ class LoopExchange:
 
                 stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
             context = ExchangeContext(flat, self.comm, reducers, divisor=divisor)
-            self.exchange: Exchange = self._config.build(context)
+            self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
         caution = self._config.caution(flat.shapes)
         if caution and prints and self.comm.rank == 0 and self.comm.size > 1:
             warn_user(f"warning: {caution}")
@@ -225,7 +226,7 @@ class LoopExchange:
         """
         if self._rollback.has_applied:
             self._settle_residual()
-        snapshot = self.clipping.state() if self.clipping else self.exchange.owed()
+        snapshot = self.clipping.state() if self.clipping else self.exchange.committed_state()
         state = self._rollback.without_unapplied(snapshot)
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 

@@ -73,7 +73,7 @@ class ResidualRollback:
     def release_snapshot(self) -> None:
         """Copy what a rollback may still need from the exchange's snapshot, and drop that."""
         if missing := (self.pending | self._discarded) - self._saved.keys():
-            state = self._exchange.owed()
+            state = self._exchange.committed_state()
             for position in missing:
                 self._saved[position] = [part.clone() for part in self._views(state, position)]
         self._exchange.forget()

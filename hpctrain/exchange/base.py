@@ -10,10 +10,11 @@ from typing import Literal
 
 from hpctrain.errors import ConfigError
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.renamed_methods import AcceptsReleasedNames
 from hpctrain.state import State
 
 
-class Exchange:
+class Exchange(AcceptsReleasedNames):
     """Base class of the methods that sum gradients across ranks, such as all-reduce or top-k.
 
     A step calls `arm`, the last backward pass, `finish`, `apply`, and then the optimizer's step.
@@ -121,7 +122,7 @@ class Exchange:
     def spread(self) -> None:
         """All-gather the parameter shards after a sharded optimizer's step. Collective."""
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the last step's gradient communication metrics, to log in metrics.jsonl. Local.
 
         They are identical on all ranks.
@@ -165,7 +166,7 @@ class Exchange:
         """
         self._snapshot = None
 
-    def owed(self) -> State:
+    def committed_state(self) -> State:
         """Return the error-feedback state to checkpoint, without steps that may still be undone.
 
         That is the snapshot taken by `remember` if there is one, or else `state()`. Local.

@@ -41,7 +41,7 @@ class CompressedExchange(Exchange):
         self._kind, self._flat, self._comm = kind, flat, comm.duplicate()
         self._steps, self._residual_norm = 0, 0.0
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the metric "residual_norm": the size of the gradient not yet sent. Local.
 
         It is the norm of all ranks' error-feedback residuals at the start of the last step.

@@ -215,7 +215,7 @@ class DenseExchange(Exchange):
         else:
             self._residual.load_state(state)
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the all-reduce backend's metrics of the last step, for metrics.jsonl. Local."""
         return horovod_step_metrics(self._reducer)
 

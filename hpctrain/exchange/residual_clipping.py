@@ -82,7 +82,7 @@ class ResidualClipping:
         The typical factor is the baseline against which outlier gradients are detected.
         """
         self.scale_residual_if_outlier()
-        state = self.exchange.owed()
+        state = self.exchange.committed_state()
         if not self.enabled:
             return state
         usual = torch.tensor([self._usual_factor], dtype=torch.float64, device="cpu")

@@ -68,6 +68,6 @@ class GradientNoise(Regulariser):
         noise_P = torch.empty_like(grads_P).normal_(generator=generator)
         grads_P.add_(noise_P, alpha=(self._last_variance / len(grads_P)) ** 0.5)
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the expected squared norm of the last step's noise, for metrics.jsonl."""
         return {} if self._last_variance is None else {"variance": self._last_variance}

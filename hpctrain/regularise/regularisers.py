@@ -15,10 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from hpctrain.renamed_methods import AcceptsReleasedNames, alias_renamed_methods
 from hpctrain.state import State
 
 
-class Regulariser:
+class Regulariser(AcceptsReleasedNames):
     """Base class of regularizers: no-op hooks that a subclass overrides as needed. Local."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
@@ -40,7 +41,7 @@ class Regulariser:
             samples: Number of samples that the flat gradient averages over.
         """
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the regularizer's metrics of the last step, to log in metrics.jsonl.
 
         They are identical on all ranks of a model replica.
@@ -63,7 +64,7 @@ class RegularizerChain:
     """
 
     def __init__(self, regularizers: Sequence[tuple[str, Regulariser]]) -> None:
-        self._by_kind = dict(regularizers)
+        self._by_kind = {kind: alias_renamed_methods(method) for kind, method in regularizers}
 
     def perturb_parameters(self, step: int, gradient: Callable[[], None]) -> None:
         """Let each regularizer perturb the parameters before the gradient is computed (SAM)."""
@@ -85,7 +86,7 @@ class RegularizerChain:
         return {
             f"{kind}.{name}": value
             for kind, regularizer in self._by_kind.items()
-            for name, value in regularizer.tally().items()
+            for name, value in regularizer.metrics_to_log().items()
         }
 
     def state(self) -> State:

@@ -87,7 +87,7 @@ class SpectralPenalty(Regulariser):
             total = total + value
         self._last_metrics = (strength * total, largest)
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the last step's spectral penalty and largest singular value, for logging.
 
         The penalty includes its weight in the loss, and the singular value is the maximum over all

@@ -65,7 +65,7 @@ class WassersteinPenalty(Regulariser):
             self._flat.grads_P[span].index_add_(0, order_D, diff_D, alpha=scale)
         self._last_penalty = strength * total
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the weighted Wasserstein penalty before the last update, for metrics.jsonl."""
         return {} if self._last_penalty is None else {"penalty": float(self._last_penalty)}
 

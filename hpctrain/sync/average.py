@@ -95,7 +95,7 @@ class LocalSgdRule(PeriodicRule):
             self._lr_sums_T = earlier + rates_T
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Average the replicas' parameters in place, then apply the outer optimizer, if any.
 
         Logs the consensus distance, sqrt(mean of |x_i - mean|^2). Collective over the group.
@@ -128,7 +128,7 @@ class LocalSgdRule(PeriodicRule):
             vector_N.copy_(mean_N)
         else:
             vector_N.lerp_(mean_N, self._config.pull)
-        self.held(at, metrics)
+        self.record_sync_round(at, metrics)
 
     def _outer_step(self, mean_P: Tensor, lr: float) -> None:
         """Apply the outer optimizer to the (P,) average, in place. Collective over the group.

@@ -50,21 +50,21 @@ class ElasticAveragingRule(PeriodicRule):
         self._config = config
         self.centre_N = context.payload.pack().clone()
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Run one EASGD step: move this replica and the center variable towards each other.
 
         The center variable is the consensus copy of the parameters that all replicas share. Logs
         the distance to it, sqrt(mean of |x_i - c|^2). Collective over the group.
         """
         if self.members.size == 1:
-            self.held(at, {})
+            self.record_sync_round(at, {})
             return
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
         distance = rms_distance_over_replicas(self.members, vector_N, self.centre_N)
         vector_N.lerp_(self.centre_N, self._config.beta / self.members.size)
         self.centre_N.lerp_(mean_N, self._config.beta)
-        self.held(at, {"centre_distance": distance})
+        self.record_sync_round(at, {"centre_distance": distance})
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Take `vector_N[where]` as the center variable. Local."""

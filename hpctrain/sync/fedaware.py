@@ -98,7 +98,7 @@ class FedAwareRule(PeriodicRule):
         self._start_P = params_P.clone()
         self._delta_ema_P = torch.zeros_like(params_P)
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Combine the replicas' parameter updates by FedAWARE and apply the result on all.
 
         The step follows d, the minimum-norm convex combination of their normalized updates. Logs
@@ -106,7 +106,7 @@ class FedAwareRule(PeriodicRule):
         """
         members, n_params = self.members, len(self._start_P)
         if members.size == 1:
-            self.held(at, {})
+            self.record_sync_round(at, {})
             return
         delta_P = self._start_P - vector_N[:n_params]
         self._delta_ema_P.lerp_(delta_P, self._config.alpha)
@@ -135,7 +135,7 @@ class FedAwareRule(PeriodicRule):
         self._start_P.sub_(unit_P, alpha=self._config.lr * scale)
         vector_N[:n_params] = self._start_P
         metrics = {"direction_norm": math.sqrt(max(square, 0.0))}
-        self.held(at, metrics | {"largest_weight": float(weights_M.max())})
+        self.record_sync_round(at, metrics | {"largest_weight": float(weights_M.max())})
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Take `vector_N[where]` as the round's start, and forget its past updates. Local."""

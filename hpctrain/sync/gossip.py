@@ -45,7 +45,7 @@ class GossipRule(PeriodicRule):
         self._config = config
         self._n_rounds = 0
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Run one gossip step: average this replica's parameters with its graph neighbors'.
 
         The weighted average replaces `vector_N` in place. Collective over the group.
@@ -66,7 +66,7 @@ class GossipRule(PeriodicRule):
             for source, received in zip(sources, arrived, strict=True):
                 vector_N.add_(torch.from_numpy(received), alpha=float(weights[rank, source]))
         self._n_rounds += 1
-        self.held(at, metrics)
+        self.record_sync_round(at, metrics)
 
     def state(self) -> State:
         """Return the number of gossip steps and the time of the last, to checkpoint. Local."""

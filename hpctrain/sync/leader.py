@@ -71,7 +71,7 @@ def build_leader_sgd_rule(
 class LeaderSgdRule(PeriodicRule):
     """Synchronous Leader SGD: elects the lowest-loss replica and pulls the others towards it."""
 
-    mends = True
+    recovers_non_finite_params = True
     pulls_between_rounds = True
 
     def __init__(self, config: Leader, score: LeaderElectionScore, context: RuleContext) -> None:
@@ -97,7 +97,7 @@ class LeaderSgdRule(PeriodicRule):
             self._context.payload.pack().lerp_(self._leader_N, share)
             self._context.payload.unpack(end_of_round=False)
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Elect the lowest-loss replica as leader, and move the others towards its parameters.
 
         The leader broadcasts its parameters to the group.
@@ -127,13 +127,13 @@ class LeaderSgdRule(PeriodicRule):
         self._pull_every_step = self._config.drip > 0.0 and members.rank != leader
         share = self._leaders.count(leader) / len(self._leaders)
         score = float(scores_M[leader])
-        self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
+        self.record_sync_round(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Replace the last leader's outdated weights by `vector_N[where]`. Local."""
         self._leader_N[where] = vector_N[where]
 
-    def remark(self) -> str:
+    def warning_to_log(self) -> str:
         """Return a warning if the same replica wins most leader elections, else "". Local."""
         if len(self._leaders) < _WINDOW:
             return ""
@@ -220,7 +220,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         context: The replica group, the payload and the peak learning rate.
     """
 
-    mends = True
+    recovers_non_finite_params = True
 
     def __init__(self, config: Leader, score: LeaderElectionScore, context: RuleContext) -> None:
         self._config = config
@@ -263,7 +263,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
             self._mailbox.drain()
             self._pending_leader = None
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return Leader SGD's metrics for logging. Local.
 
         They are how often this replica has moved towards a leader's parameters, and by how many

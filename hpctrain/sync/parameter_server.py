@@ -231,7 +231,7 @@ class ParameterServerRule(AsyncSyncRule, ABC):
         if self.members.size > 1:
             self.centre.drain_messages()
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the parameter server's metrics for logging. Local.
 
         They count this replica's completed fetches of the parameters, and the updates applied to

@@ -94,7 +94,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._residual_gathered = True
         """True if every rank of the replica holds the full error-feedback residual."""
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.
 
         The mean of these sparse changes is applied to the shared parameters (the center), which
@@ -103,7 +103,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         """
         members, n_params = self.members, len(self._center_P)
         if members.size == 1:
-            self.held(at, {})
+            self.record_sync_round(at, {})
             return
         square = np.zeros(1)
         messages: list[SparseEntries] = []
@@ -123,7 +123,7 @@ class QsparseLocalSgdRule(PeriodicRule):
         self._residual_gathered = members.inside.size == 1
         self._n_rounds += 1
         metrics = {"memory_norm": math.sqrt(square[0] / members.size)}
-        self.held(at, metrics if outer_lr == 1.0 else metrics | {"outer_lr": outer_lr})
+        self.record_sync_round(at, metrics if outer_lr == 1.0 else metrics | {"outer_lr": outer_lr})
 
     def restart_round_from(self, params_P: Tensor) -> None:
         """Take the (P,) parameters that an outer rule has set as the new center. Local."""

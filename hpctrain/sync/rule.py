@@ -31,6 +31,7 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.models import vector_ops
+from hpctrain.renamed_methods import AcceptsReleasedNames
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -131,14 +132,14 @@ class Rule(Protocol):
     """Interface of a parameter synchronization method, as returned by `RuleTable.build`.
 
     At every step, in the phase given by `phase`, the training loop calls `observe` and then, if
-    `due` returns True, `meet`. All replicas of the group agree on the steps at which they
+    `due` returns True, `run_sync_round`. All replicas of the group agree on the steps at which they
     synchronize.
     """
 
     phase: Phase
     members: ReplicaGroup
     """The group of replicas that this rule synchronizes."""
-    mends: bool
+    recovers_non_finite_params: bool
     """True if the rule recovers a replica whose parameters have become inf or NaN."""
 
     def observe(self, at: TrainingStepInfo) -> None:
@@ -152,7 +153,7 @@ class Rule(Protocol):
         """Return True if the model replicas must synchronize parameters at this step. Local."""
         ...
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Synchronize the model replicas' parameters once, in place. Collective over the group.
 
         Args:
@@ -171,14 +172,14 @@ class Rule(Protocol):
         """
         ...
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the synchronization method's metrics, to be logged in metrics.jsonl. Local.
 
         The metrics of a synchronization round are identical on all replicas of the group.
         """
         ...
 
-    def remark(self) -> str:
+    def warning_to_log(self) -> str:
         """Return the synchronization method's warning for the user, or "" if it has none. Local."""
         ...
 
@@ -192,7 +193,7 @@ class Rule(Protocol):
         """Restore the synchronization method's state from a checkpoint."""
 
 
-class PeriodicRule:
+class PeriodicRule(AcceptsReleasedNames):
     """Base class of methods that synchronize the model replicas' parameters every few steps.
 
     Each synchronization (a round) blocks until all replicas have taken part, as in local SGD.
@@ -204,7 +205,7 @@ class PeriodicRule:
     """
 
     phase: Phase = "after_update"
-    mends = False
+    recovers_non_finite_params = False
     keeps_weights = False
     """True if the rule keeps a copy of the weights, and implements `restart_parameters`."""
     is_idle_alone = False
@@ -229,15 +230,15 @@ class PeriodicRule:
         """Return True if a full period has passed since the replicas last synchronized. Local."""
         return self._trigger.is_due(at.elapsed)
 
-    def held(self, at: TrainingStepInfo, tally: dict[str, float]) -> None:
+    def record_sync_round(self, at: TrainingStepInfo, tally: dict[str, float]) -> None:
         """Record that the replicas have just synchronized, and store the metrics to log. Local.
 
-        This restarts the period until the next synchronization. Subclasses call it in `meet`.
+        This restarts the period until the next round. Subclasses call it in `run_sync_round`.
         """
         self._trigger.mark_synced(at.elapsed)
         self._metrics = tally
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the metrics of the last parameter synchronization, for logging. Local."""
         return self._metrics
 
@@ -256,11 +257,11 @@ class PeriodicRule:
         """
         raise NotImplementedError("a rule with keeps_weights must implement restart_parameters")
 
-    def recall(self, tally: dict[str, float]) -> None:
+    def restore_round_metrics(self, tally: dict[str, float]) -> None:
         """Restore the logged metrics of the last parameter sync from a checkpoint. Local."""
         self._metrics = tally
 
-    def remark(self) -> str:
+    def warning_to_log(self) -> str:
         """Return a warning message for the user; by default there is none (""). Local."""
         return ""
 
@@ -276,23 +277,23 @@ class PeriodicRule:
         self._trigger.load_checkpoint_counters(state.counters)
 
 
-class AsyncSyncRule:
+class AsyncSyncRule(AcceptsReleasedNames):
     """Base class of parameter synchronization methods in which no replica waits for another.
 
     They send non-blocking messages and poll for incoming ones at every training step.
     """
 
     phase: Phase = "after_update"
-    mends = False
+    recovers_non_finite_params = False
 
     def due(self, at: TrainingStepInfo) -> bool:
         """Return False: an asynchronous method never needs a blocking synchronization. Local."""
         return False
 
-    def meet(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
         """Raise `AssertionError`: an asynchronous method has no blocking synchronization."""
         raise AssertionError("an asynchronous rule has no synchronization rounds")
 
-    def remark(self) -> str:
+    def warning_to_log(self) -> str:
         """Return a warning message for the user; by default there is none (""). Local."""
         return ""

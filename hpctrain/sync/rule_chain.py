@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from hpctrain.errors import ConfigError
+from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -31,6 +32,9 @@ class NamedSyncRule:
     """
     build: Callable[[], Rule] | None = None
     """Creates the rule again, from the model's present weights. Collective."""
+
+    def __post_init__(self) -> None:
+        alias_renamed_methods(self.rule)
 
 
 class RuleChain:
@@ -74,13 +78,13 @@ class RuleChain:
         """
         if not self._rules or not self._rules[-1].rule.members.everyone:
             return None
-        metrics = self._rules[-1].rule.tally()
+        metrics = self._rules[-1].rule.metrics_to_log()
         return int(metrics["leader"]) if "leader" in metrics else None
 
     @property
     def recovers_non_finite_params(self) -> bool:
         """True if a synchronization method can repair a replica with inf or NaN weights. Local."""
-        return any(named.rule.mends for named in self._rules)
+        return any(named.rule.recovers_non_finite_params for named in self._rules)
 
     def is_due(self, phase: Phase, at: TrainingStepInfo) -> bool:
         """Return True if a rule has a synchronization round in this phase of the step. Local."""
@@ -116,13 +120,13 @@ class RuleChain:
         return {
             f"{named.name}.{name}": value
             for named in self._rules
-            for name, value in named.rule.tally().items()
+            for name, value in named.rule.metrics_to_log().items()
         }
 
     def collect_warnings(self) -> list[str]:
         """Return the warnings of all synchronization methods, prefixed with their names. Local."""
-        remarks = [f"{r.name}: {text}" for r in self._rules if (text := r.rule.remark())]
-        return remarks + [
+        warnings = [f"{r.name}: {text}" for r in self._rules if (text := r.rule.warning_to_log())]
+        return warnings + [
             f"{named.name}: the script has set parameters in each of the last {restarts} rounds, "
             "so they are averaged plainly, without compression or an outer optimizer. If these "
             "changes are training updates, make them in an optimizer's step()"
@@ -139,7 +143,7 @@ class RuleChain:
         for named in self._rules:
             parts[named.name] = part = named.rule.state()
             part.counters["layout"] = named.rule.members.layout
-            part.counters["tally"] = json.dumps(named.rule.tally())
+            part.counters["tally"] = json.dumps(named.rule.metrics_to_log())
         return State.nested(parts)
 
     def load_state(self, state: State) -> None:
@@ -155,7 +159,7 @@ class RuleChain:
             saved = state.below(named.name)
             same_layout = saved.counters.get("layout") == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
-                rule.recall(json.loads(str(saved.counters.get("tally", "{}"))))
+                rule.restore_round_metrics(json.loads(str(saved.counters.get("tally", "{}"))))
             stored = rule.members.adopt(saved)
             try:
                 rule.load_state(stored)
@@ -220,7 +224,7 @@ class RuleChain:
             if rule.due(at) or any(other.rule.due(at) for other in outer):
                 self._restart_set_parameters(position, in_round=True)
                 vector_N = named.payload.pack()
-                rule.meet(at, vector_N)
+                rule.run_sync_round(at, vector_N)
                 for inner in restarting:
                     inner.restart_round_from(vector_N[: named.payload.n_params])
                 named.payload.unpack()

@@ -21,6 +21,7 @@ from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
+from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
@@ -82,7 +83,7 @@ def build_exchange_and_optimizer(
     with warn_if_slow("connecting the ranks to exchange gradients"):
         if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
             register_horovod_process_sets(comm, groups, run.watchdog.warn_s)
-        exchange = run.exchange.build(context)
+        exchange = alias_renamed_methods(run.exchange.build(context))
     optimizer = (
         NoOpOptimizer() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
     )

@@ -40,7 +40,7 @@ class StepLogger:
             len(batch.micro_batches),
             lr,
             traffic.source,
-            ctx.exchange.tally(),
+            ctx.exchange.metrics_to_log(),
             ctx.sync_rules.collect_metrics(),
             ctx.regularizers.collect_metrics(),
             ctx.measurement.collect_metrics,

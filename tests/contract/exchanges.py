@@ -84,7 +84,7 @@ def output_plus_residual_equals_input(comm: Communicator, row: ExchangeCase) -> 
         expected_P += rig.gradient_scale(lr) * summed_gradient(comm, step, rig.n)
         if step in (0, 2, 5, 9):
             assert_conserved(rig, expected_P)
-    metrics = rig.exchange.tally()
+    metrics = rig.exchange.metrics_to_log()
     assert_same_bits(comm, repr([metrics.get("density"), metrics.get("residual_norm")]).encode())
     rig.exchange.close()
 
@@ -103,7 +103,7 @@ def the_residual_norm_is_that_of_the_residuals(comm: Communicator, row: Exchange
             squares[0] = np.dot(values, values)
         comm.allreduce(squares)
         rig.step([gradient(comm.rank, step, rig.n)], 0.3)
-        metrics = rig.exchange.tally()
+        metrics = rig.exchange.metrics_to_log()
         if "residual_norm" in metrics:
             np.testing.assert_allclose(metrics["residual_norm"], squares[0] ** 0.5, rtol=1e-3)
     rig.exchange.close()

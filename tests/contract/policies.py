@@ -7,14 +7,14 @@ import math
 import random
 from collections.abc import Iterator
 
-from hpctrain.batch import BatchTable, Decision, Seen
+from hpctrain.batch import BatchTable, Decision, PolicyInputs
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
 
 N_DECISIONS = 200
 
 
-def random_observations() -> Iterator[Seen]:
+def random_observations() -> Iterator[PolicyInputs]:
     """Yield random policy inputs: missing values, small and large noise, times, inf and NaN."""
     rng = random.Random(4)
     step = samples = 0

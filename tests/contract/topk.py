@@ -321,7 +321,7 @@ def bytes_counted_are_bytes_stated(comm: Communicator, row: ExchangeCase) -> Non
         assert abs(int(spent.sum()) - exact_bytes(rig)) <= comm.size
         if config.hierarchy:
             assert spent[0] == 0
-        metrics = rig.exchange.tally()
+        metrics = rig.exchange.metrics_to_log()
         np.testing.assert_allclose(metrics["bytes_formula"], formula_bytes(rig), rtol=1e-9)
         sent = sum(k or stop - start for start, stop, k in shard_ranges(rig))
         np.testing.assert_allclose(metrics["density"], sent / rig.n, rtol=1e-9)
@@ -338,7 +338,7 @@ def warm_up_goes_down_to_the_density(comm: Communicator, row: ExchangeCase) -> N
         rig.step([gradient(comm.rank, step, rig.n)], 0.5)
         expected_P += rig.gradient_scale(0.5) * summed_gradient(comm, step, rig.n)
         assert_conserved(rig, expected_P)
-        densities.append(rig.exchange.tally()["density"])
+        densities.append(rig.exchange.metrics_to_log()["density"])
     assert densities == sorted(densities, reverse=True)
     if len(compression_groups(comm, config)[0]) > 1:
         assert densities[0] > 2 * densities[-1]
@@ -355,7 +355,7 @@ def a_dense_step_sends_the_residual(comm: Communicator, row: ExchangeCase) -> No
     rig.step([gradient(comm.rank, 5, rig.n)], keep=False)
     np.testing.assert_array_equal(rig.total_residual(), before_P)
     assert rig.step([gradient(comm.rank, 5, rig.n)])
-    assert rig.exchange.tally()["density"] == 1.0
+    assert rig.exchange.metrics_to_log()["density"] == 1.0
     assert not rig.total_residual().any()
     rig.exchange.close()
 

@@ -12,7 +12,7 @@ from benchmarks.convergence.batch.runs import Case, Log, fingerprint
 from benchmarks.convergence.batch.target import first_at_target, smoothed_loss
 from benchmarks.convergence.batch.tasks import FIXED_START, START, TASKS, methods_for
 from benchmarks.convergence.batch.train import train
-from hpctrain.batch import Seen, StepTimes
+from hpctrain.batch import PolicyInputs, StepTimes
 from hpctrain.batch.config import Goodput
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.noise.noise_scale_estimate import GroupSums
@@ -110,7 +110,7 @@ def test_adaptdl_keeps_the_batch_for_an_epoch_and_scales_the_learning_rate():
     s2, mu2, batch = 960.0, 1.0, 128
     sums = GroupSums(4, batch, 3 * s2 + batch * (mu2 + s2 / batch), mu2 + s2 / batch)
     assert sums.moments() == pytest.approx((s2, mu2))
-    inputs = Seen(5, 640, 0.9, 700, 4, latest=sums, times=StepTimes(1.0, 1e-3))
+    inputs = PolicyInputs(5, 640, 0.9, 700, 4, latest=sums, times=StepTimes(1.0, 1e-3))
     assert policy.decide(inputs).batch_global == 32
     policy.batch = batch
     gain = (s2 / 32 + mu2) / (s2 / batch + mu2)  # Johnson et al. 2020, at a scale of 4

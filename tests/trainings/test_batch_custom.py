@@ -8,7 +8,7 @@ import types
 import pytest
 from pydantic import TypeAdapter
 
-from hpctrain.batch import BatchConfig, Decision, Seen
+from hpctrain.batch import BatchConfig, Decision, PolicyInputs
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
@@ -22,9 +22,9 @@ class Doubling:
 
     def __init__(self, table, every: int = 3, reason: str = "it was time") -> None:
         self.start, self.every, self.reason = table.batch_global, every, reason
-        self.saw: list[Seen] = []
+        self.saw: list[PolicyInputs] = []
 
-    def decide(self, observed: Seen) -> Decision:
+    def decide(self, observed: PolicyInputs) -> Decision:
         self.saw.append(observed)
         return Decision(self.start * 2 ** (observed.step // self.every), reason=self.reason)
 
@@ -55,9 +55,9 @@ def test_a_custom_policy_is_clamped_and_its_decisions_are_logged(tmp_path):
     result = {line["step"]: line["batch_global"] for line in steps}
     assert (result[20], result[21], result[41]) == (24, 48, 96)
     assert plan(tmp_path / "run")[-1]["reason"] == "it was time"
-    assert table("doubling", args={"every": 1}).build().decide(Seen(9, 0, 0.0, 10, 1)) == Decision(
-        100, reason="it was time"
-    )
+    assert table("doubling", args={"every": 1}).build().decide(
+        PolicyInputs(9, 0, 0.0, 10, 1)
+    ) == Decision(100, reason="it was time")
 
 
 @pytest.mark.parametrize(

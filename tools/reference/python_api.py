@@ -179,6 +179,8 @@ def _method_package(name: str) -> list[str]:
                 md.code_block("python", _constructor_call(cls)),
                 f"{md.paragraph(summary)}\nArguments: {link}.",
             ]
+        elif member != cls.__name__:
+            others.append(md.inline(f"`{member}`: An earlier name of `{cls.__name__}`."))
         else:
             others.append(md.inline(f"`{member}`: {definition.docstring.paragraphs[0]}"))
     if others:

@@ -14,7 +14,7 @@ Source: Qiao et al. 2021, "Pollux", OSDI; github.com/petuum/adaptdl.
 
 from __future__ import annotations
 
-from hpctrain.batch import Decision, Seen, StepTimes
+from hpctrain.batch import Decision, PolicyInputs, StepTimes
 from hpctrain.batch.config import AdaptiveTable
 from hpctrain.state import State
 
@@ -36,7 +36,7 @@ class AdaptDL:
         self._noise = DebiasedEma()
         self._signal = DebiasedEma()
 
-    def decide(self, inputs: Seen) -> Decision:
+    def decide(self, inputs: PolicyInputs) -> Decision:
         """Return the next step's batch size and learning rate factor. Local."""
         if inputs.latest is not None:
             s2, mu2 = inputs.latest.moments()

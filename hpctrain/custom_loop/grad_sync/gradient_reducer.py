@@ -406,7 +406,7 @@ class GradientReducer(LoopExchange):
         settled = residuals = {}
         if self.has_residual:
             self._settle_residual()
-            state = self._rollback.without_unapplied(self.exchange.owed())
+            state = self._rollback.without_unapplied(self.exchange.committed_state())
             settled = error_feedback_by_parameter(state, self.flat, self._aux_comm)
             self.exchange.forget()
             residuals = error_feedback_by_parameter(

@@ -254,7 +254,7 @@ class TopkExchange(Exchange):
         for part in self._shards.iter_objects_with_residual():
             part.forget()
 
-    def tally(self) -> dict[str, float]:
+    def metrics_to_log(self) -> dict[str, float]:
         """Return the last step's top-k metrics, such as the density, for metrics.jsonl. Local.
 
         They are identical on all ranks.

@@ -17,7 +17,7 @@ from hpctrain.batch import (
     Fixed,
     Goodput,
     NormTest,
-    Seen,
+    PolicyInputs,
 )
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
@@ -153,7 +153,7 @@ class CustomPolicy:
     def __init__(self, table: Any) -> None:
         self.batch = table.batch_global
 
-    def decide(self, seen: Seen) -> Decision:
+    def decide(self, seen: PolicyInputs) -> Decision:
         return Decision(self.batch, reason=str(seen.epoch_diversity))
 
     def state(self) -> State:

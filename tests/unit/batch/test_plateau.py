@@ -11,7 +11,7 @@ import pytest
 from hpctrain.batch import Goodput
 from hpctrain.batch.batch_growth_guard import BatchGrowthGuard
 from hpctrain.batch.plateau import TEST_LOSSES, TEST_STEPS, WINDOW, PlateauTest
-from hpctrain.batch.policy import LOSS_HISTORY_LENGTH, Seen, StepTimes
+from hpctrain.batch.policy import LOSS_HISTORY_LENGTH, PolicyInputs, StepTimes
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 
@@ -91,7 +91,7 @@ def run_on_stiff_problem(longest: float) -> list[int]:
         loss = max(floor, 3.0 - samples / 10_000) + 0.05 * random.standard_normal()
         history.append((step, loss))
         samples += batch
-        inputs = Seen(step, samples, samples / 1e4, 10_000, 4, noise, times=times)
+        inputs = PolicyInputs(step, samples, samples / 1e4, 10_000, 4, noise, times=times)
         policy.decide(replace(inputs, losses=history[-LOSS_HISTORY_LENGTH:]))
         batches.append(batch)
     return batches

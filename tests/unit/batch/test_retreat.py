@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpctrain.batch import Goodput
-from hpctrain.batch.policy import Seen, StepTimes
+from hpctrain.batch.policy import PolicyInputs, StepTimes
 from hpctrain.batch.retreat import (
     BACKOFF_FACTOR,
     BASELINE_LOSSES,
@@ -84,7 +84,7 @@ def test_goodput_rolls_back_blocks_the_size_and_retries_it():
         batch = policy.batch_size
         b_s = 500.0 if batch <= 128 else 20.0
         noise = NoiseEstimate(b_s, b_s / 1.3, b_s * 1.3, True, b_s, 1.0, 100)
-        policy.decide(Seen(step, samples, samples / 1e4, 10_000, 4, noise, times=times))
+        policy.decide(PolicyInputs(step, samples, samples / 1e4, 10_000, 4, noise, times=times))
         samples += policy.batch_size
         batches.append(policy.batch_size)
     assert batches.count(128) > 0.97 * len(batches)

@@ -81,10 +81,10 @@ class HalfStep(RuleTable):
         center = context.payload.pack().clone()
 
         class Rule(PeriodicRule):
-            def meet(self, at, vector):
+            def run_sync_round(self, at, vector):
                 self.members.mean(vector.numpy())
                 vector.copy_(center.lerp_(vector, 0.5))
-                self.held(at, {})
+                self.record_sync_round(at, {})
 
         return Rule(self, context)
 

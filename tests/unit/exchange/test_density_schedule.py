@@ -21,7 +21,7 @@ def densities(config, steps, ranks=3, dense_steps=()):
             if dense_steps:
                 rig.exchange._policy._fallback.is_dense = [step in dense_steps]
             assert rig.step([gradient(comm.rank, step, rig.n)], 0.1)
-            history.append(rig.exchange.tally()["density"])
+            history.append(rig.exchange.metrics_to_log()["density"])
         rig.exchange.close()
         return history
 

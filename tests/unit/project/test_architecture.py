@@ -51,6 +51,7 @@ LAYERS = [
     "errors",
     "torch_compat",
     "moved_names",
+    "renamed_methods",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 

@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hpctrain.batch import BatchTable, Seen
+from hpctrain.batch import BatchTable, PolicyInputs
 from hpctrain.config.loader import load_config
 from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
@@ -103,5 +103,5 @@ def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypat
     policy = load_config(tmp_path / "my.toml").run.batch.build()
     monkeypatch.delitem(sys.modules, "my_policies")
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
-    assert policy.decide(Seen(0, 0, 0.0, 1000, 2)).batch_global == 32
-    assert policy.decide(Seen(9, 288, 0.3, 1000, 2, noise)).batch_global == 400
+    assert policy.decide(PolicyInputs(0, 0, 0.0, 1000, 2)).batch_global == 32
+    assert policy.decide(PolicyInputs(9, 288, 0.3, 1000, 2, noise)).batch_global == 400

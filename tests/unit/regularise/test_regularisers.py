@@ -102,13 +102,13 @@ def test_spectral_is_the_gradient_by_singular_values(k):
     penalty = 0.7 * spectral_penalty(flat, params_P, k)
     (expected,) = torch.autograd.grad(penalty, params_P)
     torch.testing.assert_close(added, expected, rtol=1e-9, atol=1e-10)
-    assert running.tally()["penalty"] == pytest.approx(penalty.item(), rel=1e-12)
+    assert running.metrics_to_log()["penalty"] == pytest.approx(penalty.item(), rel=1e-12)
     largest = max(
         float(torch.linalg.svdvals(w.flatten(1))[0])
         for w in flat.views(flat.params_P)
         if w.ndim > 1
     )
-    assert running.tally()["sigma_max"] == pytest.approx(largest, rel=1e-12)
+    assert running.metrics_to_log()["sigma_max"] == pytest.approx(largest, rel=1e-12)
 
 
 def test_spectral_adds_to_what_is_there():
@@ -154,7 +154,7 @@ def test_wasserstein_is_zero_at_every_permutation_of_the_initial_values(seed):
         values = flat.params_P[where]
         flat.params_P[where] = values[torch.randperm(len(values), generator=random)]
     assert not added_by(running, flat).any()
-    assert running.tally() == {"penalty": 0.0}
+    assert running.metrics_to_log() == {"penalty": 0.0}
 
 
 def test_wasserstein_is_the_gradient_of_the_distance_of_sorted_values():
@@ -168,7 +168,7 @@ def test_wasserstein_is_the_gradient_of_the_distance_of_sorted_values():
     assert isinstance(penalty, Tensor)
     (expected,) = torch.autograd.grad(penalty, params_P)
     torch.testing.assert_close(added_by(running, flat), expected, rtol=1e-12, atol=1e-12)
-    assert running.tally()["penalty"] == pytest.approx(penalty.item(), rel=1e-12)
+    assert running.metrics_to_log()["penalty"] == pytest.approx(penalty.item(), rel=1e-12)
 
 
 def test_wasserstein_of_a_shift_is_its_square():
@@ -177,7 +177,7 @@ def test_wasserstein_of_a_shift_is_its_square():
     running = Wasserstein(strength=1.0).build(flat, 0)
     flat.params_P.add_(0.25)
     added_by(running, flat)
-    assert running.tally()["penalty"] == pytest.approx(0.25**2 * len(flat.names))
+    assert running.metrics_to_log()["penalty"] == pytest.approx(0.25**2 * len(flat.names))
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_noise_has_the_configured_norm(config, samples, step, expected):
     # The squared length of normal noise in P dimensions varies by sqrt(2 / P) of itself.
     assert float(noise.square().sum()) == pytest.approx(expected, rel=5 * (2 / len(noise)) ** 0.5)
     assert abs(float(noise.mean())) < 5 * (expected / len(noise)) ** 0.5 / len(noise) ** 0.5
-    assert running.tally() == {"variance": pytest.approx(expected)}
+    assert running.metrics_to_log() == {"variance": pytest.approx(expected)}
 
 
 def test_noise_follows_from_seed_and_step_and_is_apart_from_that_of_sam():

@@ -102,7 +102,7 @@ def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
         at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
         rule.observe(at)
         before = comm.ledger.bytes_sent_inter
-        rule.meet(at, context.payload.pack())
+        rule.run_sync_round(at, context.payload.pack())
         return comm.ledger.bytes_sent_inter - before
 
     return sum(run_threads(len(node_of), body, node_of=node_of))
@@ -165,7 +165,7 @@ def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> Non
                     TrainingStepInfo(ElapsedStepsAndTime(step, 0.0), 0.1, 1.0 + comm.rank, 1)
                 )
                 comm.barrier()
-            tally = rule.tally()
+            tally = rule.metrics_to_log()
             return comm.ledger.bytes_sent_inter - before, tally.get("pulls", tally.get("exchanges"))
 
         return ranked

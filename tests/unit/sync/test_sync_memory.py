@@ -39,7 +39,7 @@ def step(rule, payload, elapsed, loss=1.0, lr=0.1):
     at = TrainingStepInfo(elapsed, lr, loss, 1)
     rule.observe(at)
     if met := rule.due(at):
-        rule.meet(at, payload.pack())
+        rule.run_sync_round(at, payload.pack())
         payload.unpack()
     return met
 
@@ -118,7 +118,7 @@ def test_asynchronous_replicas_break_ties_alike():
             assert step(
                 rule, payload, ElapsedStepsAndTime(total * (1 + comm.rank), 0.0, total), loss=0.0
             )
-            leaders.append(rule.tally()["leader"])
+            leaders.append(rule.metrics_to_log()["leader"])
         return leaders
 
     first, *others = run_threads(3, body)
@@ -306,7 +306,7 @@ def test_the_leader_is_restored_until_the_next_election():
         first, again = (build_rule(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
         step(*first, ElapsedStepsAndTime(4, 0.0), loss=2.0 - comm.rank)
         restore_from(again[0], *first)
-        return first[0].tally() == again[0].tally(), RuleChain(
+        return first[0].metrics_to_log() == again[0].metrics_to_log(), RuleChain(
             [NamedSyncRule("0", *again)]
         ).leader_replica
 

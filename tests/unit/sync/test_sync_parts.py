@@ -147,8 +147,8 @@ def elect(losses, vectors, **keys):
         rule = config.build(RuleContext(members, payload, flat.grad_norm))
         at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, losses[comm.rank], 1)
         rule.observe(at)
-        rule.meet(at, payload.pack())
-        return flat.params_P.tolist(), rule.tally()["leader"]
+        rule.run_sync_round(at, payload.pack())
+        return flat.params_P.tolist(), rule.metrics_to_log()["leader"]
 
     return run_threads(len(losses), body)
 
@@ -172,7 +172,9 @@ def test_a_replica_without_samples_does_not_stop_the_common_direction(form, move
         payload = FlatParameterPacker(flat, {}, members.inside)
         rule = FedAware(form=form).build(RuleContext(members, payload, flat.grad_norm))
         flat.params_P.sub_(torch.tensor(moves[comm.rank]))
-        rule.meet(TrainingStepInfo(ElapsedStepsAndTime(16, 0.0), 0.1, 1.0, 1), payload.pack())
+        rule.run_sync_round(
+            TrainingStepInfo(ElapsedStepsAndTime(16, 0.0), 0.1, 1.0, 1), payload.pack()
+        )
         payload.unpack()
         return (start - flat.params_P).tolist()
 
@@ -213,8 +215,8 @@ def test_ties_are_broken_alike_everywhere_and_not_always_for_the_same():
             rule = config.build(RuleContext(members, payload, flat.grad_norm, seed=seed))
             at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
             rule.observe(at)
-            rule.meet(at, flat.params_P.detach())
-            return rule.tally()["leader"]
+            rule.run_sync_round(at, flat.params_P.detach())
+            return rule.metrics_to_log()["leader"]
 
         chosen = set(run_threads(3, body))
         assert len(chosen) == 1
@@ -269,7 +271,7 @@ def test_momentum_is_reset_in_sync_rounds_and_not_by_the_drip():
             at = TrainingStepInfo(ElapsedStepsAndTime(step, 0.0), 0.1, float(comm.rank), 1)
             rule.observe(at)
             if rule.due(at):
-                rule.meet(at, payload.pack())
+                rule.run_sync_round(at, payload.pack())
                 payload.unpack()
             momentum.append(float(memory_P.sum()))
         return momentum
@@ -287,7 +289,9 @@ def test_a_replica_without_a_gradient_has_no_weight():
         rule = Average(every=1, weights="inverse_gradient_norm").build(
             RuleContext(members, payload, lambda: norm)
         )
-        rule.meet(TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1), payload.pack())
+        rule.run_sync_round(
+            TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1), payload.pack()
+        )
         return flat.params_P.tolist()
 
     assert run_threads(3, body) == [pytest.approx([1.25, 1.25])] * 3
