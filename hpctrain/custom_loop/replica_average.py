@@ -72,12 +72,13 @@ class ModelAverager:
         self._everyone = ReplicaGroup(comm, replicas.replica_of_rank, (0,) * comm.size, self._chunk)
 
     @torch.no_grad()
-    def average(self, undo: ExitStack | None = None) -> None:
+    def average(self, undo: ExitStack | None = None, *, take_first: bool = False) -> None:
         """Make the model equal on all ranks. Collective.
 
         Args:
             undo: Receives the callbacks that restore this rank's model. They hold host copies of
                 the trained parameters, the buffers, and those frozen parameters that differed.
+            take_first: Take rank 0's values in place of the mean.
         """
         self._reshard()
         ignored = set(map(strip_wrapper_prefixes, torch_compat.names_ignored_by_ddp(self._model)))
@@ -97,9 +98,14 @@ class ModelAverager:
         if self._shard_comm is not None:
             whole = [p for p in parameters if not dtensor.is_dtensor(p)]
             self._equalize(self._shard_comm, 1.0 / self._shard_comm.size, whole, slots, undo)
-        self._equalize(self._comm, self._share, parameters, slots, undo)
+        self._equalize(self._comm, None if take_first else self._share, parameters, slots, undo)
         if undo is not None:
             undo.callback(self._reshard)
+
+    def has_same_parameters(self) -> bool:
+        """Return True if the parameters' shapes and dtypes are equal on all ranks. Collective."""
+        kinds = [(p.shape, p.dtype) for p in self._model.parameters()]
+        return equal_on_all_ranks(self._comm, hash_tensors([], str(kinds)))
 
     def _reshard(self) -> None:
         if any(map(dtensor.is_dtensor, self._trained)):
@@ -108,12 +114,15 @@ class ModelAverager:
     def _equalize(
         self,
         comm: Communicator,
-        share: float,
+        share: float | None,
         parameters: list[Tensor],
         slots: _BufferSlots,
         undo: ExitStack | None,
     ) -> None:
-        """Equalize the model over `comm`, where this rank has the weight `share`. Collective."""
+        """Equalize the model over `comm`, where this rank has the weight `share`. Collective.
+
+        Without a weight, all take the values of rank 0.
+        """
         if comm.size == 1:
             return
         _adopt_largest_buffers(comm, self._model, slots)
@@ -124,12 +133,12 @@ class ModelAverager:
                 _restore_later(tensor, undo)
             values = _values(tensor)
             dense = values.contiguous()
-            by_replica = is_trained and comm is self._comm
+            by_replica = is_trained and comm is self._comm and share is not None
             for chunk in dense.view(-1).split(self._chunk if by_replica else _MAX_CHUNK):
                 host = chunk.cpu()
                 if by_replica:
                     self._everyone.mean(host.numpy())
-                elif host.is_floating_point():
+                elif host.is_floating_point() and share is not None:
                     host = host.double() * share
                     comm.allreduce(host.numpy())
                 else:

@@ -65,6 +65,7 @@ class ReplicaHandle(LoopHandle):
             Stage.ROUNDS,
             {
                 Event.STEP_CALLED: self._on_step_called,
+                Event.BEFORE_CLOSURE: self._on_closure,
                 Event.BEFORE_UPDATE: self._on_gradients,
                 Event.AFTER_UPDATE: self._on_step_done,
                 Event.UPDATE_SKIPPED: self._on_step_skipped,
@@ -144,10 +145,17 @@ class ReplicaHandle(LoopHandle):
 
     def _on_step_called(self, step: OptimizerStep) -> None:
         self._check_scaler(step)
+        if _may_perturb_weights(step):
+            self._sync.before_step(step.optimizer)
         if self.scaler is None and isinstance(step.optimizer, torch.optim.LBFGS):
             self._counter.before_step(step)  # no rule may move the weights between its evaluations
 
+    def _on_closure(self, step: OptimizerStep) -> None:
+        if _may_perturb_weights(step) and not step.evaluations:
+            self._sync.ignore_perturbation(step.optimizer)
+
     def _on_gradients(self, step: OptimizerStep) -> None:
+        self._sync.check_parameters_known(step.optimizer)
         if self.scaler is None:
             self._counter.before_step(step)
         if not step.has_gradients:
@@ -233,3 +241,8 @@ class ReplicaHandle(LoopHandle):
                 if not (manager and manager.reporter.log_warning(text)):
                     warn_user(f"warning: {text}")
         self.watchdog.mark_progress(self._sync.step, "the loop")
+
+
+def _may_perturb_weights(step: OptimizerStep) -> bool:
+    """Return True if the optimizer may move the weights before its closure; torch's never do."""
+    return step.has_closure and not type(step.optimizer).__module__.startswith("torch.optim")

@@ -77,6 +77,7 @@ class ReplicaSynchronizer:
         self._optimizer, self._shard_comm = optimizer, shard_comm
         self.parameters = {p for p in model.parameters() if p.requires_grad}
         """The script's parameters that the rules synchronize."""
+        self._model = model
         self._flat = flat
         self._comm = comm
         by_name = {strip_wrapper_prefixes(name): p for name, p in model.named_parameters()}
@@ -113,6 +114,23 @@ class ReplicaSynchronizer:
         """Seconds that this rank has spent in the rules."""
         self._start_s = time.monotonic()
 
+    def check_parameters_known(self, optimizer: Optimizer) -> None:
+        """Raise `UsageError` if an optimizer trains parameters that no rule knows. Local."""
+        updated = multi_optimizer.optimizer_params(optimizer)
+        unknown = {p for p in updated if p.grad is not None and p not in self.parameters}
+        is_given = optimizer in multi_optimizer.unwrap_optimizers(self._optimizer)
+        if unknown and (is_given or not unknown.isdisjoint(self._model.parameters())):
+            raise UsageError(
+                "the optimizer updates parameters that were frozen or not there yet when hpctrain "
+                "got the model, and the replicas would never synchronize them. Create them before "
+                "the call of hpctrain.reconcile or track, and freeze them after it"
+            )
+
+    def ignore_perturbation(self, optimizer: Optimizer) -> None:
+        """Attribute all changes since `before_step` to the optimizer, as SAM needs. Local."""
+        if self.rules.watcher:
+            self.rules.watcher.ignore_changes(self._positions_of(optimizer))
+
     def before_step(self, optimizer: Optimizer) -> None:
         """Look for weights that the script has set, just before any optimizer moves them. Local."""
         if self.rules.watcher and (positions := self._positions_of(optimizer)):
@@ -130,17 +148,7 @@ class ReplicaSynchronizer:
         Args:
             loss_sum: The sum of the losses of this rank's samples, for the election of leaders.
             samples: The number of these samples.
-
-        Raises:
-            UsageError: The optimizer trains parameters that the rules do not know.
         """
-        updated = multi_optimizer.optimizer_params(self._optimizer)
-        if any(p.grad is not None and p not in self.parameters for p in updated):
-            raise UsageError(
-                "the optimizer updates parameters that were frozen or not there yet when hpctrain "
-                "got the model, and the replicas would never synchronize them. Create them before "
-                "the call of hpctrain.reconcile or track, and freeze them after it"
-            )
         if self.rules.watcher and self.step == 0:
             self._start_from_initial_weights(self.rules.watcher)
         if not self.rules.keeps_weights:
@@ -161,6 +169,15 @@ class ReplicaSynchronizer:
         """Overwrite the model's whole state with the mean over all replicas. Collective."""
         with self.rules.watcher.synchronizing() if self.rules.watcher else nullcontext():
             self._averager.average()
+
+    def broadcast_late_changes(self) -> None:
+        """Give all ranks what rank 0 has changed since the final average. Collective.
+
+        A mean would spoil the best weights if only rank 0 has loaded them. A model that some ranks
+        have converted for export stays as it is.
+        """
+        if self._averager.has_same_parameters():
+            self._averager.average(take_first=True)
 
     @contextmanager
     def temporarily_averaged(self) -> Iterator[None]:

@@ -60,6 +60,10 @@ class WeightWatcher:
         has_jumped = (moved_T > _JUMP_FACTOR * self._update_T + rounding_T).any()
         self._was_set_RT.masked_fill_((moved_T > rounding_T) & has_jumped, 1.0)
 
+    def ignore_changes(self, positions: tuple[int, ...]) -> None:
+        """Accept the present values of these parameters, without counting them as set."""
+        self._measure_moves(positions)
+
     def record_step(self, positions: tuple[int, ...]) -> None:
         """Attribute the change of these parameters since `check` to an optimizer."""
         if positions not in self._masks:

@@ -371,3 +371,15 @@ def test_loaded_weights_stay_although_a_replica_skips_the_next_step(world, folde
             net.body[1].running_mean.fill_(world.rank)
     assert torch.equal(vector(net), loaded)
     assert net.body[1].running_mean.eq(1.5).all()
+
+
+def test_join_spreads_what_rank_zero_has_loaded_after_the_loop(world, folder):
+    net, best = Net(norm=True), Net(norm=True).state_dict()
+    model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), lr=0.1)
+    with hpctrain.track(model, optimizer, out=folder, **alone(Average())) as track:
+        for _ in track.steps(2):
+            model(dataset(8).tensors[0] + world.rank).mean().backward()
+            optimizer.step()
+        if world.rank == 0:
+            net.load_state_dict(best)
+    torch.testing.assert_close(net.state_dict(), best, atol=0, rtol=0)

@@ -35,6 +35,7 @@ class DdpReplicaHandle(ReplicaHandle):
     def _remove_model_hooks(self, *, collective: bool) -> None:
         if collective:
             self.equalize_replicas()
+            self._sync.broadcast_late_changes()
         super()._remove_model_hooks(collective=collective)
 
     def _before_forward(self, *_: object) -> None:

@@ -81,6 +81,7 @@ class OptimizerStep:
     """True if the script has given this optimizer to hpctrain together with the model."""
     scaler: GradScaler | None
     """The enabled scaler through which the loop makes the step."""
+    has_closure: bool = False
     evaluations: int = 0
     """How often the step has evaluated its closure so far."""
     loss: Any = None
@@ -213,9 +214,10 @@ class UpdateHooks:
         self._running[optimizer] = step
         self._scaler_call.has_stepped = True
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        step.has_closure = callable(closure)
         with self._ending_on_error(step):
             self._report(Event.STEP_CALLED, step)
-            if not callable(closure):
+            if not step.has_closure:
                 self._report_gradients(step)
                 return None
         wrapped = partial(self._evaluate, step, closure)

@@ -20,7 +20,7 @@ from hpctrain.custom_loop.updates.counter import UpdateCounter
 from hpctrain.custom_loop.updates.hooks import Event, Stage, UpdateHooks
 from hpctrain.errors import ConfigError, HpctrainError, NonFinite, UsageError
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
-from hpctrain.sync import Average, Leader
+from hpctrain.sync import Average, Leader, Nesterov
 from hpctrain.transport.threads import run_threads
 
 
@@ -216,6 +216,45 @@ def test_a_leader_is_elected_by_a_recent_loss_from_a_closure(method, tmp_path):
             assert model[0].eq(-2).all()
             with pytest.raises(UsageError, match="last 2 updates"):
                 optimizer.step()
+
+    run_threads(2, rank_program)
+
+
+class Perturbing(SGD):
+    """Evaluates its closure at shifted weights, as sharpness-aware minimization does."""
+
+    def step(self, closure):
+        (weight,) = self.param_groups[0]["params"]
+        weight.data += 64
+        closure()
+        weight.data -= 64
+        super().step()
+
+
+def test_a_perturbation_inside_a_step_is_not_taken_for_loaded_weights():
+    def rank_program(comm, kind):
+        model = nn.ParameterList([torch.zeros(4)])
+        optimizer = kind(model.parameters(), lr=0.5)
+        with reconcile(model, optimizer, Average(every=2, outer=Nesterov()), comm=comm):
+            for _ in range(6):
+                optimizer.zero_grad()
+                optimizer.step((model[0].sum() * comm.rank).backward)
+        return model[0].detach()
+
+    expected = run_threads(2, lambda comm: rank_program(comm, SGD))
+    torch.testing.assert_close(
+        run_threads(2, lambda comm: rank_program(comm, Perturbing)), expected
+    )
+
+
+def test_a_second_optimizer_cannot_train_what_the_rules_do_not_know():
+    def rank_program(comm):
+        model, (first, second) = two_weights()
+        model[1].requires_grad_(False)
+        with reconcile(model, first, Average(), comm=comm):
+            model.requires_grad_(True)[1].sum().backward()
+            with pytest.raises(UsageError, match="frozen"):
+                second.step()
 
     run_threads(2, rank_program)
 
