@@ -14,6 +14,7 @@ import torch.distributed as dist
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.nccl_reducer import init_torch_distributed
+from tests.watchdog_clock import HEARTBEAT_S, WatchdogClock
 
 
 def wait_until(condition: Callable[[], object], limit_s: float = 30.0) -> None:
@@ -21,6 +22,15 @@ def wait_until(condition: Callable[[], object], limit_s: float = 30.0) -> None:
     while not condition():
         assert time.monotonic() < deadline_s
         time.sleep(0.01)
+
+
+@pytest.fixture
+def clock(comm: Communicator, rank_tmp_path: Path, monkeypatch) -> WatchdogClock:
+    """One clock for the watchdogs of all ranks."""
+    if comm.rank == 0:
+        np.zeros(1 + comm.size).tofile(rank_tmp_path / "clock")
+    comm.barrier()
+    return WatchdogClock(monkeypatch, np.memmap(rank_tmp_path / "clock", np.float64), comm.rank)
 
 
 def watch(
@@ -44,7 +54,7 @@ def watch(
         abort_s,
         report,
         codes.append,
-        heartbeat_s=0.05,
+        heartbeat_s=HEARTBEAT_S,
         startup_phase=start,
     )
     assert dog.note is None
@@ -93,20 +103,15 @@ def test_a_long_stall_ends_all_ranks(comm: Communicator) -> None:
 
 
 @pytest.mark.ranks(2, 4)
-def test_a_progressing_run_is_not_reported(comm: Communicator) -> None:
-    """In one of five tries: a busy machine may make every rank stand still for half a second."""
-    for _ in range(5):
-        dog, messages, codes = watch(comm, abort_s=1.0)
-        for step in range(20):
-            dog.mark_progress(step, "compute")
-            comm.allreduce(np.zeros(10))
-            time.sleep(0.05)
-        dog.close()
-        complaints = np.array([len(messages) + len(codes)])
-        comm.allreduce(complaints)
-        if not complaints.any():
-            return
-    raise AssertionError(messages)
+def test_a_progressing_run_is_not_reported(comm: Communicator, clock: WatchdogClock) -> None:
+    dog, messages, codes = watch(comm, abort_s=1.0)
+    for step in range(12):
+        dog.mark_progress(step, "compute")
+        if comm.rank == 0:
+            clock.advance()
+        comm.allreduce(np.zeros(10))
+    dog.close()
+    assert (messages, codes) == ([], [])
 
 
 @pytest.mark.ranks(2)
@@ -161,22 +166,16 @@ def test_an_idle_gloo_group_does_not_hide_a_hang(comm: Communicator, rank_tmp_pa
 
 
 @pytest.mark.ranks(2, 3)
-def test_ranks_wait_for_one_that_reads_slowly(comm: Communicator) -> None:
-    """In one of five tries, as above."""
-    for _ in range(5):
-        dog, messages, codes = watch(comm, abort_s=1.0, start=lambda: "reading the data")
-        if comm.rank == 1:
-            source, sink = os.pipe()
-            for _ in range(40):
-                os.write(sink, b".")
-                os.read(source, 1)
-                time.sleep(0.05)
-            os.close(source)
-            os.close(sink)
-        comm.barrier()
-        dog.close()
-        complaints = np.array([len(messages) + len(codes)])
-        comm.allreduce(complaints)
-        if not complaints.any():
-            return
-    raise AssertionError(messages)
+def test_ranks_wait_for_one_that_reads_slowly(comm: Communicator, clock: WatchdogClock) -> None:
+    dog, messages, codes = watch(comm, abort_s=1.0, start=lambda: "reading the data")
+    if comm.rank == 1:
+        source, sink = os.pipe()
+        for _ in range(15):
+            os.write(sink, b".")
+            os.read(source, 1)
+            clock.advance()
+        os.close(source)
+        os.close(sink)
+    comm.barrier()
+    dog.close()
+    assert (messages, codes) == ([], [])

@@ -15,7 +15,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -570,16 +569,15 @@ UNITS += [
 ]
 
 
-def test_every_regular_expression_is_quick_on_the_worst_text():
-    """On 20 kB of text, a pattern with quadratic running time would take seconds."""
+def test_every_regular_expression_finishes_on_the_worst_text():
+    """On 1 MB of text, a pattern with quadratic running time would run into the test's timeout."""
     result = list(find_regexes())
     assert len(result) > 30
     for place, function, pattern in result:
+        print(place)  # a timeout then shows which pattern it was
         use = "fullmatch" if function == "compile" else function
         compiled = re.compile(pattern)
         for unit in UNITS:
-            text = unit * (20_000 // len(unit)) + "\0"
+            text = unit * (1_000_000 // len(unit)) + "\0"
             sample_text = text if isinstance(compiled.pattern, str) else text.encode()
-            start = time.process_time()
             getattr(compiled, use)(*([""] if use == "sub" else []), sample_text)
-            assert time.process_time() - start < 0.1, (place, compiled.pattern, unit)

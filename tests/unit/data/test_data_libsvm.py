@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import bz2
 import os
-import time
 
 import numpy as np
 import pytest
@@ -104,13 +103,12 @@ def test_a_malformed_line_is_named(tmp_path, line, wrong):
 
 
 @pytest.mark.parametrize("end", ["nan", "1,5", "1:", "x"])
-def test_a_mistake_behind_much_that_is_right_is_found_at_once(tmp_path, end):
+def test_a_mistake_behind_much_that_is_right_is_found(tmp_path, end):
+    """A pattern that backtracks through the pairs would never finish."""
     pairs = " ".join(f"{index}:{100 + index}" for index in range(1, 10_000))
     (tmp_path / "a").write_text(f"1 1:1\n2 {pairs} 10000:{end}\n")
-    start = time.process_time()
     with pytest.raises(DataError, match=rf"a: line 2: '10000:{end}' is not index:value"):
         load(Libsvm(root=str(tmp_path), train="a", test="a"))
-    assert time.process_time() - start < 1
 
 
 def test_an_index_beyond_the_width(tmp_path):

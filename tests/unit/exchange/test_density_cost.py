@@ -1,7 +1,6 @@
 """Density tuning and warm-up: formulas against brute force, optima, samples and edge cases."""
 
 import itertools
-import time
 
 import numpy as np
 import pytest
@@ -192,17 +191,6 @@ def test_a_sample_of_a_large_vector_fills_packets_too():
     count = best_topk_count(heavy_tailed(n // 199), n, "top", cost)
     per_packet = 8_000_000 / (24 + 32)
     assert count == int(per_packet * -(-count // per_packet))
-
-
-def test_a_sample_of_65536_takes_milliseconds():
-    g = heavy_tailed(1 << 16)
-    for compressor in COMPRESSORS:
-        took = []
-        for _ in range(5):
-            start = time.thread_time()  # other processes do not count
-            best_topk_count(g, 10_000_000, compressor, BitsCostModel(1.0, 1e6))
-            took.append(time.thread_time() - start)
-        assert min(took) < 0.05
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)

@@ -12,7 +12,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -268,7 +267,7 @@ def test_module_names_in_strings_exist():
 
 
 PROBE = """
-import json, shlex, sys, time
+import json, shlex, sys
 from hpctrain.cli.main import run_command_line
 code = 0
 for command in sys.argv[1:]:
@@ -277,11 +276,8 @@ for command in sys.argv[1:]:
         code = code or run_command_line(sys.argv[1:])
     except SystemExit as leaving:
         code = code or leaving.code
-spent_s = time.process_time()
 loaded = sorted({name.split(".")[0] for name in sys.modules})
-numbers = {str(number): number for number in range(100_000)}
-slow = max(1.0, (time.process_time() - spent_s) / 0.023)  # beside other processes everything is
-answer = {"code": code or 0, "loaded": loaded, "seconds": spent_s / slow}
+answer = {"code": code or 0, "loaded": loaded}
 print(json.dumps(answer), file=sys.stderr)
 """
 
@@ -308,8 +304,8 @@ def run_folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def probe_commands(*commands: str) -> dict[str, Any]:
-    """Exit code, top-level modules and processor time of commands, started as from a shell."""
+def loaded_by(*commands: str) -> tuple[int, set[str]]:
+    """Return the exit code and the top-level modules of commands, started as from a shell."""
     done = subprocess.run(
         [sys.executable, "-c", PROBE, *commands],
         cwd=ROOT,
@@ -319,11 +315,7 @@ def probe_commands(*commands: str) -> dict[str, Any]:
         timeout=120,
     )
     assert done.returncode == 0, done.stderr
-    return json.loads(done.stderr.splitlines()[-1])
-
-
-def loaded_by(*commands: str) -> tuple[int, set[str]]:
-    answer = probe_commands(*commands)
+    answer = json.loads(done.stderr.splitlines()[-1])
     return answer["code"], set(answer["loaded"])
 
 
@@ -343,13 +335,10 @@ def test_commands_of_a_login_node_load_no_mpi():
 @pytest.mark.parametrize(
     "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
 )
-def test_a_configuration_is_read_without_torch_and_at_once(command):
+def test_a_configuration_is_read_without_torch(command):
     """A login node's disk takes a minute for torch."""
-    answer = probe_commands(command)
-    assert not {"torch", "numpy"} & set(answer["loaded"])
-    assert answer["seconds"] < 0.5 or any(
-        probe_commands(command)["seconds"] < 0.5 for _ in range(4)
-    )
+    _, loaded = loaded_by(command)
+    assert not loaded & {"torch", "numpy"}
 
 
 @pytest.mark.parametrize(

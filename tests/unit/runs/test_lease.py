@@ -12,6 +12,7 @@ import threading
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,6 +44,14 @@ else:
     print("took", lease.number, flush=True)
     sys.stdin.readline()
 """
+
+
+def record_waits(monkeypatch) -> list[float]:
+    """Give the lease a clock on which sleeping takes no real time, and return the sleeps."""
+    waits_s: list[float] = []
+    clock = SimpleNamespace(sleep=waits_s.append, monotonic=lambda: time.monotonic() + sum(waits_s))
+    monkeypatch.setattr(lease, "time", clock)
+    return waits_s
 
 
 def contender(run: Path) -> subprocess.Popen:
@@ -91,7 +100,7 @@ def test_of_many_processes_one_gets_the_folder(tmp_path):
             child.communicate()
 
 
-def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages):
+def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages, monkeypatch):
     child = contender(tmp_path)
     child.stdin.write("go\n")
     assert child.stdout.readline() == "took 1\n"
@@ -101,9 +110,9 @@ def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages):
         acquire_folder_lock(tmp_path, messages.append)
     child.send_signal(signal.SIGKILL)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet waited for
-    began_s = time.monotonic()
+    waits_s = record_waits(monkeypatch)
     first_lease = acquire_folder_lock(tmp_path, messages.append)
-    assert time.monotonic() - began_s < 5, "the pace of real runs listens for a minute"
+    assert sum(waits_s) < 5, "the pace of real runs listens for a minute"
     assert (first_lease.number, messages) == (2, [])
     first_lease.release()
     child.communicate()
@@ -294,7 +303,9 @@ def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
 
 
 @pytest.mark.parametrize("purged", [["owner.json"], ["owner.json", "ended.json"]])
-def test_a_lease_whose_files_were_purged_has_ended(tmp_path, messages, other_host, purged):
+def test_a_lease_whose_files_were_purged_has_ended(
+    tmp_path, messages, other_host, purged, monkeypatch
+):
     acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
     acquire_folder_lock(tmp_path, messages.append, timing=QUICK).release()
@@ -302,10 +313,10 @@ def test_a_lease_whose_files_were_purged_has_ended(tmp_path, messages, other_hos
     for claim in (tmp_path / LEASES_DIR).iterdir():
         for name in purged:
             (claim / name).unlink(missing_ok=True)
-    began_s = time.monotonic()
+    waits_s = record_waits(monkeypatch)
     third = acquire_folder_lock(tmp_path, messages.append)
     assert third.number == 3
-    assert time.monotonic() - began_s < 5
+    assert sum(waits_s) < 5
     assert [text.partition("its ")[2][:18] for text in messages] == ["owner.json is gone"]
     third.release()
 

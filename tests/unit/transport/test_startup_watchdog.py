@@ -11,6 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
@@ -18,6 +19,7 @@ from hpctrain.transport.failure_detection import io_progress_detection, watchdog
 from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
+from tests.watchdog_clock import WatchdogClock
 
 
 @pytest.fixture
@@ -142,24 +144,17 @@ def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
     assert ending.startswith("  ending all ranks after")
 
 
-def test_a_slow_read_is_not_aborted(fifo):
-    """In one of five tries: a busy machine may keep everybody from reading for so long."""
+def test_a_slow_read_is_not_aborted(fifo, monkeypatch):
+    clock = WatchdogClock(monkeypatch, np.zeros(2))
 
     def trickle():
-        def write():
-            with open(fifo, "wb", buffering=0) as file:
-                for _ in range(40):
-                    file.write(b".")
-                    time.sleep(0.05)
+        with open(fifo, "r+b", buffering=0) as file:
+            for _ in range(15):
+                file.write(b".")
+                file.read(1)
+                clock.advance()
 
-        thread = threading.Thread(target=write)
-        thread.start()
-        with open(fifo, "rb", buffering=0) as file:
-            while file.read(1):
-                pass
-        thread.join()
-
-    assert any(start(trickle, abort_s=1.0) == ([], []) for _ in range(5))
+    assert start(trickle, abort_s=1.0) == ([], [])
 
 
 def test_a_rank_exits_even_if_its_abort_hangs(fifo):
