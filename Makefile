@@ -15,6 +15,11 @@ BIN := .venv/bin
 DOCS_ENV := build/docs-env
 SIZES := 1 2 3 4
 WORKERS := 2
+MARKERS := not frameworks
+ONE_THREAD = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1}
+PYTEST = $(BIN)/python -m pytest --durations=15
+# Whole jobs wait a third of their time, so one more runs at a time.
+JOB_OPTIONS = -n $$(($(WORKERS) + 1)) --maxschedchunk=1 --timeout 900
 # Asked for explicitly, or the environment that is active, else .venv.
 HOROVOD_PYTHON = $(or $(PYTHON),$(if $(VIRTUAL_ENV)$(CONDA_PREFIX),python3,$(BIN)/python))
 
@@ -24,8 +29,8 @@ ifneq ($(origin CXX),default)
 export CXX
 endif
 
-.PHONY: help setup demo test unit ranks test-runs trainings faults test-studies cluster-smoke test-cluster gpu check \
-  docs format horovod clean
+.PHONY: help setup demo test test-slow unit ranks test-runs trainings faults test-frameworks \
+  test-studies cluster-smoke test-cluster gpu check docs format horovod clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -41,50 +46,53 @@ demo: ## Train the built-in run, a CNN on handwritten digits, with 2 ranks
 	@tools/setup --ready 2>/dev/null || \
 	  echo "      make setup adds Horovod, which is optional, and what tests need"
 
-test: setup ## Run the tests: unit and ranks
+test: setup ## Run the fast tests: unit, and ranks with 2 ranks (ARGS=--shuffle=SEED for another order)
+test-slow: setup ## Run the rest of these: the slow unit tests, and ranks with 1, 3 and 4 ranks
 test-runs: setup ## Run the longer tests: whole trainings, also killed and stopped (trainings, faults)
-test: ROOMS = unit ranks
-test-runs: ROOMS = trainings faults
-test test-runs:
-	@times=; for room in $(ROOMS); do \
-	  start=$$SECONDS; $(MAKE) $$room; times+=", $$room $$((SECONDS - start)) s"; \
+test test-slow: SUITES = unit ranks
+test: SELECTION = MARKERS="not slow and not frameworks" SIZES=2
+test-slow: SELECTION = MARKERS="slow and not frameworks" SIZES="1 3 4"
+test-runs: SUITES = trainings faults
+test test-slow test-runs:
+	@times=; for suite in $(SUITES); do \
+	  start=$$SECONDS; $(MAKE) $$suite $(SELECTION); times+=", $$suite $$((SECONDS - start)) s"; \
 	done; echo "make $@: all passed$$times"
 
 unit: setup ## Run the tests of one process, WORKERS=2 at a time (0: none beside the first)
 trainings: setup ## Run the tests that train whole models, with threads as ranks
 unit trainings:
-	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/python -m pytest tests/$@ \
-	  -n $(WORKERS) --dist worksteal $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/$@ -m "$(MARKERS)" -n $(WORKERS) --dist worksteal $(ARGS)
 
-# Whole jobs wait a third of their time, so one more runs at a time.
 faults: setup ## Run the tests that start whole jobs and let something go wrong
-	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/python -m pytest tests/faults \
-	  -n $$(($(WORKERS) + 1)) --maxschedchunk=1 --timeout 900 $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/faults -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
 
-# Ranks always see a terminal under Open MPI, so colour is decided out here.
+test-frameworks: ## Add Lightning, Transformers, Accelerate, peft and torchdata, and run their tests
+	@tools/setup frameworks
+	@$(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
+	  $(JOB_OPTIONS) $(ARGS)
+
+# Ranks always see a terminal under Open MPI, so color is decided out here.
 ranks: setup ## Run the tests under mpirun with 1, 2, 3 and 4 ranks (SIZES="2 4" for fewer)
 	@color=no; [ ! -t 1 ] || color=auto; \
 	for size in $(SIZES); do \
 	  echo "== tests/ranks with $$size rank(s)"; \
-	  OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} \
-	    tools/launch $$size -- $(BIN)/python -m pytest --color=$$color tests/ranks $(ARGS) || { \
+	  $(ONE_THREAD) tools/launch $$size -- $(PYTEST) --color=$$color tests/ranks $(ARGS) || { \
 	    code=$$?; echo "make ranks: failed with $$size rank(s), code $$code" >&2; exit $$code; }; \
 	done
 
 test-studies: setup ## Run the tests of the measuring scripts and of the runner of tests/ranks
-	@OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1} $(BIN)/python -m pytest tests/studies \
-	  -n $(WORKERS) --dist loadfile $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/studies -n $(WORKERS) --dist loadfile $(ARGS)
 
 # Both need root, and install packages (Debian) where they lack some.
 CLUSTER = PATH="$(CURDIR)/$(BIN):$$PATH" HPCTRAIN_REQUIRE_CLUSTER=1 OMP_NUM_THREADS=1 \
-  $(BIN)/python -m pytest tests/cluster
+  $(PYTEST) tests/cluster
 
 cluster-smoke: setup ## On four virtual nodes: train, stop and resume under SLURM (root)
 	@$(BIN)/python -m tests.cluster.packages && $(CLUSTER) -m smoke $(ARGS)
 
 test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer (root, about an hour)
 	@$(BIN)/python -m tests.cluster.packages && $(BIN)/python -m tests.cluster.images.install && \
-	  $(CLUSTER) --durations=15 $(ARGS)
+	  $(CLUSTER) $(ARGS)
 
 gpu: setup ## Check and measure hpctrain on a GPU of this machine (ten minutes)
 	@$(BIN)/python -m benchmarks.gpu $(ARGS)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import logging
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -33,6 +35,34 @@ OWN_TEMP = pytest.StashKey[str]()
 # The same examples on every rank and in every run, and no verdict that depends on speed.
 settings.register_profile("hpctrain", derandomize=True, deadline=None, database=None)
 settings.load_profile("hpctrain")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--shuffle", type=int, metavar="SEED", help="run the tests in an order drawn from this seed"
+    )
+
+
+def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    if (seed := config.getoption("shuffle", None)) is not None:
+        terminalreporter.write_line(f"order of the tests: --shuffle={seed}")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Skip the tests whose frameworks are missing, and shuffle the tests on request."""
+    for item in items:
+        if missing := [name for name in frameworks_of(item) if find_spec(name) is None]:
+            reason = f"needs {', '.join(missing)}, which `make test-frameworks` installs"
+            item.add_marker(pytest.mark.skip(reason=reason))
+    if (seed := config.getoption("shuffle", None)) is not None:
+        # The tests of a file stay together, so that its shared fixtures are built once.
+        generator = random.Random(seed)
+        places = {path: generator.random() for path in sorted({item.path for item in items})}
+        items.sort(key=lambda item: (places[item.path], generator.random()))
+
+
+def frameworks_of(item: pytest.Item) -> list[str]:
+    return [name for marker in item.iter_markers("frameworks") for name in marker.args]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -102,13 +132,23 @@ def close_leftover_logs() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def lightning_without_mpi(monkeypatch: pytest.MonkeyPatch) -> None:
+def import_frameworks(request: pytest.FixtureRequest) -> None:
+    """Import a unit test's frameworks first, because their warnings on import would be errors."""
+    if request.path.is_relative_to(ROOT / "tests" / "unit"):
+        for name in frameworks_of(request.node):
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                importlib.import_module(name)
+
+
+@pytest.fixture(autouse=True)
+def lightning_without_mpi(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep Lightning from calling an MPI that an earlier test has loaded and not started.
 
     Lightning asks MPI for the world size wherever mpi4py is installed, and MPI would then abort.
     """
     mpi = sys.modules.get("mpi4py.MPI")
-    if mpi is not None and not mpi.Is_initialized() and find_spec("lightning"):
+    if mpi is not None and not mpi.Is_initialized() and "lightning" in frameworks_of(request.node):
         target = "lightning.fabric.plugins.environments.MPIEnvironment.detect"
         with warnings.catch_warnings():  # this may be Lightning's first import, which warns
             warnings.simplefilter("ignore")

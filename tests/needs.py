@@ -21,6 +21,11 @@ def why_no_horovod() -> str:
     return f"Horovod is not installed: {why}"
 
 
+def framework_params(*names: str) -> list:
+    """Return the names of optional frameworks as parameters, each marked as needing its own."""
+    return [pytest.param(name, marks=pytest.mark.frameworks(name)) for name in names]
+
+
 needs_horovod = pytest.mark.skipif(bool(why_no_horovod()), reason=why_no_horovod())
 HOROVOD = pytest.param("horovod", marks=needs_horovod)
 """For parameters that name a transport."""

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 WORDS = ["[UNK]", "the", "king", "and", "queen", "of", "to", "I", "you", "my", "lord", "is"]
 
 
 def save_tiny_model(folder: Path) -> Path:
-    """Skips without transformers. As in many models, the vocabulary is padded."""
-    transformers = pytest.importorskip("transformers")
+    """Save the model, which needs transformers. As in many models, the vocabulary is padded."""
     import tokenizers
     import torch
+    import transformers
 
     vocabulary = {word: token for token, word in enumerate(WORDS)}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "[UNK]"))

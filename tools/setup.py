@@ -1,8 +1,9 @@
 """Creates or updates .venv, the development environment. Started by tools/setup (make setup).
 
-    tools/setup             everything
+    tools/setup             what training and `make test` need
+    tools/setup frameworks  the same, and Lightning, Transformers and the other optional frameworks
     tools/setup train       what training needs: torch, an MPI, hpctrain
-    tools/setup --ready     change nothing; exit code 0 if everything is up to date, else 1
+    tools/setup --ready     change nothing; exit code 0 if the first of these is up to date, else 1
 
 The stages run in order. Each is recorded with a hash of its inputs, and skipped if it is up to
 date. The environment is recreated if an installation was interrupted, or if Python or MPI has
@@ -51,6 +52,7 @@ NO_HOROVOD = "no horovod"
 CHECKOUT = "checkout"
 """Key of the stamp that records which checkout the environment was created for."""
 TRAINING_STAGES = ("environment", "torch", "hpctrain")
+TEST_STAGES = (*TRAINING_STAGES, "packages", "horovod")
 BUILD_HOROVOD = """
 import sys
 from hpctrain.launch.install.command_runner import SetupError, exit_on_signals
@@ -124,6 +126,7 @@ def compute_stage_hashes(site: mpi_detection.SystemMpiInstallation | None) -> di
         "hpctrain": short_hash(packages, ROOT / "pyproject.toml"),
         "packages": packages,
         "horovod": short_hash(packages, *HOROVOD_SOURCES),
+        "frameworks": short_hash(packages, LOCK / "frameworks.txt"),
     }
 
 
@@ -302,17 +305,29 @@ def run_stages(
         print_progress(f"setup: Horovod ({clock})")
         add_horovod(stamps, commands)
         stamps.set_stamp("horovod", keys["horovod"])
+
+    if missing("frameworks"):
+        print_progress(f"setup: frameworks ({clock})")
+        with stamps.mark_in_progress():
+            commands.run_and_log(
+                "installing frameworks", [*pip, "-r", LOCK / "frameworks.txt", *pinned]
+            )
+        stamps.set_stamp("frameworks", keys["frameworks"])
     log.unlink(missing_ok=True)
     print_progress(f"setup: done in {clock}")
 
 
 def main(arguments: Sequence[str]) -> int:
     """Bring .venv up to date and return the exit code; fast if there is nothing to do."""
-    if len(arguments) > 1 or not {*arguments} <= {"train", "--ready"}:
-        raise SetupError(f"{' '.join(arguments)}: unknown; usage: tools/setup [train | --ready]")
+    if len(arguments) > 1 or not {*arguments} <= {"train", "frameworks", "--ready"}:
+        raise SetupError(
+            f"{' '.join(arguments)}: unknown; usage: tools/setup [train | frameworks | --ready]"
+        )
     site, note = mpi_detection.find_system_mpi(VENV, os.environ.get("PATH", os.defpath))
     keys = compute_stage_hashes(site)
-    stages = TRAINING_STAGES if "train" in arguments else tuple(keys)
+    stages: Sequence[str] = TRAINING_STAGES if "train" in arguments else TEST_STAGES
+    if "frameworks" in arguments:
+        stages = tuple(keys)
 
     def ready() -> bool:
         stamps = Stamps()

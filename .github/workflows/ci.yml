@@ -15,8 +15,17 @@ concurrency:
 
 jobs:
   test:
+    name: ${{ matrix.targets }} (torch ${{ matrix.torch }})
     runs-on: ubuntu-latest
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        torch: [locked, "2.4", "2.16"] # the oldest and the newest supported release
+        targets: [test test-slow, test-runs]
+        include:
+          - { torch: locked, targets: check docs test-studies }
+          - { torch: locked, targets: test-frameworks }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -28,8 +37,11 @@ jobs:
         uses: actions/cache@v4
         with:
           path: ~/.cache/hpctrain/wheels
-          key: horovod-${{ hashFiles('tools/lock/*.txt', 'hpctrain/launch/install/horovod*') }}
+          key: horovod-${{ matrix.torch }}-${{ hashFiles('tools/lock/*.txt', 'hpctrain/launch/install/horovod*') }}
+      - name: Replace the locked torch before Horovod is built for it
+        if: matrix.torch != 'locked'
+        run: |
+          tools/setup train
+          .venv/bin/python -m pip install "torch==${{ matrix.torch }}.*"
       - run: make setup
-      - run: make check
-      - run: make docs
-      - run: make test
+      - run: make ${{ matrix.targets }}

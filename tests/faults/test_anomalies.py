@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import threading
 from pathlib import Path
@@ -20,6 +19,7 @@ from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
 from tests.fake_gpu import FakeStream, one_gpu
 from tests.fake_gpu_nccl import with_nccl
+from tests.needs import framework_params
 from tests.trainings.test_gpu import TREE
 
 TRAINING = Path(__file__).parents[2] / "benchmarks/faults/harness/slow_rank_training.py"
@@ -50,10 +50,8 @@ def test_asynchronous_replicas(run_ranks, tmp_path):
     assert SLOW in notes(tmp_path / "asynchronous")
 
 
-@pytest.mark.parametrize("entry", ["ddp", "lightning", "transformers"])
+@pytest.mark.parametrize("entry", ["ddp", *framework_params("lightning", "transformers")])
 def test_scripts_with_ddp(entry, run_ranks, tmp_path):
-    if entry != "ddp" and importlib.util.find_spec(entry) is None:
-        pytest.skip(f"{entry} is not installed")
     command = ["-m", "hpctrain", "run", "--ddp", "--out", tmp_path / entry, TRAINING]
     done = run_ranks(2, *command, "--out", tmp_path, *FAULTS, entry)
     assert done.returncode == 0, done.stderr

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-from importlib.util import find_spec
 
 import pytest
 import torch
@@ -18,15 +17,10 @@ import hpctrain
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
 from tests.faults.conftest import HPCTRAIN, ROOT
+from tests.needs import framework_params
 from tests.recorded import lines
 
-
-def library(name):
-    reason = f"needs `pip install {name}`"
-    return pytest.param(name, marks=pytest.mark.skipif(not find_spec(name), reason=reason))
-
-
-CALLBACKS = [library("lightning"), library("transformers")]
+CALLBACKS = framework_params("lightning", "transformers")
 SCRIPTS = ["attach", "reconcile", "track", *CALLBACKS]
 ENTRY_POINTS = ["train", *SCRIPTS]
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import shutil
 from importlib.metadata import version
-from importlib.util import find_spec
 
 import pytest
 
@@ -28,8 +27,6 @@ LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accel
 def resume_and_compare(jobs: Jobs, name: str) -> None:
     """Resume a script's run on two ranks, and compare every loss with the uninterrupted run's."""
     libraries = LIBRARIES.get(name, [])
-    if not all(map(find_spec, libraries)):
-        pytest.skip(f"needs `pip install {' '.join(libraries)}`")
     release = RELEASE_OF[name]
     folder = RELEASED / release["commit"]
     run = shutil.copytree(folder / name, jobs.folder / "run")
@@ -53,6 +50,9 @@ def test_a_custom_training_loop_resumes_inside_an_epoch(jobs: Jobs, name):
     resume_and_compare(jobs, name)
 
 
-@pytest.mark.parametrize("name", LIBRARIES)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.frameworks(*LIBRARIES[name])) for name in LIBRARIES],
+)
 def test_a_callback_resumes_inside_an_epoch(jobs: Jobs, name):
     resume_and_compare(jobs, name)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError
-from tests.trainings.test_callbacks import NEEDS, Noisy, net, run, stop
+from tests.trainings.test_callbacks import Noisy, net, run, stop
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -241,7 +241,7 @@ def assert_resumes_exactly(train, folder, stops, *args, **options):
     assert read_resume_warnings(out) == []
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 @pytest.mark.parametrize(
     "case", [averaging, accumulation, finetuning, swa, pruning, hooks, attributes, manual]
 )
@@ -249,23 +249,23 @@ def test_lightning_resumes_inside_an_epoch_and_at_its_start(case, tmp_path):
     assert_resumes_exactly(fit, tmp_path, (4, 2, 2, 2), case)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_early_stopping_keeps_its_count(tmp_path):
     assert_resumes_exactly(fit, tmp_path, (9,), early_stopping, epochs=5)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_the_repeated_epoch_start_is_undone_over_a_stream(tmp_path):
     assert_resumes_exactly(fit, tmp_path, (2, 2, 2), attributes, stream=True)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_a_complete_run_that_is_extended_keeps_its_next_epoch_start(tmp_path):
     run(fit, tmp_path / "parts", attributes, epochs=2)
     assert run(fit, tmp_path / "parts", attributes) == run(fit, tmp_path / "whole", attributes)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_the_average_is_stored_and_the_model_only_once(tmp_path):
     run(fit, tmp_path / "run", averaging, 2)
     shapes = []
@@ -275,7 +275,7 @@ def test_the_average_is_stored_and_the_model_only_once(tmp_path):
     assert shapes.count([8, 6]) == 3  # the weight, its momentum and its average
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_model_checkpoint_keeps_its_best_and_the_timer_its_time(tmp_path):
     created = []
 
@@ -299,7 +299,7 @@ def test_model_checkpoint_keeps_its_best_and_the_timer_its_time(tmp_path):
     assert created[1].time_elapsed() > 1000
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_a_run_that_its_timer_ended_gets_its_weights_back(tmp_path):
     def case(L, Base):
         timer = L.callbacks.Timer({"hours": 1})
@@ -310,7 +310,7 @@ def test_a_run_that_its_timer_ended_gets_its_weights_back(tmp_path):
     assert run(fit, tmp_path / "run", case) == run(fit, tmp_path / "run", case)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
     def case(L, Base):
         class Average(L.Callback):
@@ -333,7 +333,7 @@ def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
     assert "StepLR was created during training" in warned["scheduler"]
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_a_hook_that_stores_an_object_is_refused_at_the_first_batch(tmp_path):
     def case(L, Base):
         class Keeps(L.Callback):
@@ -349,7 +349,7 @@ def test_a_hook_that_stores_an_object_is_refused_at_the_first_batch(tmp_path):
     assert len(observed) == 1
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_lightning_before_2_5_is_refused_at_the_start(tmp_path, monkeypatch):
     from lightning.pytorch.loops import _FitLoop, _Loop
 
@@ -426,7 +426,7 @@ def train(comm, out, stop_at=None, *, seen, data, **options):
     return [p.tolist() for p in model.parameters()], plain.sum.item()
 
 
-@NEEDS["transformers"]
+@pytest.mark.frameworks("transformers")
 @pytest.mark.parametrize(
     ("data", "accumulation"), [(Stream, 1), (Stream, 2), (lambda: Noisy(16), 1)]
 )

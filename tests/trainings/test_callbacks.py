@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import random
 import warnings
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -21,14 +20,10 @@ from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
+from tests.needs import framework_params
 
 # The libraries warn of their own code, and of settings that only a small test has.
 pytestmark = pytest.mark.filterwarnings("ignore")
-
-NEEDS = {
-    name: pytest.mark.skipif(find_spec(name) is None, reason=f"needs `pip install {name}`")
-    for name in ("accelerate", "lightning", "transformers")
-}
 
 
 class Noisy(Dataset):
@@ -140,13 +135,21 @@ def run(fit, *args, **extra):
         raise
 
 
-FITS = [pytest.param(fit, marks=NEEDS[fit.__name__]) for fit in (lightning, transformers)]
+FITS = [
+    pytest.param(fit, marks=pytest.mark.frameworks(fit.__name__))
+    for fit in (lightning, transformers)
+]
 
 
 @pytest.mark.parametrize(
     ("fit", "extra"),
     [
-        pytest.param(fit, extra, marks=NEEDS[fit.__name__], id=f"{fit.__name__}-{len(extra)}")
+        pytest.param(
+            fit,
+            extra,
+            marks=pytest.mark.frameworks(fit.__name__),
+            id=f"{fit.__name__}-{len(extra)}",
+        )
         for fit, extra in [
             (lightning, {}),
             (lightning, {"accumulate_grad_batches": 2, "val_check_interval": 2}),
@@ -179,7 +182,7 @@ def test_a_finished_fit_has_metrics_and_is_complete(fit, tmp_path):
     assert [step[0] for step in extra] == pytest.approx([2] * 5, abs=0.99)
 
 
-@NEEDS["lightning"]
+@pytest.mark.frameworks("lightning")
 def test_lightning_does_not_warn_about_the_loader_position(tmp_path):
     assert run(lightning, tmp_path / "run", 3) is None
     with warnings.catch_warnings(record=True) as caught:
@@ -188,7 +191,7 @@ def test_lightning_does_not_warn_about_the_loader_position(tmp_path):
     assert not [item for item in caught if "not resumable" in str(item.message)]
 
 
-@NEEDS["transformers"]
+@pytest.mark.frameworks("transformers")
 def test_a_trainer_that_starts_at_another_step_is_reported(tmp_path):
     assert run(transformers, tmp_path / "run", 3) is None
     with pytest.raises(RankError, match=r"resume_from_checkpoint=track\(trainer\)") as caught:
@@ -304,7 +307,7 @@ trainer.train(resume_from_checkpoint=track(trainer))
 END = "\nnote([p.tolist() for p in net.parameters()])\n"
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=NEEDS[name]) for name in SCRIPTS])
+@pytest.mark.parametrize("name", framework_params(*SCRIPTS))
 def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(HEAD + SCRIPTS[name] + END)
     stop_at = random.randrange(1, 8)

@@ -30,7 +30,12 @@ def test_the_embedded_run_stands_under_configs():
     assert load_config(None).run == load_config(ROOT / "configs" / "digits.toml").run
 
 
-@pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
+def case(path):
+    marks = [pytest.mark.frameworks("transformers")] if '"transformers:' in path.read_text() else []
+    return pytest.param(path, marks=marks, id=path.stem)
+
+
+@pytest.mark.parametrize("path", [case(path) for path in CONFIGS])
 def test_config_trains_three_steps(path, tmp_path, request):
     run = load_config(path).run
     overrides = ["record.progress=none", "record.every_steps=1", "data.limit_test=32"]

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import outside_any_launch
 from rich.console import Console
 
 from hpctrain.analysis.gradient_diversity import GradientDiversityReport, measure_gradient_diversity
@@ -34,6 +33,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
+from tests.conftest import outside_any_launch
 
 TREE: dict[str, Any] = {
     "name": "small",

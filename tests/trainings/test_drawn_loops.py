@@ -1,22 +1,23 @@
 """A few of the loops that `drawn_loops.py` draws, at every entry point."""
 
 import json
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 SCRIPT = Path(__file__).with_name("drawn_loops.py")
+CALLBACKS = ("lightning", "transformers")
 
 
 @pytest.mark.parametrize(
     ("entry_points", "n_seeds"),
-    [(("attach", "reconcile", "track"), 6), (("lightning", "transformers"), 2)],
+    [
+        (("attach", "reconcile", "track"), 6),
+        pytest.param(CALLBACKS, 2, marks=pytest.mark.frameworks(*CALLBACKS)),
+    ],
     ids=["scripts", "callbacks"],
 )
 def test_drawn_loops_train_as_ddp_and_ignore_discarded_gradients(run_ranks, entry_points, n_seeds):
-    if "lightning" in entry_points and not all(map(find_spec, entry_points)):
-        pytest.skip("needs `pip install lightning transformers`")
     options = ["--seeds", 0, n_seeds, "--entry-points", *entry_points]
     done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", SCRIPT, *options)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]

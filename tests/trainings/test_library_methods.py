@@ -5,8 +5,8 @@ Each where it is installed: `pip install accelerate lightning transformers`.
 
 from __future__ import annotations
 
+import importlib
 import json
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -14,6 +14,7 @@ import pytest
 from hpctrain.batch import NormTest
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.sync import Qsparse
+from tests.needs import framework_params
 
 SCRIPT = Path(__file__).with_name("library_methods_script.py")
 N_BATCHES, N_BATCHES_TOGETHER = 39, 143
@@ -21,16 +22,6 @@ STOP_AT = 100
 """After the batch size has grown. Replicas agree on a stop up to 32 batches later."""
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn of their own code
-
-
-def needing(*libraries):
-    return [
-        pytest.param(
-            name,
-            marks=pytest.mark.skipif(find_spec(name) is None, reason=f"needs `pip install {name}`"),
-        )
-        for name in libraries
-    ]
 
 
 def seen(folder, run):
@@ -78,7 +69,7 @@ def check_growing_batch(folder):
         assert lrs == {batch: lr_by_batch[batch] for batch in lrs}, case
 
 
-@pytest.mark.parametrize("library", needing("accelerate", "lightning", "transformers"))
+@pytest.mark.parametrize("library", framework_params("accelerate", "lightning", "transformers"))
 def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
     def launch(*cases):
         command = ("-m", "hpctrain", "run", "--ddp", SCRIPT, library, tmp_path, *cases)
@@ -104,16 +95,18 @@ def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
         assert (parts["model"], parts["saved"]) == (whole["model"], whole["saved"])
 
 
-@pytest.mark.parametrize("library", needing("lightning", "transformers"))
+@pytest.mark.parametrize("library", framework_params("lightning", "transformers"))
 def test_batch_is_refused_with_the_measurement_as_remedy(library):
-    adapter = pytest.importorskip(f"hpctrain.callbacks.{library}")
+    adapter = importlib.import_module(f"hpctrain.callbacks.{library}")
     start, arguments = (adapter.Track, ()) if library == "lightning" else (adapter.track, (None,))
     with pytest.raises(UsageError, match=r"fixes its number of steps.*diversity=True"):
         start(*arguments, batch=NormTest(batch_max=256))
 
 
+@pytest.mark.frameworks("lightning")
 def test_lightning_refuses_weight_averaging_with_sync_rules(tmp_path):
-    lightning = pytest.importorskip("lightning", reason="needs `pip install lightning`")
+    import lightning
+
     from hpctrain.callbacks.lightning import Track
 
     track = Track(sync=Qsparse(every=4, density=0.1), out=tmp_path / "run")

@@ -154,12 +154,10 @@ def epochs(track, loader, train):
         (restarted_with_saved_count, distributed),
         (enumerated, distributed),
         (enumerated, shared),
-        (enumerated, prepared),
+        pytest.param(enumerated, prepared, marks=pytest.mark.frameworks("accelerate")),
     ],
 )
 def test_a_loop_continues_exactly_and_without_a_warning(tmp_path, loop, make):
-    if make is prepared:
-        pytest.importorskip("accelerate")
     parts = [job(tmp_path / "parts", loop, make, stop_at) for stop_at in (7, 2, None)]
     assert sum(parts, []) == job(tmp_path / "whole", loop, make)
     assert not warnings_of(tmp_path / "parts")

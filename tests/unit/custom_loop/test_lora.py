@@ -18,8 +18,8 @@ from tests.golden_run import MLP
 EXAMPLES = Path(__file__).parents[3] / "docs/examples"
 
 
+@pytest.mark.frameworks("peft")
 def test_the_adapters_are_trained_and_the_base_model_is_unchanged(tmp_path, monkeypatch):
-    pytest.importorskip("peft", reason="needs pip install peft")
     monkeypatch.syspath_prepend(EXAMPLES)
     import lora
 

@@ -153,16 +153,16 @@ KINDS = {
 
 NEEDS = {
     "accelerate": "accelerate",
-    "stateful": "torchdata.stateful_dataloader",
-    "stateful stream": "torchdata.stateful_dataloader",
-    "stream with state": "torchdata.stateful_dataloader",
+    "stateful": "torchdata",
+    "stateful stream": "torchdata",
+    "stream with state": "torchdata",
 }
 
 
-def require(kind):
-    """Skip where its package is absent; ranks in threads cannot."""
-    if kind in NEEDS:
-        pytest.importorskip(NEEDS[kind])
+def case(kind, *values):
+    """Return a test's parameters, marked with the framework that this kind of loader needs."""
+    marks = [pytest.mark.frameworks(NEEDS[kind])] if kind in NEEDS else []
+    return pytest.param(kind, *values, marks=marks)
 
 
 def run(make, out, stop_at=None, tracked=True):
@@ -212,9 +212,8 @@ def assert_resumes(make, folder, stops):
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [case(kind) for kind in KINDS])
 def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
-    require(kind)
     assert_resumes(lambda: KINDS[kind](batch_size=4), tmp_path, [2, 7])
 
 
@@ -227,13 +226,12 @@ def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
         ("endless", False),
         ("ahead", False),
         ("stream", False),
-        ("accelerate", False),
-        ("stateful", True),
-        ("stream with state", False),
+        case("accelerate", False),
+        case("stateful", True),
+        case("stream with state", False),
     ],
 )
 def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
-    require(kind)
     options = {"batch_size": 4, "num_workers": 2, "persistent_workers": lasting}
     assert_resumes(lambda: KINDS[kind](**options), tmp_path, [8])
 

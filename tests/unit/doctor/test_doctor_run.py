@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import outside_any_launch
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.doctor import clock_skew, collect_system_info, network_bandwidth, storage_checks
@@ -24,6 +23,7 @@ from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.threads import run_threads
+from tests.conftest import outside_any_launch
 from tests.unit.doctor.test_doctor import facts
 
 MPI_INFO = {

@@ -26,7 +26,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
-transformers = pytest.importorskip("transformers")
+pytestmark = pytest.mark.frameworks("transformers")
 
 LINE = "the king and the queen of my lord is you\n"
 SHORT = ["train.steps=4", "lr.base=0.02", "batch.batch_global=4", "record.progress=none"]
@@ -59,6 +59,8 @@ def train(tiny, *overrides, out="run", resume="never"):
 
 def held_out_loss(folder):
     """Computed by transformers alone, from the files of the folder."""
+    import transformers
+
     model, report = transformers.AutoModelForCausalLM.from_pretrained(
         folder, output_loading_info=True
     )
@@ -71,6 +73,8 @@ def held_out_loss(folder):
 
 
 def custom_model(spec, pretrained_model_name_or_path):
+    import transformers
+
     return transformers.GPT2LMHeadModel.from_pretrained(pretrained_model_name_or_path)
 
 
@@ -145,6 +149,8 @@ def test_data_that_do_not_fit_the_model_are_rejected(tiny):
 
 
 def test_a_model_that_sees_the_next_token_is_refused():
+    import transformers
+
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.BertConfig(vocab_size=16, initializer_range=0.2, **sizes)
     transformers.BertForMaskedLM(config).save_pretrained("bert")
@@ -192,5 +198,7 @@ def test_a_class_that_is_taken_for_a_module_gets_the_right_spelling():
 
 
 def test_the_method_itself_can_stand_in_a_dictionary():
+    import transformers
+
     method = transformers.AutoModelForCausalLM.from_pretrained
     assert import_user_function("model", to_toml_types({"kind": method})["kind"], "name") == method

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -25,11 +24,15 @@ def documented() -> dict[str, list[str]]:
     return found
 
 
-@pytest.mark.parametrize(("module", "names"), documented().items())
+def marks_of(module: str) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.frameworks(LIBRARIES[module])] if module in LIBRARIES else []
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [pytest.param(module, names, marks=marks_of(module)) for module, names in documented().items()],
+)
 def test_a_documented_name_can_be_imported(module, names):
-    if module in LIBRARIES and find_spec(LIBRARIES[module]) is None:
-        assert find_spec(module), f"{module} is gone"
-        pytest.skip(f"needs `pip install {LIBRARIES[module]}`")
     imported = importlib.import_module(module)
     missing = [name for name in names if not hasattr(imported, name)]
     assert not missing, f"{module} no longer has {', '.join(missing)}"
