@@ -5,6 +5,8 @@
 RUN names the run folder, and STOP_AT is the batch at which the script sends itself SIGUSR1.
 """
 
+import gc
+import importlib
 import json
 import os
 import signal
@@ -150,6 +152,10 @@ def with_accelerate(net, out, case):
 
 def main():
     library, folder, *cases = sys.argv[1:]
+    gc.disable()  # collecting among the library's objects would cost each rank a second
+    importlib.import_module("transformers.trainer" if library == "transformers" else library)
+    gc.freeze()
+    gc.enable()
     for entry in cases:
         case, name, stop_at = [*entry.split(":"), "", ""][:3]
         out, net = Path(folder, name or case), Net(int(stop_at or 0))

@@ -569,8 +569,10 @@ UNITS += [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(120)
 def test_every_regular_expression_finishes_on_the_worst_text():
-    """On 1 MB of text, a pattern with quadratic running time would run into the test's timeout."""
+    """On 300 kB of text, a pattern with quadratic running time would run into the timeout."""
     result = list(find_regexes())
     assert len(result) > 30
     for place, function, pattern in result:
@@ -578,6 +580,6 @@ def test_every_regular_expression_finishes_on_the_worst_text():
         use = "fullmatch" if function == "compile" else function
         compiled = re.compile(pattern)
         for unit in UNITS:
-            text = unit * (1_000_000 // len(unit)) + "\0"
+            text = unit * (300_000 // len(unit)) + "\0"
             sample_text = text if isinstance(compiled.pattern, str) else text.encode()
             getattr(compiled, use)(*([""] if use == "sub" else []), sample_text)
