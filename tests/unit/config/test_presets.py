@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import tomllib
 import torch
-from hpctrain.custom_loop.grad_sync.loop_exchange import choose_exchange_config
 
 from hpctrain.batch import Fixed, Goodput
 from hpctrain.cli.main import run_command_line
@@ -15,6 +14,7 @@ from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.custom_loop.batch_size.arguments import fit_policy_to_loader
+from hpctrain.custom_loop.loop_exchange import choose_exchange_config
 from hpctrain.custom_loop.method_arguments import check_rules
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
