@@ -89,6 +89,15 @@ class LoopHandle:
         manager = self._context.resume_manager
         self.watchdog.mark_progress(manager.position.step if manager else 0, point.description)
 
+    def _reach_next_batch(self) -> None:
+        """End the batch for all models of the script, and announce that. Collective."""
+        for handle in self._context.handles:
+            handle._end_batch()
+        self._sync_ranks_at(SyncPoint.NEXT_BATCH)
+
+    def _end_batch(self) -> None:
+        """Do the work that this model has left for the end of a batch. Collective."""
+
     def _record_batch_size(self, samples: int) -> None:
         """Note the size of this rank's batch, so that a larger one does not look slow. Local."""
         if self._context.observer:
@@ -267,7 +276,7 @@ class LoopHandle:
             self._comm,
             [handle.model for handle in handles],
             objects,
-            lambda: self._sync_ranks_at(SyncPoint.NEXT_BATCH),
+            self._reach_next_batch,
             self.watchdog,
             out=out,
             every=every,

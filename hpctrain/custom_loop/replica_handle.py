@@ -128,16 +128,21 @@ class ReplicaHandle(LoopHandle):
         return lambda: self._listeners.remove(listener)
 
     def _sync_ranks_at(self, point: SyncPoint) -> None:
-        if point is not SyncPoint.COLLECTIVE:
-            self._run_postponed()
         if point is SyncPoint.JOIN:
-            self._counter.end_update()
+            self._complete_update()
         self.watchdog.mark_progress(self._sync.step, point.description)
+
+    def _end_batch(self) -> None:
+        self._run_postponed()
+        self._counter.end_batch()
+
+    def _complete_update(self) -> None:
+        self._run_postponed()
+        self._counter.end_update()
 
     def _average_replicas(self) -> None:
         """Complete the last update, and give all replicas their average. Collective."""
-        self._run_postponed()
-        self._counter.end_update()
+        self._complete_update()
         self.watchdog.mark_progress(self._sync.step, "the average of the replicas at the end")
         self._sync.rules.finish_pending()
         self._sync.average_replicas()

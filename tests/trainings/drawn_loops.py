@@ -316,6 +316,7 @@ def train(world, loop, entry_point, method, out, counts):
             handle.abandon()
         counts["resumed"] += 1
     else:
+        counts["ended before the stop"] += loop.stop_at is not None
         return torch.stack(script.weights).detach()
     return train(world, replace(loop, stop_at=None), entry_point, method, out, counts)
 

@@ -39,6 +39,8 @@ class UpdateCounter:
         self.counts_every_step = False
         """True to make every step an update of its own."""
         self.is_in_update = False
+        self._has_ended_in_batch = False
+        """True if an update has ended in this batch, so that an unexpected step can join it."""
         self._keys: WeakKeyDictionary[Optimizer, int | None] = WeakKeyDictionary()
         self._keys.update({member: -1 - index for index, member in enumerate(hooks.given)})
         self._update = 0
@@ -54,7 +56,8 @@ class UpdateCounter:
         if (key := self._find_key(step.optimizer)) is None:
             return
         last, _ = self._history.get(key, (0, 0))
-        if last == self._update or (self.counts_every_step and not self.is_in_update):
+        joins = self.is_in_update or (self._has_ended_in_batch and not self.counts_every_step)
+        if last == self._update or not joins:
             self.end_update()
             self._on_begin()
             self._update += 1
@@ -74,7 +77,17 @@ class UpdateCounter:
         """End the running update, if there is one, without waiting for further steps."""
         if self.is_in_update:
             self.is_in_update = False
+            self._has_ended_in_batch = True
             self._on_end()
+
+    def end_batch(self) -> None:
+        """Align the updates with the batches, since a checkpoint must fall between two updates.
+
+        An update may span several batches, unless it has begun in one that has ended another.
+        """
+        if self._has_ended_in_batch:
+            self.end_update()
+        self._has_ended_in_batch = False
 
     def history(self) -> Tensor:
         """Return (K, 3) int64 for a checkpoint: each optimizer's key, last update and interval."""

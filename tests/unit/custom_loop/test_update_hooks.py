@@ -83,10 +83,19 @@ def test_events_come_in_the_written_order():
 
 @pytest.mark.parametrize(
     "updates",
-    ["(ab)(ab)(ab)", "(ba)(ba)", "(a)(a)(a)b(ab)(ab)", "(b)(b)(b)", "(ab)(a)(a)b(a)(ab)(a)(ab)"],
+    [
+        "(ab)(ab)(ab)",
+        "(ba)(ba)",
+        "(a)(a)(a)b(ab)(ab)",
+        "(b)(b)(b)",
+        "(ab)(a)(a)b(a)(ab)(a)(ab)",
+        "(a|b)|(a|b)",
+        "(a|)(a)|(ba)|(ba)|",
+        "(ba)|(a|b)(a)|(ba)|(ba)|",
+    ],
 )
 def test_steps_are_combined_into_updates(updates):
-    """A step outside the parentheses was not expected, and joins the update before it."""
+    """A step outside the parentheses was not expected, and | ends a batch."""
     model, optimizers = two_weights()
     log = []
     combined = hpctrain.custom_loop.multi_optimizer.as_single_optimizer(optimizers)
@@ -98,8 +107,12 @@ def test_steps_are_combined_into_updates(updates):
             Event.AFTER_UPDATE: counter.after_step,
         }
         hooks.subscribe(Stage.ROUNDS, listeners)
-        for name in filter(str.isalpha, updates):
-            optimizers["ab".index(name)].step()
+        for name in re.sub("[()]", "", updates):
+            if name == "|":
+                counter.end_batch()
+                log.append(name)
+            else:
+                optimizers["ab".index(name)].step()
     assert "".join(log) == updates
 
 
