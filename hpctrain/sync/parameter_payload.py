@@ -13,6 +13,7 @@ DDP was told to ignore.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import compress
 from typing import TYPE_CHECKING, Protocol
 
@@ -24,6 +25,7 @@ from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
+from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
@@ -75,13 +77,15 @@ class FlatParameterPacker:
         self.n_params = flat.n_params
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
-        ignored = torch_compat.names_ignored_by_ddp(flat.module)
-        candidates = {name: b for name, b in candidates.items() if name not in ignored}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
         if flat.allows_complex:
             floating |= {name: b for name, b in candidates.items() if b.is_complex()}
         self._shapes = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
         """Shapes of the buffers that the payload includes, by name."""
+        ignored = torch_compat.names_ignored_by_ddp(flat.module)
+        self._released_parts = [(s.numel(), n not in ignored) for n, s in self._shapes.items()]
+        """The size of each buffer in a payload of release 0.3.0, and whether this one has it."""
+        self._shapes = {n: shape for n, shape in self._shapes.items() if n not in ignored}
         self._reset_optimizer = reset_optimizer
         self.dtype = flat.params_P.dtype
         extra = self._buffers_and_momentum()
@@ -90,6 +94,18 @@ class FlatParameterPacker:
         self._device = flat.params_P.device
         self._in_place = not extra and self._device.type == "cpu"
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
+
+    def drop_ignored_buffers(self, state: State) -> State:
+        """Remove the buffers that DDP ignores from payloads that release 0.3.0 has saved. Local."""
+        momentum = sum(part.numel() for part in self._momentum)
+        parts = (self.n_params, True), *self._released_parts, (momentum, True)
+        sizes, kept = zip(*parts, strict=True)
+        tensors = dict(state.tensors)
+        for name, placed in state.tensors.items():
+            if not all(kept) and placed.shape == (sum(sizes),):
+                vector_N = torch.cat(list(compress(placed.tensor.split(sizes), kept)))
+                tensors[name] = replace(placed, tensor=vector_N)
+        return State(tensors, state.counters)
 
     def split_by_value(
         self, values: Sequence[float] | None, rest: float

@@ -160,7 +160,7 @@ class RuleChain:
             same_layout = saved.counters.get("layout") == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
                 rule.restore_round_metrics(json.loads(str(saved.counters.get("tally", "{}"))))
-            stored = rule.members.adopt(saved)
+            stored = named.payload.drop_ignored_buffers(rule.members.adopt(saved))
             try:
                 rule.load_state(stored)
             except (KeyError, RuntimeError) as error:  # no such tensor, or one of another shape

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hpctrain import reconcile, share
 from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.sync import Average, Leader, Qsparse
+from hpctrain.sync import Average, Elastic, Leader, Qsparse
 from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -322,3 +322,23 @@ def test_replicas_are_weighted_by_the_gradient_norm_before_clipping(passes):
 
     for result in run_threads(2, rank_program):
         assert result == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])
+
+
+def test_a_center_that_was_saved_with_ignored_buffers_resumes(tmp_path):
+    """Release 0.3.0 saved it as the first launch here does."""
+
+    def rank_program(comm, ignored):
+        model = build()
+        model._ddp_params_and_buffers_to_ignore = ignored
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with reconcile(model, optimizer, Elastic(every=1), comm=comm) as sync:
+            sync.track(out=tmp_path)
+            for _ in sync.steps(3):
+                model(torch.randn(6, 4, dtype=torch.float64)).square().mean().backward()
+                optimizer.step()
+            tensors = sync.model.synchronizer.state().tensors
+            return next(p.tensor.clone() for name, p in tensors.items() if name.endswith("centre"))
+
+    saved, _ = run_threads(2, lambda comm: rank_program(comm, []))
+    resumed, _ = run_threads(2, lambda comm: rank_program(comm, ["1.running_mean"]))
+    assert torch.equal(resumed, torch.cat([saved[:-16], saved[-8:]]))
