@@ -197,9 +197,8 @@ def _constructor_call(cls: type[Table]) -> str:
             parts.append(f"{key}=...")
         elif key != "kind":
             value = info.get_default(call_default_factory=True)
-            parts.append(
-                f"{key}={json.dumps(value) if isinstance(value, str | list) else repr(value)}"
-            )
+            text = repr(value).replace("'", '"')  # as ruff formats the page's code
+            parts.append(f"{key}={json.dumps(value) if isinstance(value, str | list) else text}")
     return format_call(cls.__name__, parts)
 
 
