@@ -217,7 +217,7 @@ class UpdateHooks:
         step.has_closure = callable(closure)
         with self._ending_on_error(step):
             self._report(Event.STEP_CALLED, step)
-            if not step.has_closure:
+            if not callable(closure):
                 self._report_gradients(step)
                 return None
         wrapped = partial(self._evaluate, step, closure)
