@@ -7,7 +7,8 @@ import time
 
 import numpy as np
 import pytest
-from hpctrain.transport.watchdog import Watchdog
+
+from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 HEARTBEAT_S = 0.05
 
