@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests import isolation
+from tests import isolation, leaks
 
 ROOT = Path(__file__).resolve().parent.parent
 # Tests start more ranks than a workstation has GPUs, and their numbers are those of a CPU.
@@ -100,6 +100,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_collection_finish() -> None:
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def check_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
+    """End the scripts of simulated ranks, and fail a unit test that still leaves something behind.
+
+    Its name sorts first, so pytest ends it after all other fixtures of the test.
+    """
+    is_checked = request.path.is_relative_to(ROOT / "tests" / "unit")
+    with leaks.forbidden() if is_checked else contextlib.nullcontext(), leaks.closing_handles():
+        yield
 
 
 @pytest.fixture(autouse=True)
