@@ -18,6 +18,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, get_worker_info
 
 from hpctrain import torch_compat as compat
@@ -44,6 +45,17 @@ def test_the_backward_pass_can_be_observed():
     loss.backward()
     assert events == [True, True, True, [2.0, 2.0]]
     assert (compat.backward_pass_id(), compat.current_autograd_node()) == (None, None)
+
+
+def test_a_callback_can_wait_for_the_outermost_backward_pass():
+    outer = torch.ones(1, requires_grad=True)
+    inner = torch.ones(1, requires_grad=True)
+    gradients = []
+    inner.register_hook(
+        lambda _: compat.queue_post_backward_callback(lambda: gradients.append(outer.grad.item()))
+    )
+    checkpoint(lambda x: x * inner, 3 * outer, use_reentrant=True).backward()
+    assert gradients == [3.0]
 
 
 def test_autograd_nodes_reveal_their_reduction_and_divisor():
@@ -168,6 +180,7 @@ def check_distributed():
     layer, active = nn.Sequential(nn.Linear(2, 2)), []
     DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(layer, ["0.bias"])
     assert [compat.is_ignored_by_ddp(p) for p in layer.parameters()] == [False, True]
+    assert compat.names_ignored_by_ddp(layer) == ["0.bias"]
     layer.register_forward_hook(lambda *_: active.append(compat.active_ddp_module()))
     ddp = DistributedDataParallel(layer)
     ddp.register_comm_hook(None, allreduce_hook)
@@ -189,6 +202,10 @@ def check_distributed():
         param_to_hook_all_reduce=net[0].weight,
     )
     assert compat.ddp_option_that_bypasses_hooks(delayed) == "delay_all_reduce_named_params"
+    static = DistributedDataParallel(nn.Linear(2, 2), static_graph=True)
+    assert compat.is_before_first_static_pass(static)
+    static(torch.ones(2)).sum().backward()
+    assert not compat.is_before_first_static_pass(static)
     dist.destroy_process_group()
 
 
