@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import multiprocessing
 import sys
 import threading
 import time
@@ -11,8 +12,11 @@ from collections.abc import Iterator
 
 import pytest
 
-PROCESS_THREADS = ("kernels_", "autograd_", "tqdm_monitor")
-"""Prefixes of the threads that start on first use and then serve the whole process."""
+LASTING_THREADS = ("kernels_", "autograd_", "tqdm_monitor", "Dummy-", "hpctrain-loader")
+"""Prefixes of the threads that may outlive a test.
+
+All but the last serve the whole process. A training that fails does not close its loader.
+"""
 
 
 def _installed_hooks() -> dict[object, str]:
@@ -37,7 +41,7 @@ def forbidden(grace_s: float = 20.0) -> Iterator[None]:
     threads = [
         thread
         for thread in set(threading.enumerate()) - threads_before
-        if not thread.name.startswith((*PROCESS_THREADS, "Dummy-"))
+        if not thread.name.startswith(LASTING_THREADS)
     ]
     deadline_s = time.monotonic() + grace_s
     for thread in threads:
@@ -66,7 +70,21 @@ def closing_handles() -> Iterator[None]:
     """
     before = _open_handles()
     yield
-    for handle in reversed(_open_handles()):
-        if handle not in before:
-            with contextlib.suppress(Exception):  # the test may have broken it on purpose
-                handle._close(1, collective=False)
+    handles = [handle for handle in _open_handles() if handle not in before]
+    if handles and multiprocessing.active_children():
+        end_data_workers(gc.get_objects())
+    for handle in reversed(handles):
+        with contextlib.suppress(Exception):  # the test may have broken it on purpose
+            handle._close(1, collective=False)
+
+
+def end_data_workers(objects: list) -> None:
+    """End the workers of the `DataLoader` iterators among these objects.
+
+    The garbage collector would close their queues first, and then wait 10 s for each worker.
+    """
+    from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+    for item in objects:
+        if issubclass(type(item), _BaseDataLoaderIter) and hasattr(item, "_workers_status"):
+            item._shutdown_workers()

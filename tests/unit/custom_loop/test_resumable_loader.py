@@ -20,11 +20,13 @@ from torch.utils.data import (
     Sampler,
     get_worker_info,
 )
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
+from tests.leaks import end_data_workers
 
 N, BATCHES, EPOCHS = 22, 6, 3
 
@@ -157,6 +159,20 @@ NEEDS = {
     "stateful stream": "torchdata",
     "stream with state": "torchdata",
 }
+
+
+@pytest.fixture(autouse=True)
+def end_workers_of_stopped_loops(monkeypatch):
+    iterators = []
+    create = _BaseDataLoaderIter.__init__
+
+    def create_and_keep(iterator, loader):
+        create(iterator, loader)
+        iterators.append(iterator)
+
+    monkeypatch.setattr(_BaseDataLoaderIter, "__init__", create_and_keep)
+    yield
+    end_data_workers(iterators)
 
 
 def case(kind, *values):

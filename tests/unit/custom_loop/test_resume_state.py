@@ -460,11 +460,11 @@ def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
         script.loss = lambda inputs: script.model(inputs.to(GPU)).sum()
         run(script, comm, tmp_path, epochs=1)
 
-    with one_gpu(monkeypatch):
+    with one_gpu(monkeypatch), monkeypatch.context() as patch:
         real = torch.cuda.get_rng_state
-        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-        monkeypatch.setattr(torch.cuda, "get_rng_state", lambda d: devices.append(d) or real())
-        monkeypatch.setattr(torch.cuda, "synchronize", devices.append)
+        patch.setattr(torch.cuda, "is_initialized", lambda: True)
+        patch.setattr(torch.cuda, "get_rng_state", lambda d: devices.append(d) or real())
+        patch.setattr(torch.cuda, "synchronize", devices.append)
         run_threads(1, program)
     assert set(devices) == {GPU}
 

@@ -46,6 +46,22 @@ else:
 """
 
 
+@pytest.fixture(autouse=True)
+def release_locks(monkeypatch):
+    """End the heartbeats of the owners that a test abandons."""
+    locks = []
+    create = lease.RunFolderLock.__init__
+
+    def create_and_keep(lock, *arguments):
+        create(lock, *arguments)
+        locks.append(lock)
+
+    monkeypatch.setattr(lease.RunFolderLock, "__init__", create_and_keep)
+    yield
+    for lock in locks:
+        lock.release()
+
+
 def record_waits(monkeypatch) -> list[float]:
     """Give the lease a clock on which sleeping takes no real time, and return the sleeps."""
     waits_s: list[float] = []
