@@ -56,6 +56,7 @@ OTHERS = {
 NETWORK = NetworkCostModel(NetworkLink(1e-6, 5e9), NetworkLink(5e-5, 1.25e8), 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*METHODS, *OTHERS, "sparseloco"])
 def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
     """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
@@ -242,6 +243,7 @@ def test_the_recommendation_counts_the_steps_to_the_same_loss():
     ]
 
 
+@pytest.mark.slow
 def test_with_adamw_the_command_recommends_the_settings_of_gpt_sparse():
     argv = ["plan", "--nodes", "4,16", "--link", "1mbit", "--set", 'optimiser={kind="adamw"}']
     done = CliRunner().invoke(app, argv)
@@ -262,6 +264,7 @@ def test_the_limits_of_sparse_rounds(nodes, batch, pays):
     assert (not scaling_planner.exceeded_limit("sparseloco", run, nodes, batch)) == pays
 
 
+@pytest.mark.slow
 def test_the_advice_stays_within_the_limits_of_the_scaling_page():
     """On a slow link sparse rounds have the shortest step on 16 nodes, also as configured."""
     settings = ['optimiser={kind="adamw"}', *scaling_planner.ADAMW_METHODS["sparseloco"]]
@@ -283,6 +286,7 @@ def test_the_advice_stays_within_the_limits_of_the_scaling_page():
     assert sent["sparseloco", 256] > 15 * sent["sparseloco", 16]
 
 
+@pytest.mark.slow
 def test_the_command():
     def invoke(*argv: str):
         return CliRunner().invoke(app, ["plan", *argv])

@@ -105,6 +105,7 @@ def test_corrupt_and_sparse_metrics_files_are_read(tmp_path):
         load_run_history(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     """Its numbers are shown; what hpctrain does not know of it is not called nothing."""
     run = tmp_path / "own"
@@ -133,6 +134,7 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
     path = write(tmp_path / "a") / "metrics.jsonl"
     serial = metrics_reader.read_metrics_file(path)
@@ -170,6 +172,7 @@ def test_a_thinned_line_keeps_its_peaks():
     assert mean.mean() == pytest.approx(5.0 / 100_000, rel=0.01)
 
 
+@pytest.mark.slow
 def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
     text = render_html_report(
         [load_run_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""]
@@ -196,6 +199,7 @@ def test_a_smooth_line_is_the_mean_of_its_surroundings():
     assert moving_average(np.full(90, 3.0)) == pytest.approx(np.full(90, 3.0))
 
 
+@pytest.mark.slow
 def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
     run = load_run_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan
@@ -280,6 +284,7 @@ class Elements(HTMLParser):
         self.text += data
 
 
+@pytest.mark.slow
 def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
     name = "<script>alert(1)< & $x^2$"
     note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
@@ -309,6 +314,7 @@ def test_text_and_lines_have_enough_contrast(scheme):
             assert pair[1] / pair[0] >= 4.5, (name, ground)
 
 
+@pytest.mark.slow
 def test_the_command(tmp_path):
     runs = [str(write(tmp_path / name)) for name in ("a", "b")]
     done = CliRunner().invoke(app, ["report", *runs])

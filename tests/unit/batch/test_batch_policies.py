@@ -87,6 +87,7 @@ def run_policy(policy, sequence):
         yield policy.decide(make_inputs(step, samples=samples, **known))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ADAPTIVE, ids=IDS)
 @settings(max_examples=40)
 @given(bounds=BOUNDS, sequence=SEQUENCE)
@@ -104,6 +105,7 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
         json.dumps(decision.facts, allow_nan=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ADAPTIVE, ids=IDS)
 @settings(max_examples=40)
 @given(bounds=BOUNDS, sequence=SEQUENCE, cut=st.integers(0, 25))

@@ -131,6 +131,7 @@ def lrs(folder):
     return [line["lr"] for line in lines(folder) if line["kind"] == "step"]
 
 
+@pytest.mark.slow
 def test_a_run_continues_until_its_budget_is_used_and_can_be_replayed(tmp_path, train):
     run, again, model = tmp_path / "run", tmp_path / "again", "model.safetensors"
     assert not train(run, tables(), 25).complete
@@ -151,6 +152,7 @@ def test_a_run_continues_until_its_budget_is_used_and_can_be_replayed(tmp_path, 
     assert (again / model).read_bytes() == (run / model).read_bytes()
 
 
+@pytest.mark.slow
 def test_a_complete_run_resumes_with_a_larger_budget(tmp_path, train):
     first = train(tmp_path, tables())
     second = train(tmp_path, tables(train={"budget": "0.05 node-hours"}))

@@ -56,6 +56,7 @@ def test_home_is_found_where_no_shell_has_put_it(tmp_path, monkeypatch):
     assert load_config("~/common.toml").run.seed == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [("hpctrain su", ["submit"]), ("hpctrain submit --sp", ["--spare"]), ("hpctrain my", [])],
@@ -76,6 +77,7 @@ def test_tab_completes_commands_and_options(typed, offered):
     assert (done.stdout.split(), done.stderr) == (offered, "")
 
 
+@pytest.mark.slow
 def test_a_missing_mpi_library_is_one_line_with_what_to_load(tmp_path):
     """This happens when a user forgets to load the site's MPI module."""
     done = subprocess.run(

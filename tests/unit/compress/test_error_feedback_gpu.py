@@ -82,6 +82,7 @@ def test_a_resumed_run_picks_the_same_entries():
     np.testing.assert_array_equal(results[4], results[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "exclusive", "owner"])
 @pytest.mark.parametrize(
     ("gives", "optimiser"),

@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 from numba import int64
 from hpctrain.compress.kernel_cache import kernel
@@ -18,6 +20,7 @@ print(double(21), "loaded" if double.stats.cache_hits else "compiled")
 """
 
 
+@pytest.mark.slow
 def test_a_kernel_is_compiled_once_unless_its_cache_is_damaged(tmp_path):
     (program := tmp_path / "program.py").write_text(PROGRAM)
     (caches := tmp_path / "caches").mkdir()

@@ -103,6 +103,7 @@ def test_a_configured_run_reports_the_fallback(tables, expected, tmp_path, capsy
     assert_one_warning(capsys, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "expected"),
     [(Dense(wire_dtype="int4"), INT4), (Topk(gives="gradient"), TOPK)],

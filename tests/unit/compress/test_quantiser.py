@@ -70,6 +70,7 @@ def test_levels_are_those_of_the_formula(bits, n):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4, 8])
 def test_unbiased_levels_have_the_right_expectation(bits):
     x = random_for(1).standard_normal(96)

@@ -43,6 +43,7 @@ def test_it_is_the_exact_top_k(n, density, kernel):
     assert picked.finite
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernel", KERNELS)
 @settings(deadline=None, max_examples=200)
 @given(

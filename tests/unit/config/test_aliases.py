@@ -104,6 +104,7 @@ def test_an_error_in_an_aliased_section_names_its_line(write):
         load_config(write(COMMON + '[optimizer]\nkind = "sgd"\nmomentun = 0.9'))
 
 
+@pytest.mark.slow
 def test_the_schema_accepts_the_aliases():
     schema = config_json_schema()
     for alias in ("optimizer", "regularizer"):

@@ -378,6 +378,7 @@ def test_any_text_survives_as_a_toml_value(text):
     assert tomllib.loads(f"v = {format_toml_value(text)}")["v"] == text
 
 
+@pytest.mark.slow
 def test_schema_describes_every_key_and_allows_base():
     schema = config_json_schema()
     assert "base" in schema["properties"]
@@ -407,6 +408,7 @@ def test_check_runs_without_a_launcher(write):
     assert 'did you mean "base"' in done.stderr
 
 
+@pytest.mark.slow
 def test_every_key_has_a_description():
     for name, definition in config_json_schema()["$defs"].items():
         for key, descriptions in definition["properties"].items():

@@ -49,12 +49,14 @@ def tree_with(where: str) -> dict:
     return TREE | none | {where: METHODS[where]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mine:Halfway", "mine:Doubling", "mine:Lasso"])
 def test_the_contract_holds_for_the_examples(kind):
     for check in collect_checks(kind, "").values():
         check()
 
 
+@pytest.mark.slow
 def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
     argv = re.search(r"^python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
     assert argv is not None
@@ -122,6 +124,7 @@ class Named(Vote):
         load_config_from_dict(TREE | {"exchange": table})
 
 
+@pytest.mark.slow
 def test_an_editor_takes_the_keys_of_any_class():
     schema = config_json_schema()
     for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegulariserTable"):

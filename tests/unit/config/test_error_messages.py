@@ -223,6 +223,7 @@ def data(tmp_path_factory):
     return root, data_cases(root)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["libsvm", "idx images", "idx labels", "idx packed", "cifar", "text by bytes"]
@@ -325,6 +326,7 @@ def read_run_folder(run: Path) -> None:
             item(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change"),
     [

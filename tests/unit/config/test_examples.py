@@ -163,6 +163,7 @@ def test_a_dotted_name_is_followed_but_not_into_pythons_library():
         import_user_function("data", f"{__name__}:sys.path.copy")
 
 
+@pytest.mark.slow
 def test_a_wheel_built_from_the_sdist_has_the_examples(tmp_path):
     source = tmp_path / "source"
     for name in ("pyproject.toml", "MANIFEST.in", "README.md", "tools/fresh_build.py"):

@@ -254,6 +254,7 @@ def test_a_table_that_does_not_fit_into_memory(tmp_path, monkeypatch):
         table(tmp_path, ["1,2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cell", "code"), [("2.5", 0), ("1e200", 65)])
 def test_check_reads_a_small_table_without_torch(cell, code, tmp_path):
     (tmp_path / "t.csv").write_text(f"a,y\n{cell},0.5\n" + "1.5,2.5\n3.5,0.25\n" * 10)

@@ -78,6 +78,7 @@ def test_a_start_that_makes_no_step_changes_no_file(tmp_path):
     assert (run / "config.toml").read_bytes() == written[run / "config.toml"]
 
 
+@pytest.mark.slow
 def test_changed_settings_are_reported_from_their_first_step_on(tmp_path, capsys):
     run = tmp_path / "run"
     train(run, "data.prefetch=0")

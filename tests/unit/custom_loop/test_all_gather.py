@@ -42,6 +42,7 @@ def clip(samples: int, batch: int, weighted: bool = False, comm=None) -> np.ndar
     return torch.cat([p.detach().flatten() for p in model.parameters()]).numpy().copy()
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=20, deadline=None)
 def test_a_contrastive_loss_trains_as_in_one_process(size, samples, batch, weighted):

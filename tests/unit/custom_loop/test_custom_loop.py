@@ -28,6 +28,7 @@ from hpctrain.exchange import Dense, Quantise, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
 @pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
@@ -332,6 +333,7 @@ def test_a_discarded_gradient_leaves_no_residual(exchange):
     run_threads(2, rank_program, node_of=[0, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [

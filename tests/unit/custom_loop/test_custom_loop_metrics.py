@@ -71,6 +71,7 @@ def recorded(run, name):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [False, True])
 @pytest.mark.parametrize("batches", [1, 3, 10, 23])
 def test_a_value_appears_at_its_step_and_no_row_spans_two_epochs(batches, replicas, tmp_path):

@@ -79,6 +79,7 @@ def script(comm, out, kind, stop_at=None):
     return [torch.view_as_real(p.detach() + 0j).tolist() for p in model.parameters()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Muon", "Adafactor", "LBFGS", "SparseAdam", "Signs"])
 def test_a_run_resumes_with_any_optimizer(tmp_path, name):
     kind = Signs if name == "Signs" else getattr(torch.optim, name, None)
@@ -175,6 +176,7 @@ def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as
     assert "holds" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loops", [1, 6])
 def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
     """Also with whole numbers and text, which are equal on all ranks that train one model."""

@@ -49,6 +49,7 @@ def samples_of(rank: int, step: int) -> int:
     return (3 * rank + 5 * step) % 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("means", ["of ranks", "of samples", "none, but sums"])
 @pytest.mark.parametrize(
     ("algorithm", "node_of"), [("gather", [0, 1]), ("owner", [0, 1, 1]), ("exclusive", [0, 1, 2])]
@@ -92,6 +93,7 @@ def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_o
         torch.testing.assert_close(residual - moved, expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [*ALGORITHMS, "dense in 4 bits"])
 def test_discarded_backward_passes_change_no_bit(algorithm):
     """One or several before an update; also in what a checkpoint of that moment holds."""

@@ -143,6 +143,7 @@ def epochs(track, loader, train):
             train(batch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "make"),
     [

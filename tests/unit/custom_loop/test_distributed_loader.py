@@ -169,6 +169,7 @@ def test_a_small_last_batch_has_its_true_weight(size):
         np.testing.assert_allclose(weight, alone, rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shuffled", "own generator"])
 def test_an_evaluation_inside_a_pass_changes_nothing(kind):
     """Also where some ranks have fewer batches in it, and all ranks synchronize between batches."""
@@ -305,6 +306,7 @@ class InThread(DataLoader):
         return iter(fetched.get, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "workers"), [(Scaled, 0), (Scaled, 1), (Moved, 0), (Prefetching, 0), (InThread, 1)]
 )

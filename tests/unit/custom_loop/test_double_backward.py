@@ -27,6 +27,7 @@ def products(model: nn.Module, direction: float = 1.0) -> Tensor:
     return torch.cat([part.flatten() for part in result])
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(1, 6), st.integers(1, 6), st.sampled_from(["mean", "sum"]))
 @settings(max_examples=15, deadline=None)
 def test_hessian_vector_products_match_a_single_process(size, first, last, loss):

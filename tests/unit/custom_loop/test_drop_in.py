@@ -47,6 +47,7 @@ def shares(size: int) -> list[slice]:
     return [slice(a, b) for a, b in zip([0, *ends], ends, strict=False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
 def test_uneven_shares_equal_the_whole_batch(size):
     def rank_program(comm):

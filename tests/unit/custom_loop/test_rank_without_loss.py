@@ -58,6 +58,7 @@ def test_top_k_does_not_block_either(exchange):
     assert torch.equal(*train(exchange, "cpu", "backward"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle", ["backward", "step", "join"])
 @pytest.mark.parametrize("wire_dtype", ["native", "bfloat16", "int4"])
 def test_gpus_give_the_result_of_a_loss_with_no_weight(gpu, wire_dtype, idle):
@@ -74,6 +75,7 @@ def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
     assert torch.equal(*results)
 
 
+@pytest.mark.slow
 def test_nccl_has_connected_everything_before_the_first_step(gpu, monkeypatch):
     """Both formats of "auto" are used, within two nodes and between them."""
     began, late, use = [], [], fake_gpu_nccl.Group.use

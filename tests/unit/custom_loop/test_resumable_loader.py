@@ -227,12 +227,14 @@ def assert_resumes(make, folder, stops):
         assert not read_resume_warnings(folder / str(stop_at))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize("kind", [case(kind) for kind in KINDS])
 def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
     assert_resumes(lambda: KINDS[kind](batch_size=4), tmp_path, [2, 7])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize(
     ("kind", "lasting"),
@@ -252,6 +254,7 @@ def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
     assert_resumes(lambda: KINDS[kind](**options), tmp_path, [8])
 
 
+@pytest.mark.slow
 def test_a_batch_dropped_early_in_the_first_epoch_is_accounted_for(tmp_path):
     """Near its end workers read as far ahead as if there had been none."""
 

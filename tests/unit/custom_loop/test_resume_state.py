@@ -124,6 +124,7 @@ MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_all_model_state_is_restored(name, tmp_path):
     exact(lambda: Script(MODELS[name]()), tmp_path)
@@ -199,6 +200,7 @@ class Unfreezes(Script):
                 self.optimizer.add_param_group({"params": self.model[0].parameters(), "lr": 0.01})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [6, 10])
 @pytest.mark.parametrize("adds_group", [False, True])
 def test_layers_that_the_loop_has_unfrozen(adds_group, stop_at, tmp_path):
@@ -325,6 +327,7 @@ def test_the_scaler_inside_accelerates_optimizer(tmp_path):
     exact(Scales, tmp_path)
 
 
+@pytest.mark.slow
 def test_ranks_with_different_models_resume(tmp_path):
     """Rank 1 has other values, as with experts, and a further layer, as in a pipeline."""
 

@@ -72,6 +72,7 @@ OMISSIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OMISSIONS)
 def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     category, make, act = OMISSIONS[name]
@@ -117,6 +118,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_no_warning_if_no_state_is_lost(name, tmp_path):
     make, act = HARMLESS[name]
@@ -162,6 +164,7 @@ class Accumulates(Script):
             self.optimizer.zero_grad()
 
 
+@pytest.mark.slow
 def test_a_stop_waits_for_the_end_of_a_long_accumulation(tmp_path):
     options = {"stop_at": 3, "batches": 120, "epochs": 2}
     assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **options)) == [

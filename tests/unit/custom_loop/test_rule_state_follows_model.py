@@ -89,6 +89,7 @@ class HalfStep(RuleTable):
         return Rule(self, context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [*RULES.values(), HalfStep(every=3)], ids=[*RULES, "custom"])
 def test_loading_before_the_first_step_equals_loading_before_the_setup(rule):
     def program(comm, seed):
@@ -107,6 +108,7 @@ SETTERS = {
 }
 
 
+@pytest.mark.slow
 @each_rule
 @pytest.mark.parametrize(("how", "after"), [("copy", 6), ("assign", 7)])
 def test_weights_set_during_training_stay(rule, how, after):
@@ -122,6 +124,7 @@ def test_weights_set_during_training_stay(rule, how, after):
         torch.testing.assert_close(result, weights(build(5)), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 4])
 def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentum(after):
     def program(comm, sets):
@@ -140,6 +143,7 @@ def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentu
     assert torch.equal(weights(model[0]), weights(untouched[0]))
 
 
+@pytest.mark.slow
 @each_rule
 def test_projections_and_swaps_for_validation_restart_nothing(rule, monkeypatch):
     def project(model):
@@ -185,6 +189,7 @@ def test_rounds_and_checkpoints_leave_swapped_out_weights_alone(tmp_path):
     run_threads(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sets_at", [5, 6, 7])
 def test_weights_set_around_a_checkpoint_resume_with_the_same_bits(tmp_path, sets_at):
     def program(comm, out, steps):
@@ -202,6 +207,7 @@ def test_weights_set_around_a_checkpoint_resume_with_the_same_bits(tmp_path, set
     assert torch.equal(run_threads(2, lambda comm: program(comm, "parts", 13))[0], whole[0])
 
 
+@pytest.mark.slow
 @each_rule
 def test_nothing_moves_after_one_replica_becomes_two(tmp_path, rule):
     def program(comm, steps, lr):

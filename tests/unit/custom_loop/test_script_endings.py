@@ -100,6 +100,7 @@ def failure(ranks, program):
     return caught.value.__cause__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["track", "attach", "reconcile"])
 @pytest.mark.parametrize("loop", [by_break, by_return, by_while, with_steps_after_the_loop])
 def test_every_successful_ending_writes_a_checkpoint(loop, entry_point, tmp_path):
@@ -176,6 +177,7 @@ def diverge_statistics(script):
     script.model[1].running_var[0] = torch.inf
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("diverge", [diverge_weight, diverge_momentum, diverge_statistics])
 @pytest.mark.parametrize("end", ["stop", "complete"])
 def test_a_diverged_state_is_not_checkpointed(end, diverge, tmp_path, capfd):
@@ -230,6 +232,7 @@ def test_a_folder_with_hidden_files_only_is_empty(tmp_path):
     assert read_status(tmp_path).state == "complete"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("out", ["runs/a", None])
 @pytest.mark.parametrize("begun_in", ["start", "changed"])
 def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, monkeypatch):

@@ -35,6 +35,7 @@ def trained(samples: int, batch: int, comm=None) -> np.ndarray:
     return torch.cat([p.detach().flatten() for p in model.parameters()]).numpy().copy()
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(1, 12), st.integers(1, 7))
 @settings(max_examples=20, deadline=None)
 def test_sums_over_the_batch_train_as_in_one_process(size, samples, batch):
@@ -50,6 +51,7 @@ def vae(out, x):
     return apart - 0.5 * torch.sum(1 + out - out.exp())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "warns"),
     [

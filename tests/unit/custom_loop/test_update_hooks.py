@@ -116,6 +116,7 @@ def test_steps_are_combined_into_updates(updates):
     assert "".join(log) == updates
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n_given", [1, 2])
 @pytest.mark.parametrize("late", [0, 1])
 def test_the_period_holds_while_an_optimizer_has_not_started(late, n_given):
@@ -136,6 +137,7 @@ def test_the_period_holds_while_an_optimizer_has_not_started(late, n_given):
     assert run_threads(2, rank_program)[0] == list(range(4, 121, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unfreezes", [False, True])
 @pytest.mark.parametrize(
     "exchange",
@@ -286,6 +288,7 @@ def test_scripts_get_the_warnings_of_their_rules(capfd):
     assert printed.count("replica 0 led") == printed.count("does nothing here") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("set_to_none", [False, True])
 @pytest.mark.parametrize("size", [1, 2])
 def test_diversity_ignores_discarded_gradients(tmp_path, size, set_to_none, monkeypatch):

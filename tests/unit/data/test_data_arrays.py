@@ -65,6 +65,7 @@ def test_all_array_formats_load_the_same_samples(folder):
     assert sorted(data.train.labels()) == [0] * 8 + [1] * 8 + [2] * 8
 
 
+@pytest.mark.slow
 def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
     def train(ranks, workers):
         tree = {

@@ -142,6 +142,7 @@ def test_sets_that_cannot_be_classified(tmp_path, text, wrong):
         load(Libsvm(root=str(tmp_path), train="a"))
 
 
+@pytest.mark.slow
 @pytest.mark.data
 @pytest.mark.parametrize(
     ("train", "test", "shape"),

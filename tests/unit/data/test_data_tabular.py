@@ -223,6 +223,7 @@ def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, questi
     assert (data.spec.task, data.question) == (task, question)
 
 
+@pytest.mark.slow
 def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_path, monkeypatch):
     module = types.ModuleType("own_numbers")
     module.mae = lambda outputs, targets: {

@@ -185,6 +185,7 @@ def test_a_missing_text(tmp_path):
         load(Text(root=str(tmp_path), train="a.txt", test="b.txt"))
 
 
+@pytest.mark.slow
 @pytest.mark.data
 def test_the_real_texts(data_root):
     data = load(Text(root=str(data_root), train="text/tinyshakespeare.txt", tokens="char"))

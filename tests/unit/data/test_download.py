@@ -222,6 +222,7 @@ def test_what_a_killed_download_left_is_removed_later(data):
     assert files() == [str(TARGET)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_nothing(number, server, tmp_path):
     requested = threading.Event()
@@ -267,6 +268,7 @@ def test_the_recipe_for_the_novels_makes_what_the_example_reads(data):
     assert data("novels")[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.data
 @pytest.mark.parametrize("name", ["fashion-mnist", "tinyshakespeare", "a9a", "w8a"])
 def test_the_checksums_are_those_of_the_real_files(name, data_root):

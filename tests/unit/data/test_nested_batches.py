@@ -124,6 +124,7 @@ def train(folder, name, ranks, **batch):
     return losses(folder), outcomes[0].results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DATA)
 def test_every_number_of_ranks_ends_as_one_process(name, tmp_path):
     alone, results = train(tmp_path / "1", name, 1)

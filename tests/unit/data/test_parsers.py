@@ -6,6 +6,7 @@ import json
 import math
 
 import numpy as np
+import pytest
 from data_files import idx_bytes, load, random_images, write_cifar, write_mnist
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -24,6 +25,7 @@ BETWEEN = st.sampled_from([" ", "  ", "\t"])
 ENDS = st.sampled_from(["\n", "\r\n", " \n", " # a comment 3:x\n", "\n\n"])
 
 
+@pytest.mark.slow
 @some
 @given(rows=ROWS, written=FORMATS, between=BETWEEN, end=ENDS, mark=st.sampled_from(["", "\ufeff"]))
 def test_libsvm_text_is_parsed_in_any_formatting(tmp_path, rows, written, between, end, mark):
@@ -103,6 +105,7 @@ def test_damaged_cifar_files(tmp_path, changes, fraction):
         assert (len(train), set(train.labels()) <= set(range(10))) == (14, True)
 
 
+@pytest.mark.slow
 @some
 @given(
     lines=st.lists(

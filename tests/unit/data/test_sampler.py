@@ -128,6 +128,7 @@ def test_samples_left_ends_a_run_exactly(n, size, batch_global, left):
     assert ranks[0].samples_seen == left
 
 
+@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), left=st.integers(1, 200))
 def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left):
     shards = uneven_shards(n, size, seed)
@@ -148,6 +149,7 @@ def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left
     assert ranks[0].samples_seen == left
 
 
+@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), stop=st.integers(0, 12))
 def test_shards_resume_where_they_stood(n, size, batches, seed, stop):
     shards = uneven_shards(n, size, seed)
@@ -222,6 +224,7 @@ def test_no_rank_gets_a_single_sample_whatever_the_batches_and_the_end(n, size, 
         assert sorted(consumed[epoch * n : (epoch + 1) * n]) == list(range(n))
 
 
+@pytest.mark.slow
 @given(
     n=st.integers(2, 60),
     size=SIZES,

@@ -35,6 +35,7 @@ MPI_INFO = {
 }
 
 
+@pytest.mark.slow
 def test_single_process_doctor_survives_a_crash_of_mpi(tmp_path: Path) -> None:
     """MPI is loaded by a child, never started; here the library ends that child."""
     hidden = tmp_path / "modules" / "mpi4py"
@@ -90,6 +91,7 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.cores == sorted(os.sched_getaffinity(0))
 
 
+@pytest.mark.slow
 def test_one_report_for_all_ranks(tmp_path: Path) -> None:
     """Two nodes of two threads each; ranks 0 and 1 start with other facts than they end with."""
 

@@ -44,6 +44,7 @@ def expected_sum(size: int, skip: int | None = None, unused: bool = False) -> np
     return total.numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("bucket_mib", [1e-5, 1e-4, 4.0])
 def test_finish_leaves_the_sum_on_every_rank(size, bucket_mib):

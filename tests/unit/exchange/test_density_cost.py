@@ -48,6 +48,7 @@ def test_top_is_the_decrease_of_a_step_along_the_best_subset():
         assert actual == pytest.approx(max(decrease(g, np.where(k, g, 0.0)) for k in masks))
 
 
+@pytest.mark.slow
 def test_sign_is_the_decrease_of_the_best_step_along_the_signs():
     g = np.random.default_rng(2).normal(size=40)
     order = np.argsort(-np.abs(g))

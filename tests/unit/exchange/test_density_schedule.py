@@ -28,6 +28,7 @@ def densities(config, steps, ranks=3, dense_steps=()):
     return run_threads(ranks, rank_program, node_of=list(range(ranks)))[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "exclusive", "owner"])
 @pytest.mark.parametrize(("density", "highest"), [(0.01, 1.0), (1.0, 0.1), (1.0, 1.0)])
 def test_every_density_is_tuned(algorithm, density, highest):

@@ -44,6 +44,7 @@ FIRST, *OTHERS = exchanges.CHECKS
 ALL = exchanges.ROWS + exchanges.VARIANTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts([FIRST], ALL, 2, [*LAYOUTS, EIGHT])
 )
@@ -51,22 +52,26 @@ def test_conservation(check: Check, row: ExchangeCase, node_of: list[int]) -> No
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(OTHERS, ALL))
 def test_contract(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(topk.CHECKS, topk.ROWS))
 def test_topk(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", topk.ROWS[1::4], ids=str)
 @pytest.mark.parametrize("node_of", [[0], [0, 1, 0]], ids=lambda node_of: f"{len(node_of)}")
 def test_optimisers_of_torch(row: ExchangeCase, node_of: list[int]) -> None:
     run(exchanges.works_with_torch_optimizers, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [row for row in topk.ROWS if row.config.xi_every], ids=str)
 def test_one_value_that_is_not_finite_while_xi_is_measured(row: ExchangeCase) -> None:
     run(exchanges.non_finite_step_changes_nothing, row, [0, 1, 2])
@@ -75,6 +80,7 @@ def test_one_value_that_is_not_finite_while_xi_is_measured(row: ExchangeCase) ->
 TELESCOPE: list[Check] = [topk.updates_plus_residual_follow_sgd]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(TELESCOPE, topk.TELESCOPES))
 def test_updates_plus_residual_follow_sgd(
     check: Check, row: ExchangeCase, node_of: list[int]
@@ -82,6 +88,7 @@ def test_updates_plus_residual_follow_sgd(
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "row", "node_of"),
     rotate_layouts([topk.updates_plus_residual_follow_adamw], topk.ADAMW),
@@ -93,6 +100,7 @@ def test_adamw(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
 TEXTBOOK = [topk.gather_is_the_textbook_algorithm]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts(TEXTBOOK, topk.TEXTBOOK, 4, [*LAYOUTS, EIGHT])
 )
@@ -100,6 +108,7 @@ def test_textbook(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts([topk.exactly_k_elements_are_sent], topk.EXACT, 2)
 )

@@ -38,6 +38,7 @@ def quantised(x, coding, draws):
     return sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES[1:])
 @pytest.mark.parametrize("coding", CODINGS)
 def test_equals_the_textbook(size, coding):
@@ -60,6 +61,7 @@ def test_equals_the_textbook(size, coding):
             assert_close(residual, residuals[rank], 5e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("coding", CODINGS)
 def test_residuals_stay_bounded(coding):
     def rank_program(comm):

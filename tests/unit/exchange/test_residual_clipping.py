@@ -67,6 +67,7 @@ def unclipped(weight, limit):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_the_residual_of_an_outlier_is_scaled_as_its_gradient_was(name):
     norms, reference = loop(EXCHANGES[name], unclipped, [1, 1e6])
@@ -75,6 +76,7 @@ def test_the_residual_of_an_outlier_is_scaled_as_its_gradient_was(name):
     torch.testing.assert_close(scaled, reference * 200.0 / norms[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clip", "scale"),
     [(by_norm, None), (by_assignment, None), (through_data, None), (by_norm, 1024.0)],

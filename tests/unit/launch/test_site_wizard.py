@@ -155,6 +155,7 @@ SITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", SITES)
 def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypatch, capsys):
     environment, mpirun, plugins, way = SITES[where]

@@ -65,6 +65,7 @@ def without_sleeps(script: str) -> str:
     return script.replace("sleep 10\n", "sleep 0.1\n").replace("sleep 12\n", "sleep 0.5\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
 def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     """PALS and srun with pmi2 hide it, Open MPI's mpirun may crash after the ranks have left."""
@@ -230,6 +231,7 @@ def test_requeue_is_retried_on_a_busy_scheduler(after_stop, runs):
     assert "not requeued" not in output
 
 
+@pytest.mark.slow
 def test_a_scheduler_that_never_answers_is_reported(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)

@@ -72,6 +72,7 @@ def statuses(pbs: Pbs) -> list[int | None]:
     return [job["Exit_status"] for job in pbs.jobs()]
 
 
+@pytest.mark.slow
 def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     fakes.plan(75, 75, 0)
     assert submit("--nodes", "2", "--ranks-per-node", "2", "--cpus-per-rank", "2") == (0, "")
@@ -95,6 +96,7 @@ def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     assert "attempt 3 ended with 0" in Path("runs/digits.job/2.pbslab.OU").read_text()
 
 
+@pytest.mark.slow
 def test_a_launcher_that_crashes_at_the_end_does_not_break_the_chain(
     pbs, fakes, submit, monkeypatch, tmp_path
 ):
@@ -118,6 +120,7 @@ def test_chain_ends_at_max_attempts(pbs, fakes, submit):
     assert "all 2 attempts used" in Path("runs/digits.job/1.pbslab.OU").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["stop:75", "78", "fresh:1"])
 def test_no_follow_up_job_after_a_manual_stop_or_permanent_error(step, pbs, fakes, submit):
     fakes.plan(step)
@@ -140,6 +143,7 @@ def test_qdel_ends_the_chain(pbs, fakes, submit):
     assert statuses(pbs) == [271]
 
 
+@pytest.mark.slow
 def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, submit):
     fakes.add("mpirun", LAUNCHER.replace("\n", "\ntrap '' TERM\n", 1))
     fakes.plan("file", 0)
@@ -153,6 +157,7 @@ def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, su
     assert statuses(pbs)[1:] == [-29, 0]
 
 
+@pytest.mark.slow
 def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     fakes.plan(0, 75, 0, 0)
     submit("--seeds", "3,5,9")
@@ -181,6 +186,7 @@ def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queue
         server.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "in_file", "expected"),
     [("", "", "ssh"), ("", "oarsh -q", "oarsh -q"), ("rsh", "oarsh", "rsh")],
@@ -268,6 +274,7 @@ def test_a_walltime_ends_a_job_and_a_user_cannot_rerun_one(pbs):
     assert '"Exit_status": -29' in command("qstat", "-x", "-f", "-F", "json", "0")[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "code"),
     [

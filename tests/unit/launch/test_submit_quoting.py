@@ -53,6 +53,7 @@ def test_a_quoted_text_is_one_line_and_one_word(text):
     assert done.stdout == text.encode("utf-8", "surrogateescape") + b"\0end\0"
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(
     setting=TEXTS, path=TEXTS, config=TEXTS, image=TEXTS, value=TEXTS,

@@ -177,6 +177,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.slow
 def test_plain_ddp_script_starts_under_mpirun(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     argv = [sys.executable, "-m", "hpctrain", "run", "--ddp", "train.py", "--lr", "0.1"]

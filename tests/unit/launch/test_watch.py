@@ -270,6 +270,7 @@ def test_the_command_ends_with_the_run(run):
     assert done.output.count("exit code   137: killed by signal 9") == 1
 
 
+@pytest.mark.slow
 def test_fields_of_other_types_are_named_or_left_out(run):
     """People edit these files, and later releases write them."""
     folder = run()

@@ -197,6 +197,7 @@ class Scaled(nn.Module):
         return x + self.act(self.linear(x))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # which Dynamo looks at
 def test_code_compiled_for_one_layer_is_correct_for_all(monkeypatch):
     """A GPU gets faster code for parameters that appear to be aligned."""

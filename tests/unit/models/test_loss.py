@@ -218,6 +218,7 @@ def test_on_a_gpu_the_loss_of_tokens_writes_less():
     assert written == [5, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
 @pytest.mark.parametrize("counts", [False, True])
 def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):

@@ -18,6 +18,7 @@ def long():
     return torch.randn(LONG, generator=torch.Generator().manual_seed(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [0, 1, 1000, 1 << 21, LONG])
 def test_results_match_float64(long, n):
     first, other = long[:n], long[:n].flip(0)
@@ -33,6 +34,7 @@ def test_a_short_vector_matches_torch_bitwise(long):
     assert float(vector_ops.norm(long[:800_000])) == float(long[:800_000].norm())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sharded", [False, True])
 def test_a_long_gradient_is_clipped_to_the_requested_norm(long, sharded):
     flat = FlatModel(nn.ParameterList([torch.zeros(LONG)]))

@@ -142,6 +142,7 @@ def test_sketches_are_unbiased_and_linear():
         assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "vector",
     [

@@ -215,6 +215,7 @@ def test_distributed_muon_matches_a_single_rank(tmp_path, monkeypatch):
     assert train(tmp_path / "alone", 6, ranks=3, **both) == shared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "muon"), [("adamw", "muon"), ("adamw", MUON["kind"]), ("torch.optim:AdamW", "muon")]
 )

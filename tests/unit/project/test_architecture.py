@@ -199,6 +199,7 @@ def test_every_top_level_name_has_a_layer():
     assert names == {*LAYERS, "__init__"}
 
 
+@pytest.mark.slow
 def test_functions_are_short():
     long = []
     for file in FILES:
@@ -319,6 +320,7 @@ def loaded_by(*commands: str) -> tuple[int, set[str]]:
     return answer["code"], set(answer["loaded"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["--help", "train --help", "diversity --help", "--version"])
 def test_help_loads_next_to_nothing(command):
     code, loaded = loaded_by(command)
@@ -326,12 +328,14 @@ def test_help_loads_next_to_nothing(command):
     assert not loaded & {"mpi4py", "horovod", "torch", "numpy", "sklearn"}
 
 
+@pytest.mark.slow
 def test_commands_of_a_login_node_load_no_mpi():
     code, loaded = loaded_by("check", "config", "schema")
     assert code == 0
     assert not loaded & {"mpi4py", "horovod", "torch"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
 )
@@ -341,6 +345,7 @@ def test_a_configuration_is_read_without_torch(command):
     assert not loaded & {"torch", "numpy"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"), [("status", 0), ("logs", 0), ("stop", 2), ("watch --once", 0)]
 )
@@ -364,6 +369,7 @@ def test_importing_the_package_loads_neither_mpi_nor_torch():
     assert not set(done.stdout.split()) & {"mpi4py", "horovod", "torch"}
 
 
+@pytest.mark.slow
 def test_what_is_offered_loads_no_mpi_before_it_starts_it():
     """Lightning asks a loaded MPI for the number of ranks, and one that has not started aborts."""
     code = """

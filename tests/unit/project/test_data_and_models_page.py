@@ -34,6 +34,7 @@ def train(file, *settings):
     ].results
 
 
+@pytest.mark.slow
 def test_own_data_and_an_own_model_train(folder):
     assert train(folder / "mine.toml", "train.epochs=2")["accuracy"] > 0.85
 

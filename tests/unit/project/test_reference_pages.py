@@ -25,12 +25,14 @@ def code():
     return "\n".join(path.read_text() for path in files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAGES)
 def test_page_is_current(name):
     written = (FOLDER / name).read_text(encoding="utf-8")
     assert written == make_page(name), "run: python tools/reference_pages.py"
 
 
+@pytest.mark.slow
 def test_pages_do_not_depend_on_the_terminal_or_the_working_directory(tmp_path):
     script = "import reference_pages as r; print(*map(r.make_page, r.PAGES), sep='', end='')"
     path = os.pathsep.join([str(ROOT), str(ROOT / "tools")])
@@ -79,6 +81,7 @@ def test_every_hpctrain_variable_is_listed_or_internal(code):
     assert set(re.findall(r"HPCTRAIN_[A-Z][A-Z0-9_]*", code)) == listed | internal
 
 
+@pytest.mark.slow
 def test_every_listed_variable_occurs_in_the_code(code):
     names = environment_variables.listed_names()
     assert len(names) == len(set(names))
@@ -102,6 +105,7 @@ def test_plain_text_becomes_markdown():
     assert markdown.table(["A"], [["a|b"]]) == "| A |\n|---|\n| a\\|b |"
 
 
+@pytest.mark.slow
 def test_bash_completion_can_be_installed_and_completes(tmp_path):
     script = """
         hpctrain --install-completion >/dev/null && source ~/.bashrc

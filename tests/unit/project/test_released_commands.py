@@ -59,6 +59,7 @@ def test_no_option_of_a_command_is_gone(line):
     assert {*options.split()} <= known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", AT_ONCE)
 def test_it_runs(line, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

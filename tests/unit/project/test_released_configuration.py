@@ -92,6 +92,7 @@ def highest(node: Schema) -> tuple[float, int]:
     return min((node.get("maximum", inf), 0), (node.get("exclusiveMaximum", inf), -1))
 
 
+@pytest.mark.slow
 def test_every_key_kind_and_value_is_still_allowed():
     new = config_json_schema()
     assert lost(OLD, new, new) == []

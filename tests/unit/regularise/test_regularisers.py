@@ -213,6 +213,7 @@ def test_noise_follows_from_seed_and_step_and_is_apart_from_that_of_sam():
         assert abs(float(cosine)) < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("size", [2, 4])
 def test_counts_once_however_many_ranks(name, size, tmp_path):
@@ -225,6 +226,7 @@ def test_counts_once_however_many_ranks(name, size, tmp_path):
     assert abs(single - plain) > 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 def test_resumes_bitwise(name, tmp_path):
     tree = BASE | {"regulariser": [KINDS[name], {"kind": "sam", "form": "average"}]}
@@ -242,6 +244,7 @@ def test_resumes_with_another_world_size(tmp_path):
     assert again[0].results["loss"] == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 0, 1, 1]], ids=str)
 def test_replicas_resume_bitwise(node_of, tmp_path):
     """Each replica has vectors of its own; averaged, they serve another number of replicas."""

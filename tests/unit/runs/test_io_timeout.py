@@ -67,6 +67,7 @@ def find_endless_waits(source: str) -> Iterator[tuple[int, str]]:
                 yield part.lineno, f"{called}() without a limit"
 
 
+@pytest.mark.slow
 def test_no_wait_of_the_package_is_endless():
     waits = [
         f"{name}:{line}: {label}"

@@ -100,6 +100,7 @@ def in_job(job: str, **extra: str) -> dict[str, str]:
     return {"SLURM_JOB_ID": job, **extra}
 
 
+@pytest.mark.slow
 def test_of_many_processes_one_gets_the_folder(tmp_path):
     children = [contender(tmp_path) for _ in range(6)]
     try:

@@ -16,6 +16,7 @@ POLLED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
 @pytest.mark.parametrize("name", rules.CASES)
 def test_rules_match_their_textbook_formulas(name, size):
@@ -44,6 +45,7 @@ def test_a_restored_rule_continues_identically(name):
     run_threads(3, lambda comm: rules.state_continues_bitwise(comm, case.rule, case.dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 1, 2], [0, 0, 1, 1], [0, 1, 2, 3, 4, 5, 6, 7]])
 def test_an_int4_average_is_quantized_between_nodes(node_of):
     rule, size = Average(every=3, wire_dtype="int4"), len(node_of)

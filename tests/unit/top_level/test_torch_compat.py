@@ -209,6 +209,7 @@ def check_distributed():
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_distributed_internals():
     code = f"from {Path(__file__).stem} import check_distributed; check_distributed()"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parent, check=True, timeout=120)
@@ -224,6 +225,7 @@ def test_every_wrapper_is_tested_here():
     assert names - tested == {"INDEX_SAMPLER", "gpu_uuid_from_nvml"}
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_a_private_name_of_torch():
     private = set(re.findall(r"[.\"](_[a-zA-Z]\w+)", Path(compat.__file__).read_text()))
     uses = []

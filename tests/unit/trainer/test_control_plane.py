@@ -65,6 +65,7 @@ def tree(steps: int, **sections: object) -> dict[str, object]:
     } | sections
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left_at", [12, 24, 36])
 def test_sums_that_are_pending_at_a_stop_are_logged_after_the_resume(left_at, tmp_path):
     checkpoint = {"every_steps": left_at, "keep": 99}
@@ -101,6 +102,7 @@ def test_the_bytes_of_the_start_are_of_no_step():
     assert sent[1:] == [sent[1]] * 4
 
 
+@pytest.mark.slow
 def test_the_loss_of_replicas_is_shown_at_the_steps_that_it_covers():
     """Averaging after every step is dense training, whose loss is logged step by step."""
     config = tree(52, lr={"base": 0.05}, evaluate={"every_epochs": 0, "every_steps": 16})

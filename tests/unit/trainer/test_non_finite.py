@@ -72,6 +72,7 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
     return step_losses(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "tables"), CASES.values(), ids=CASES)
 def test_the_step_is_refused_and_the_run_resumes_from_its_checkpoint(
     ranks, tables, tmp_path, monkeypatch

@@ -157,6 +157,7 @@ RMSPROP = {"kind": "torch.optim:RMSprop", "args": {"weight_decay": 0.05}}
 ALL = {"density": 1.0, "values": "float32"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimiser", "exchange", "make"),
     [
@@ -181,6 +182,7 @@ def test_a_parameter_reached_now_and_then_moves_as_in_one_process(
         torch.testing.assert_close(weights[name], values.detach(), rtol=1e-4, atol=2e-5, msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "optimiser"),
     [
@@ -206,6 +208,7 @@ def test_between_two_losses_nothing_of_it_moves(exchange, optimiser, tmp_path):
     assert moved == [False] * (2 + late) + [True, False, False, True] + [False] * (1 - late)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tree",
     [

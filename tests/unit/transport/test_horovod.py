@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.needs import needs_horovod
 
 TWICE = """
@@ -19,6 +21,7 @@ for value in (1.0, 2.0):
 """
 
 
+@pytest.mark.slow
 @needs_horovod
 def test_a_cycle_time_of_the_user_does_not_crash_a_second_exchange(run_ranks):
     done = run_ranks(1, "-W", "ignore", "-c", TWICE, env={"HOROVOD_CYCLE_TIME": "0.2"})
@@ -68,6 +71,7 @@ print("done")
 """
 
 
+@pytest.mark.slow
 @needs_horovod
 def test_custom_loops_and_changing_sets_use_horovod_on_some_of_the_ranks(run_ranks):
     done = run_ranks(3, "-W", "ignore", "-c", PARTS)

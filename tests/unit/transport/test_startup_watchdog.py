@@ -157,6 +157,7 @@ def test_a_slow_read_is_not_aborted(fifo, monkeypatch):
     assert start(trickle, abort_s=1.0) == ([], [])
 
 
+@pytest.mark.slow
 def test_a_rank_exits_even_if_its_abort_hangs(fifo):
     """Its log or its metrics file lies on the file system that hangs."""
     program = f"""

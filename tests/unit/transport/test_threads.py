@@ -56,6 +56,7 @@ REDUCER_CHECKS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=lambda node_of: "".join(map(str, node_of)))
 def test_reducer_contract(check: Callable[..., None], node_of: list[int]) -> None:
