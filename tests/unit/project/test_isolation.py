@@ -97,4 +97,4 @@ def test_ci_begins_with_the_commands_of_the_readme_and_requires_horovod(horovod,
     )
     assert (tmp_path / "targets").read_text().split()[:2] == ["demo", "test"]
     assert done.returncode == 1
-    assert f"FAILED in stage '{'check' if horovod else 'horovod'}'" in done.stderr
+    assert f"FAILED in stage '{'check and docs' if horovod else 'horovod'}'" in done.stderr
