@@ -99,7 +99,7 @@ class ReplicaLearningRates:
 
 
 def _lr(group: Mapping[str, Any]) -> float:
-    """Return a group's learning rate, or 1 if its optimizer chooses the step size itself."""
+    """Return a group's learning rate, or 1 if its optimizer chooses that itself."""
     return 1.0 if group.get("lr") is None else float(group["lr"])
 
 

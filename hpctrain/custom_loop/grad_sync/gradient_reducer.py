@@ -105,7 +105,8 @@ class GradientReducer(LoopExchange):
         """True if the loop changes the parameters without an optimizer."""
         self._other_has_stepped = False
         """True if an optimizer that was not attached has used the averaged gradients."""
-        self._was_finite = True
+        self._delayed: set[Tensor] = set()
+        """The parameters whose gradients a delayed exchange has sent since their last step."""
         self.grads_averaged = False
         """True if gradients were averaged since the last optimizer step."""
         self._param_checksum = b""
@@ -218,7 +219,8 @@ class GradientReducer(LoopExchange):
         finite = self.exchange.finish()
         without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
         self._note_exchange(unused, finite=finite)
-        self._was_finite = finite
+        if self._config.steps_late:
+            self._delayed = set(map(self._script_parameter, reached)) if finite else set()
         if not finite:
             # Propagate it as a dense mean would, for a GradScaler or the check before the update.
             self.flat.grads_P.fill_(math.nan)
@@ -255,6 +257,8 @@ class GradientReducer(LoopExchange):
 
     def _on_update(self, step: OptimizerStep) -> None:
         super()._on_update(step)
+        if self._delayed:
+            self._delayed.difference_update(optimizer_params(step.optimizer))
         if not step.is_given:
             self._other_has_stepped = True
             self.manual_updates = False
@@ -283,12 +287,7 @@ class GradientReducer(LoopExchange):
                 self._samples = 0
                 self._coordinator.forget_accumulated_samples()
             self._prepare_residual()
-        elif (
-            self._config.steps_late
-            and self._was_finite
-            and not self.manual_updates
-            and parameters & trained
-        ):
+        elif self._delayed & trained & parameters and not self.manual_updates:
             raise UsageError(
                 f'the loop has discarded gradients, but the exchange "{self._config.kind}" applies '
                 "those of every backward pass in a later step. Use another exchange"

@@ -92,7 +92,11 @@ class PendingGradients:
             self._reached.add(parameter)
 
     def record(self) -> None:
-        """Take all present gradients as pending."""
+        """Take all present gradients as pending, and no missing one as discarded."""
+        self._reached.clear()
+        self._stamp_gradients()
+
+    def _stamp_gradients(self) -> None:
         self._is_in_pass = False
         self._pending = {
             p: GradientStamp(p.grad) for group in self._groups for p in group if p.grad is not None
@@ -126,7 +130,7 @@ class PendingGradients:
 
     def _end_pass(self) -> None:
         if self._is_in_pass:
-            self.record()
+            self._stamp_gradients()
 
     def _find_removed(self) -> set[Tensor]:
         reached, self._reached = self._reached, set()

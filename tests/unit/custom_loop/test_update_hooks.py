@@ -195,6 +195,21 @@ def test_a_delayed_exchange_refuses_discarded_gradients():
         run_threads(2, rank_program)
 
 
+def test_gradients_that_are_only_delayed_do_not_count_as_discarded(tmp_path):
+    def rank_program(comm):
+        model, (optimizer, _) = two_weights()
+        loader = torch.utils.data.DataLoader(range(4))
+        with attach(model, optimizer, Delayed(delay=1), comm) as sync:
+            sync.track(out=tmp_path, loader=loader, diversity=True)
+            for _ in loader:
+                torch.autograd.grad(model[0].sum(), model[0])
+                model[0].sum().backward()
+                sync.step()
+        assert model[0].eq(-3).all()
+
+    run_threads(2, rank_program)
+
+
 @pytest.mark.parametrize("result", [torch.Tensor.item, lambda loss: None, lambda loss: loss])
 def test_a_closure_passes_the_checks_of_attach(result):
     def rank_program(comm):
