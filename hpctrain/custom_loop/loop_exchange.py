@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
@@ -212,7 +213,9 @@ class LoopExchange:
         return scaler.get_scale() if scaler else 1.0
 
     def _check_scaler(self, step: OptimizerStep) -> None:
-        if self.has_residual and step.scaler not in (None, self._update_hooks.scaler):
+        known = self._update_hooks.scaler
+        may_wrap_it = not isinstance(known, GradScaler | None)
+        if self.has_residual and step.scaler not in (None, known) and not may_wrap_it:
             raise UsageError(
                 "this exchange keeps an error-feedback residual, and must know the GradScaler's "
                 "loss scale. Use one scaler for all of the model's optimizers, and pass it: "

@@ -223,9 +223,11 @@ def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
 
 def test_an_input_bound_run_is_reported(tmp_path, monkeypatch):
     following = PrefetchingLoader.next_batch
+    clock, waits_s = time.perf_counter, []
+    monkeypatch.setattr(time, "perf_counter", lambda: clock() + sum(waits_s))
 
     def slowly(loader, *args):
-        time.sleep(0.003)
+        waits_s.append(1.0)
         return following(loader, *args)
 
     monkeypatch.setattr(PrefetchingLoader, "next_batch", slowly)

@@ -134,7 +134,7 @@ class UpdateHooks:
         stack.enter_context(register_optimizer_step_pre_hook(eager(self._examine)))
         stack.enter_context(register_optimizer_step_post_hook(eager(self._on_any_step)))
         stack.enter_context(observe_method(GradScaler, "step", self._on_scaler_step))
-        if scaler is not None:
+        if isinstance(scaler, GradScaler):  # `attach` takes anything that has `get_scale`
             stack.enter_context(observe_method(type(scaler), "update", self._on_scaler_update))
 
     def subscribe(
