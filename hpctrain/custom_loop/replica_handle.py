@@ -182,6 +182,8 @@ class ReplicaHandle(LoopHandle):
 
     def _on_scaler_updated(self, _: object) -> None:
         self._is_postponed = True
+        if self._sync.averages_every_step:  # Lightning's next pass may not go through DDP
+            self._run_postponed()
 
     def _run_postponed(self) -> None:
         """Run the rules for the update that a loop with a scaler has made, if any. Collective."""
