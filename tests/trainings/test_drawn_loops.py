@@ -13,7 +13,7 @@ CALLBACKS = ("lightning", "transformers")
     ("entry_points", "seeds"),
     [
         (("attach", "reconcile", "track"), (0, 6)),
-        pytest.param(CALLBACKS, 2, marks=pytest.mark.frameworks(*CALLBACKS)),
+        pytest.param(CALLBACKS, (3, 5), marks=pytest.mark.frameworks(*CALLBACKS)),
     ],
     ids=["scripts", "callbacks"],
 )
