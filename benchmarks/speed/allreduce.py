@@ -30,8 +30,8 @@ REPEATS = 7
 GLOO_PORT = 29511
 
 SYSTEMS = {
-    "hpctrain, horovod": "exchange.dense_backend = horovod, the default bucket_mib",
-    "hpctrain, mpi": "exchange.dense_backend = mpi, the default bucket_mib",
+    "hpctrain, horovod": "exchange.dense_backend = horovod, bucket_mib = 4",
+    "hpctrain, mpi": "exchange.dense_backend = mpi, bucket_mib = 4",
     "hpctrain, horovod, one bucket": "the whole gradient in one bucket",
     "hpctrain, mpi, one bucket": "the whole gradient in one bucket",
     "Horovod, one tensor": "hvd.allreduce of the whole gradient, Horovod's defaults",

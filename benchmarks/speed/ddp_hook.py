@@ -6,7 +6,7 @@ rotates from round to round. In each turn a system builds a new model, calls `tr
 steps of warm-up, and is then timed between two barriers. A first round of one step is not counted.
 The results are medians over the rounds with their ranges; a ratio is taken within each round.
 
-By default the exchange has one bucket for this model, so nothing travels during the backward pass.
+With 4 MiB the exchange has one bucket for this model, so nothing travels during the backward pass.
 "Small" buckets have 0.5 MiB. The text is tinyshakespeare, because it loads quickly.
 
     python -m benchmarks.speed.ddp_hook [--rate 27mbit] [--rounds 4] [--steps 6] [--out FILE.json]
@@ -35,7 +35,8 @@ from hpctrain.exchange import Dense
 NODES = 4
 WARMUP_STEPS = 3
 SMALL_MIB = 0.5
-INT4, INT4_SMALL = Dense(wire_dtype="int4"), Dense(wire_dtype="int4", bucket_mib=SMALL_MIB)
+INT4 = Dense(wire_dtype="int4", bucket_mib=4.0)
+INT4_SMALL = Dense(wire_dtype="int4", bucket_mib=SMALL_MIB)
 SYSTEMS: dict[str, tuple[dict[str, Any] | None, Dense | None]] = {
     "int4 hook": ({}, INT4),
     "int4 attach": (None, INT4),

@@ -32,6 +32,10 @@ class ConfigChange:
         return f"{printed_spelling(self.key)} {self.before} -> {self.after}"
 
 
+_RELEASED_BUCKET_DEFAULT = ConfigChange("exchange.bucket_mib", "16.0", "unset")
+"""Releases up to 0.3.0 saved this default of top-k, which their runs keep without the key."""
+
+
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     """Return the training-relevant settings that differ between two configurations. Local.
 
@@ -50,7 +54,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         is_kind_specific = kind_changed and not (key in old and key in new)
         if old.get(key) != new.get(key) and not ignored and not is_kind_specific:
             differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
-    return differences
+    return [change for change in differences if change != _RELEASED_BUCKET_DEFAULT]
 
 
 def key_affects_training(key: str) -> bool:

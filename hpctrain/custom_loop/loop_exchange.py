@@ -22,6 +22,7 @@ from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, Upda
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
 from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.renamed_methods import alias_renamed_methods
@@ -91,6 +92,7 @@ class LoopExchange:
         self._aux_comm = comm.duplicate()
         self._config = config
         self._update_hooks = hooks
+        self._bucket_sizing: BucketSizing | None = None
         self._residual_scale = self._read_loss_scale()
         """The loss scale in which the error-feedback residual is expressed."""
         self.clipping: CustomLoopResidualClipping | None = None
@@ -117,6 +119,18 @@ class LoopExchange:
         else:
             self.exchange.remove_hooks()
 
+    def restore_buckets(self, saved: State) -> None:
+        """Adopt the buckets of the run that is resumed, before its residual is read. Collective.
+
+        A script builds its exchange before the run folder is known, so it may have to be rebuilt.
+        """
+        before = self._bucket_sizing
+        assert before is not None
+        self._bucket_sizing = before.resumed_from(saved)
+        if self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
+            self.exchange.close()
+            self._build_exchange(self.flat, **self._build_options, prints=False)
+
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
         """Return the parameter of the script's model that one of the flat vector stands for."""
         return parameter
@@ -139,6 +153,11 @@ class LoopExchange:
             script_groups: See `make_dense_reducer`.
             prints: False if another group of ranks prints the warnings.
         """
+        self._build_options: dict[str, Any] = {
+            "divisor": divisor,
+            "torch_ranks": torch_ranks,
+            "script_groups": script_groups,
+        }
         reducers = partial(
             make_dense_reducer,
             comm=self.comm,
@@ -152,7 +171,10 @@ class LoopExchange:
                 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 
                 stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
-            context = ExchangeContext(flat, self.comm, reducers, divisor=divisor)
+            context = ExchangeContext(
+                flat, self.comm, reducers, divisor=divisor, run_sizing=self._bucket_sizing
+            )
+            self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
         caution = self._config.caution(flat.shapes)
         if caution and prints and self.comm.rank == 0 and self.comm.size > 1:
@@ -230,7 +252,8 @@ class LoopExchange:
         if self._rollback.has_applied:
             self._settle_residual()
         snapshot = self.clipping.state() if self.clipping else self.exchange.committed_state()
-        state = self._rollback.without_unapplied(snapshot)
+        assert self._bucket_sizing is not None
+        state = self._bucket_sizing.add_to(self._rollback.without_unapplied(snapshot))
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
     def load_error_feedback_state(self, state: State) -> None:
@@ -240,5 +263,5 @@ class LoopExchange:
         """
         self.exchange.forget()
         self._rollback = ResidualRollback(self.exchange, self.flat.slices)
-        (self.clipping or self.exchange).load_state(state)
+        (self.clipping or self.exchange).load_state(without_bucket_sizing(state))
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)

@@ -169,6 +169,11 @@ class CheckpointedModel:
             parts[f"sync.{name}"] = rules
         return parts
 
+    def restore_buckets(self, name: str, stored: dict[str, State]) -> None:
+        """Give the exchange the buckets that a checkpoint's counters describe. Collective."""
+        if self._reducer and f"exchange.{name}" in stored:
+            self._reducer.restore_buckets(stored[f"exchange.{name}"])
+
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
         """Restore the model, its exchange and its rules from a loaded checkpoint. Collective.
 

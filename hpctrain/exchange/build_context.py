@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
@@ -39,6 +40,13 @@ class ExchangeContext:
     """
     moved: bool = False
     """True if the parameters may be temporarily shifted until a step's backward passes end."""
+    run_sizing: BucketSizing | None = None
+    """What the run's buckets are sized for; None stands for the present ranks and device."""
+
+    @property
+    def bucket_sizing(self) -> BucketSizing:
+        """Gives the default size of gradient buckets, which a resumed run keeps."""
+        return self.run_sizing or BucketSizing(self.comm.size, not self.on_host)
 
     @property
     def on_host(self) -> bool:

@@ -148,7 +148,7 @@ class Dense(ExchangeTable):
     bucket_mib: float | None = None
     """Maximum bucket size in MiB. The all-reduce of a small bucket starts earlier. Large buckets
     use the network better, up to the amount of data that a link can buffer (over TCP, 2 MiB times
-    the number of ranks). Default: 4, and 25 between GPUs.
+    the number of ranks). The default follows the model's size and the number of ranks.
     """
 
     @property
@@ -319,9 +319,9 @@ class TopkSettings(Scoped):
     """
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""
-    bucket_mib: float = Field(default=16.0, gt=0.0)
+    bucket_mib: float | None = Field(default=None, gt=0.0)
     """Maximum bucket size in MiB. Small buckets are sent earlier, and large buckets need fewer
-    messages.
+    messages. The default follows the model's size and the number of ranks.
     """
 
     @model_validator(mode="after")
@@ -496,7 +496,11 @@ class Auto(TopkSettings):
         That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
         """
         if context.optimiser and self._uses_dense_allreduce(context.optimiser):
-            return self._to_dense_config(context.optimiser.kind).build(context)
+            dense = self._to_dense_config(context.optimiser.kind)
+            if context.bucket_sizing.ranks is None and self.bucket_mib == 16.0:
+                # Releases up to 0.3.0 saved top-k's default, but used that of the dense all-reduce.
+                dense = dense.model_copy(update={"bucket_mib": None})
+            return dense.build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
         return TopkExchange(self, context)

@@ -17,6 +17,7 @@ differences: buckets are never rebuilt, and they start in index order.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -24,6 +25,7 @@ import torch
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
+from hpctrain.exchange.bucket_sizing import BucketSizing, Method
 from hpctrain.exchange.buckets import GradientBucket, make_buckets, split_large_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel, all_finite
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
 
 def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective."""
-    buckets = make_dense_buckets(config, context.flat)
+    buckets = make_dense_buckets(config, context.flat, context.bucket_sizing)
     names = [bucket.name for bucket in buckets]
     flat, optimizer = context.flat, context.optimiser
     scatter = optimizer is not None and optimizer.sharded
@@ -283,14 +285,17 @@ class ShardedGradExchange(DenseExchange):
         return bool(finite[0])
 
 
-def make_dense_buckets(config: Dense, flat: FlatModel) -> list[GradientBucket]:
+def make_dense_buckets(
+    config: Dense, flat: FlatModel, sizing: BucketSizing
+) -> list[GradientBucket]:
     """Split the model's gradient into buckets for a DDP-style all-reduce. Local.
 
     The result is identical on all ranks.
     """
     sizes: Sequence[int] = [s.stop - s.start for s in flat.slices]
-    on_gpu = flat.grads_P.is_cuda and config.dense_backend in ("auto", "nccl")
-    default_mib = 25.0 if on_gpu else 4.0
-    bucket_mib = default_mib if config.bucket_mib is None else config.bucket_mib
-    itemsize, limit = flat.grads_P.element_size(), int(bucket_mib * 2**20)
+    if config.dense_backend not in ("auto", "nccl"):  # the host does the work
+        sizing = replace(sizing, on_gpu=False)
+    method: Method = "quantized" if config.wire_bits else "dense"
+    limit = sizing.limit_bytes(method, flat.grads_P, config.bucket_mib)
+    itemsize = flat.grads_P.element_size()
     return split_large_buckets(make_buckets(flat.names, sizes, itemsize, limit), itemsize, limit)

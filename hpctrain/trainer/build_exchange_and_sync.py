@@ -17,6 +17,7 @@ import torch
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
@@ -55,7 +56,7 @@ def make_rank_group_resolver(run: Run, comm: Communicator) -> ScopeResolver:
 
 
 def build_exchange_and_optimizer(
-    run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver
+    run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver, sizing: BucketSizing
 ) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimizer]:
     """Build the optimizer and the object that reduces gradients across ranks.
 
@@ -78,7 +79,12 @@ def build_exchange_and_optimizer(
         if regularizer.draws_on_device:
             check_same_gpu_model(replicas.replica_comm, device, regularizer.kind)
     context = ExchangeContext(
-        flat, replicas.replica_comm, reducers, run.optimiser, moved=bool(run.regulariser)
+        flat,
+        replicas.replica_comm,
+        reducers,
+        run.optimiser,
+        moved=bool(run.regulariser),
+        run_sizing=sizing,
     )
     with warn_if_slow("connecting the ranks to exchange gradients"):
         if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):

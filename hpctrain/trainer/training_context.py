@@ -7,7 +7,7 @@ chooses the components here, so the training loop does not depend on which metho
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 
@@ -24,6 +24,7 @@ from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
+from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.ema import EmaWeights
@@ -34,6 +35,7 @@ from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.regularise.regularisers import RegularizerChain
+from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
@@ -87,9 +89,10 @@ class TrainingContext:
         self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
         self.device, scopes = flat.params_P.device, make_rank_group_resolver(config, comm)
+        self._bucket_sizing = self._choose_bucket_sizing(scopes(config.exchange.scope))
         with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config, comm, flat, scopes
+                config, comm, flat, scopes, self._bucket_sizing
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
@@ -200,6 +203,7 @@ class TrainingContext:
         }
         for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
             states[name] = self.replicas.mark_state_per_replica(states[name])
+        states["exchange"] = self._bucket_sizing.add_to(states["exchange"])
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -208,6 +212,7 @@ class TrainingContext:
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.
         """
+        states = states | {"exchange": without_bucket_sizing(states["exchange"])}
         for name, component in self._checkpointed_components().items():
             component.load_state(states[name])
         clock = self.clock
@@ -234,6 +239,14 @@ class TrainingContext:
             "measurement": self.measurement,
             "random": self.rng,
         }
+
+    def _choose_bucket_sizing(self, replica_of_rank: Sequence[int]) -> BucketSizing:
+        """Size the gradient buckets for these ranks, or as the resumed run did. Local."""
+        sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
+        if checkpoint := self.run_manager.resume_checkpoint:
+            stored = load_checkpoint_scalars(checkpoint.path)
+            return sizing.resumed_from(stored.get("exchange", State()))
+        return sizing
 
     def _grad_norm(self) -> float:
         norm = self.optimizer.norm

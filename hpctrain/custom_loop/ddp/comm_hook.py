@@ -29,6 +29,7 @@ from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.custom_loop.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.exchange import ExchangeConfig
+from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
@@ -86,6 +87,7 @@ class DdpGradientReducer(LoopExchange):
         hooks: Those of the model's optimizers.
         torch_ranks: The ranks of `comm` in torch.distributed.
         script_groups: The process groups that NCCL needs for these ranks.
+        replica_of_rank: The replica index of each of the job's ranks.
     """
 
     flat: DdpFlatModel
@@ -100,9 +102,11 @@ class DdpGradientReducer(LoopExchange):
         hooks: UpdateHooks,
         torch_ranks: Sequence[int],
         script_groups: ScriptProcessGroups,
+        replica_of_rank: Sequence[int],
     ) -> None:
         super().__init__(config, comm, hooks)
         self.flat = flat
+        self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._build_exchange(flat, torch_ranks=torch_ranks, script_groups=script_groups)
         self._is_local = config.scope == "rank"
         self._buckets: list[tuple[GradBucket, torch.futures.Future[Tensor]]] = []

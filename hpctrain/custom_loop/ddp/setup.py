@@ -70,7 +70,14 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     if labels := config.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
         register_horovod_process_sets(comm, labels, WatchdogConfig().warn_s)
     reducer = DdpGradientReducer(
-        ddp, flat, config, layout.replica_comm, record.hooks, torch_ranks, groups
+        ddp,
+        flat,
+        config,
+        layout.replica_comm,
+        record.hooks,
+        torch_ranks,
+        groups,
+        layout.replica_of_rank,
     )
     record.add_exchange(reducer)
     if methods.rules:

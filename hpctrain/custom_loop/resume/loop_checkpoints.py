@@ -65,13 +65,16 @@ class LoopCheckpoints:
         """Restore the run folder's checkpoint, if it has one. Collective."""
         manager = self._run_manager
         state = self._state
+        checkpoint = manager.resume_checkpoint
+        stored = restore.load_checkpoint_scalars(checkpoint.path) if checkpoint else {}
+        for number, model in enumerate(state.models):
+            model.restore_buckets(str(number), stored)
         current = self._collect()  # also refuses now what could not be saved later
         may_recover = any(model.may_recover for model in state.models)
         names = state.model_and_optim_names
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
-        if not (checkpoint := manager.resume_checkpoint):
+        if not checkpoint:
             return
-        stored = restore.load_checkpoint_scalars(checkpoint.path)
         if MEASUREMENT in stored:
             current.setdefault(MEASUREMENT, State())
         for name in self._components.keys() - stored.keys():

@@ -65,7 +65,8 @@ class TopkExchange(Exchange):
             raise ConfigError(str(error)) from None
         sizes = [region.stop - region.start for region in flat.slices]
         small = [config.comes_last(shape) for shape in flat.shapes]
-        itemsize, limit = flat.grads_P.element_size(), int(config.bucket_mib * 2**20)
+        itemsize = flat.grads_P.element_size()
+        limit = context.bucket_sizing.limit_bytes("topk", flat.grads_P, config.bucket_mib)
         self._buckets = make_topk_buckets(flat.names, sizes, small, itemsize, limit)
         self.bucket_names = [bucket.name for bucket in self._buckets]
         self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and context.on_host)

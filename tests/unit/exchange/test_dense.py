@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from hpctrain.exchange import Dense
+from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.dense_allreduce import DenseExchange, make_dense_buckets
 from hpctrain.models.flat import FlatModel
 from hpctrain.transport.threads import ThreadReducer, run_threads
@@ -24,7 +25,7 @@ def make(seed: int = 0, unused: bool = False) -> nn.Module:
 
 
 def make_exchange(config: Dense, flat: FlatModel, comm) -> DenseExchange:
-    buckets = make_dense_buckets(config, flat)
+    buckets = make_dense_buckets(config, flat, BucketSizing(comm.size, on_gpu=False))
     reducer = ThreadReducer(comm, names=[bucket.name for bucket in buckets])
     return DenseExchange(flat, buckets, reducer)
 

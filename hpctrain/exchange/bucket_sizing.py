@@ -1,0 +1,91 @@
+"""The default size of gradient buckets, which follows the model's size and the number of ranks.
+
+A small gradient is cut into eighths, so that its communication overlaps with the backward pass. A
+large one is cut into 24ths, because each bucket costs kernel launches and messages. In between, the
+method's base size holds. With many ranks, buckets grow so that no rank's part becomes tiny.
+
+Buckets determine the rounding of sums and what top-k selects. A checkpoint therefore stores the
+inputs of this rule, and a change of the rule would change the results of resumed runs.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from torch import Tensor
+
+from hpctrain.state import Counter, State
+
+Method = Literal["dense", "quantized", "topk"]
+
+_MIB = 1 << 20
+_MIN_BYTES = _MIB
+_MIN_DENSE_BYTES = 2 * _MIB
+"""A half-filled bucket of this size is still all-reduced over a ring."""
+_MIN_GPU_BYTES = 8 * _MIB
+_MAX_BYTES = 256 * _MIB
+"""Limits the temporary memory, and the last transfer, which nothing overlaps with."""
+_MIN_BYTES_PER_RANK = _MIB // 4
+_LINK_BYTES_PER_RANK = 2 * _MIB
+"""What a TCP link buffers. CPUs gain nothing from larger buckets."""
+_RANKS_KEY = "bucket_ranks"
+_GPU_KEY = "buckets_on_gpu"
+
+
+@dataclass(frozen=True)
+class BucketSizing:
+    """The conditions at the start of a run for which its buckets are sized. All methods are local.
+
+    They are equal on all ranks, and a resumed run takes them from its checkpoint.
+    """
+
+    ranks: int | None
+    """The ranks of the largest replica; None for the fixed sizes of releases up to 0.3.0."""
+    on_gpu: bool
+
+    @classmethod
+    def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:
+        """Return the sizing of a new run, given the replica index of each rank."""
+        return cls(max(collections.Counter(replica_of_rank).values()), not gradient_P.is_cpu)
+
+    def limit_bytes(self, method: Method, gradient_P: Tensor, bucket_mib: float | None) -> int:
+        """Return the size limit of a bucket: `bucket_mib` if the user set it, else the default."""
+        if bucket_mib is not None:
+            return int(bucket_mib * _MIB)
+        base = _MIB * (16 if method == "topk" else 25 if self.on_gpu else 4)
+        if self.ranks is None:
+            return base
+        for_small_model = min(gradient_P.nbytes // 8, base)
+        for_large_model = gradient_P.nbytes // 24
+        smallest = _MIN_GPU_BYTES
+        if not self.on_gpu:
+            for_large_model = min(for_large_model, self.ranks * _LINK_BYTES_PER_RANK)
+            smallest = _MIN_DENSE_BYTES if method == "dense" else _MIN_BYTES
+        for_ranks = self.ranks * _MIN_BYTES_PER_RANK
+        return min(max(smallest, for_small_model, for_large_model, for_ranks), _MAX_BYTES)
+
+    def may_differ_from(self, other: BucketSizing, gradient_P: Tensor) -> bool:
+        """Return False if both sizings are sure to give this gradient the same buckets."""
+        return self != other and gradient_P.nbytes > _MIN_BYTES
+
+    def add_to(self, state: State) -> State:
+        """Return an exchange's checkpoint state with this sizing among its counters."""
+        if self.ranks is None:
+            return state
+        counters: dict[str, Counter] = {_RANKS_KEY: self.ranks, _GPU_KEY: self.on_gpu}
+        return State(state.tensors, state.counters | counters)
+
+    def resumed_from(self, state: State) -> BucketSizing:
+        """Return the sizing of the run that saved this state of its exchange."""
+        ranks = state.counters.get(_RANKS_KEY)
+        on_gpu = state.counters.get(_GPU_KEY, self.on_gpu)
+        return BucketSizing(None if ranks is None else int(ranks), bool(on_gpu))
+
+
+def without_bucket_sizing(state: State) -> State:
+    """Return a checkpoint state as its exchange gave it, before `BucketSizing.add_to`. Local."""
+    counters = {k: v for k, v in state.counters.items() if k not in (_RANKS_KEY, _GPU_KEY)}
+    return State(state.tensors, counters)
