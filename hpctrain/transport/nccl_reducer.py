@@ -173,6 +173,13 @@ class NcclReducer:
         inter = self._create_subgroup(list(zip(*groups, strict=True)))
         return NcclTwoLevelCollectives(intra, inter, groups)
 
+    def make_group_collectives(self, groups: _RankGroups | None = None) -> NcclGroupCollectives:
+        """Return the collectives within this rank's group, by default of all ranks. Collective."""
+        if groups is None or len(groups) == 1:
+            return NcclGroupCollectives(self._group, self._comm.size)
+        size = next(len(ranks) for ranks in groups if self._comm.rank in ranks)
+        return NcclGroupCollectives(self._create_subgroup(groups), size)
+
     def _create_subgroup(self, groups: _RankGroups) -> dist.ProcessGroup:
         """Create a process group for each list of ranks, and return this rank's. Collective."""
         timeout = timedelta(seconds=self._timeout_s)
@@ -237,6 +244,32 @@ class NcclReducer:
         ring = self._comm.topology.ring_allreduce_bytes(self._comm.rank, nbytes)
         intra, inter = (sent * phases // 2 for sent in ring)
         self._comm.ledger.add(intra=intra, inter=inter, source="formula")
+
+
+class NcclGroupCollectives:
+    """Enqueues in-place collectives of a group of `size` ranks after the current stream's work."""
+
+    def __init__(self, group: dist.ProcessGroup | None, size: int) -> None:
+        self._group = group
+        self.rank = dist.get_rank(group)
+        self.size = size
+
+    def start_all_reduce(self, vector: torch.Tensor) -> dist.Work:
+        """Start to sum a vector over the group. Collective."""
+        work: dist.Work | None = dist.all_reduce(vector, group=self._group, async_op=True)
+        assert work is not None
+        return work
+
+    def start_reduce_scatter(self, vector: torch.Tensor) -> dist.Work:
+        """Start to sum this rank's part of a vector that divides evenly. Collective."""
+        part = vector.view(self.size, -1)[self.rank]
+        work: dist.Work | None = _reduce_scatter(part, vector, group=self._group, async_op=True)
+        assert work is not None
+        return work
+
+    def all_gather(self, vector: torch.Tensor) -> None:
+        """Fill in the other ranks' parts of a vector that divides evenly. Collective."""
+        _all_gather(vector, vector.view(self.size, -1)[self.rank], group=self._group)
 
 
 class NcclTwoLevelCollectives:
