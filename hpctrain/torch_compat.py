@@ -152,11 +152,6 @@ def increase_recompile_limit(limit: int) -> None:
     torch._dynamo.config.cache_size_limit = max(limit, torch._dynamo.config.cache_size_limit)
 
 
-def has_cuda_kernel(operator: str) -> bool:
-    """Return True if an operator such as "aten::nonzero_static" has a CUDA kernel."""
-    return torch._C._dispatch_has_kernel_for_dispatch_key(operator, "CUDA")
-
-
 def gpu_uuid_from_nvml(index: int) -> str | None:
     """Return a GPU's UUID from the driver, or None. Device properties lack it in torch 2.4."""
     try:

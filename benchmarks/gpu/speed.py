@@ -25,7 +25,7 @@ from torch import Tensor
 
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
-from hpctrain.compress.topk_select_gpu import select_topk_on_device
+from hpctrain.compress.topk_select_gpu import select_topk_row
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -55,7 +55,7 @@ def benchmark_topk_selection(bench: GpuBenchmark) -> None:
     vector = torch.randn(n, device=bench.device) * torch.randn(n, device=bench.device).exp()
     for density in (0.01, 0.001):
         k = int(n * density)
-        ms = median_ms(bench, lambda k=k: select_topk_on_device(vector, k))
+        ms = median_ms(bench, lambda k=k: select_topk_row(vector, k))
         exact_ms = median_ms(bench, lambda k=k: torch.topk(vector.abs(), k, sorted=False), 5)
         share = 4e-6 * n / ms / bench.results[COPY]
         text = f"{ms:.2f} ms, {share:.0%} of the copy's rate; torch.topk {exact_ms:.2f} ms"

@@ -206,9 +206,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         parts = [self._split_into_blocks(peer_grad) for peer_grad in peer_grads]
         self._peer_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
 
-    def begin_step(
-        self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
-    ) -> None:
+    def begin_step(self, lr: float, clip: float = 1.0, *, track_norm: bool = True) -> None:
         """Prepare error feedback for a new step, with its learning rate and clipping factor.
 
         The accumulator (residual + lr * update direction) is marked as not yet computed.
@@ -217,8 +215,6 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             lr: The learning rate.
             clip: The factor by which gradient clipping scales this step's gradient.
             track_norm: Compute `residual_norm_sq`, which takes one pass over the residual.
-            step: The step number. On a GPU it determines the threshold sample, so that a resumed
-                run samples the same elements.
         """
         self._lr, self._clip, self._track_norm = lr, clip, track_norm
         self._accumulated, self._check_finite, self._finite = False, False, True
@@ -284,13 +280,14 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if self._accumulated:
             return
         rule, index = self._rule, start // self._block
-        grad, acc, params = self._grads[index], self._accs[index], self._params[index]
+        grad = self._grads[index]
+        acc = self._accs[index]
         for peer_grad in self._peer_blocks[index]:
             grad.add_(peer_grad)
         if self._clip != 1.0:
             grad.mul_(self._clip)
         if rule.weight_decay:
-            grad.add_(params, alpha=rule.weight_decay)
+            grad.add_(self._params[index], alpha=rule.weight_decay)
         direction = grad
         if rule.momentum:
             velocity = self._next_velocities[index]

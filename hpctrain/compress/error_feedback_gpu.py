@@ -1,9 +1,9 @@
-"""Error feedback for top-k on a GPU; only the selected elements are copied to the host.
+"""Error feedback for top-k on a GPU.
 
 The update rule is that of `error_feedback.py`. Everything runs on the device's current stream,
-after the backward pass that produced the gradient. Each rank compresses its own gradient, so no
-peer gradients are added. Selection is approximate (`topk_select_gpu.py`), so k is an upper bound.
-The code has been tested with CPU tensors only, which take the same path.
+after the backward pass that produced the gradient. NCCL has already summed the gradient within the
+node, so no peer gradients are added. The code has been tested with CPU tensors only, which take the
+same path.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import Tensor
 from hpctrain.compress.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule, ResidualBuffers
 from hpctrain.compress.topk_select import SparseEntries, TopkSelector
-from hpctrain.compress.topk_select_gpu import select_topk_on_device
+from hpctrain.compress.topk_select_gpu import SparseRows, select_topk_row
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
@@ -30,7 +30,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
     It holds the residual (what is still unsent) and the momentum of one gradient shard. Local.
 
-    It has the same interface as `ErrorFeedback`.
+    The built-in sparse collectives use `device_accumulator` and `subtract_sent_rows`. For others,
+    it has the interface of `ErrorFeedback`, and copies what they ask for to the host.
 
     Args:
         rule: The update rule applied before selection.
@@ -60,7 +61,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self._sum_N, self._has_residual, self.second_moment = sum_N, has_residual, second_moment
         self._next_velocity_N = torch.zeros_like(self.velocity_N)
         self._acc_N = self.residual_N if has_residual else torch.zeros_like(grad_N)
-        self._lr, self._clip, self._track_norm, self._step = 0.0, 1.0, True, 0
+        self._lr, self._clip, self._track_norm = 0.0, 1.0, True
         self._accumulated = False
         self._prefetched: AsyncHostCopy | None = None
         """The device-to-host copy that the last `prefetch_*` call started."""
@@ -75,19 +76,30 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         """
         return float(self._residual_sq.wait_and_get_tensor())
 
-    def begin_step(
-        self, lr: float, clip: float = 1.0, *, track_norm: bool = True, step: int = 0
-    ) -> None:
+    def begin_step(self, lr: float, clip: float = 1.0, *, track_norm: bool = True) -> None:
         """Prepare error feedback for a new step, with its learning rate and clipping factor.
 
         The accumulator (residual + lr * update direction) is marked as not yet computed.
         """
-        self._lr, self._clip, self._track_norm, self._step = lr, clip, track_norm, step
+        self._lr, self._clip, self._track_norm = lr, clip, track_norm
         self._accumulated, self._prefetched, self._finite = False, None, None
         if self._buffers:
             self._acc_N = self._unused_residual_buffer()
         if self.second_moment:
             self.second_moment.compute_bias_corrections()
+
+    def device_accumulator(self) -> Tensor:
+        """Return residual + lr * update direction, (N,), without waiting for the GPU."""
+        self._add_update_to_residual()
+        return self._acc_N
+
+    def subtract_sent_rows(self, rows: SparseRows, sent_MC: Tensor) -> None:
+        """Do what `subtract_sent_values` does, for the elements of all messages at once."""
+        indices_K = rows.indices_MC.flatten()
+        self._acc_N.index_add_(0, indices_K, sent_MC.flatten(), alpha=-1)
+        if self._rule.masking:  # assigning zeros would also hit the indices of the padding
+            velocity_K = self._next_velocity_N[indices_K].mul_(rows.valid_MC.flatten())
+            self._next_velocity_N.index_add_(0, indices_K, velocity_K, alpha=-1)
 
     def compute_accumulator(self) -> bool:
         """Compute residual + lr * update direction for all elements; return True if finite.
@@ -116,19 +128,21 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
     def prefetch_topk(self, k: int, start: int = 0, stop: int | None = None) -> _Handles:
         """Start the top-k selection and the copy of its result to the host; return the handle."""
         self._add_update_to_residual()
-        if (start, stop) != (0, None):
-            self._finite = AsyncHostCopy(torch.isfinite(self._acc_N.sum()))
-        selected = select_topk_on_device(self._acc_N[start:stop], k, self._step)
+        finite = torch.isfinite(self._acc_N.sum())
+        self._finite = AsyncHostCopy(finite)
         # Pack everything into one copy, so that the host waits for the device only once.
-        indices, finite = selected.indices_K.to(torch.int32), selected.finite.to(torch.uint8)
-        parts = [indices, selected.values_K, finite]
+        parts = [finite.to(torch.uint8)]
+        range_N = self._acc_N[start:stop]
+        if k := min(k, len(range_N)):
+            row = select_topk_row(range_N, k)
+            parts = [row.indices_MC.to(torch.int32), row.values_MC, *parts]
         message = torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
         return self._start_host_copy(message)
 
     def select_topk(
         self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
     ) -> SparseEntries:
-        """Return about k largest-magnitude elements of the error-corrected gradient to send.
+        """Return the k largest-magnitude elements of the error-corrected gradient to send.
 
         Only the range [start, stop) is searched. Indices and values are NumPy arrays on the host.
         """

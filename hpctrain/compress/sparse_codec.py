@@ -33,8 +33,8 @@ IndexFormat = Literal["uint32", "block16", "none"]
 ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "none"]
 
 HEADER_BYTES = 32
-_STEP, _BUCKET, _COUNT, _CHECKSUM, _FINITE, _PROPOSED_K, _SCALE, _NORM = range(8)
-_BLOCK_BITS = 16
+_STEP, _BUCKET, COUNT_WORD, _CHECKSUM, FINITE_WORD, _PROPOSED_K, SCALE_WORD, _NORM = range(8)
+BLOCK_BITS = 16
 _VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}
 _INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
 
@@ -71,6 +71,15 @@ class SparseEncoding:
         """Return the bytes of one (index, value) pair, without headers and padding."""
         return self.index_bytes + self.value_bits / 8
 
+    def message_sections(self, n: int, capacity: int) -> list[slice]:
+        """Return the byte ranges of a message's block counts, indices and values."""
+        sections = []
+        start = HEADER_BYTES
+        for nbytes in self._message_section_bytes(n, capacity):
+            sections.append(slice(start, start + nbytes))
+            start += _pad_to_8_bytes(nbytes)
+        return sections
+
     def _message_section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
         """Return the byte sizes of the three sections of a sparse message that follow its header.
 
@@ -105,18 +114,16 @@ class SparseMessageBuffer:
 
     def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: SparseEncoding) -> None:
         self.n, self.capacity, self.coding = n, capacity, coding
-        counts, indices, values = coding._message_section_bytes(n, capacity)
+        counts, indices, values = coding.message_sections(n, capacity)
         self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
         self._header_floats = memory[:HEADER_BYTES].view(np.float32)
         body = memory[HEADER_BYTES : coding.message_nbytes(n, capacity)]
         self._body = body.view(np.uint32)
-        self._counts = body[:counts].view(np.uint32)
-        self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(_BLOCK_BITS)
-        start = _pad_to_8_bytes(counts)
+        self._counts = memory[counts].view(np.uint32)
+        self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(BLOCK_BITS)
         index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
-        self._indices = body[start : start + indices].view(index_dtype)
-        start += _pad_to_8_bytes(indices)
-        self._values = body[start : start + values]
+        self._indices = memory[indices].view(index_dtype)
+        self._values = memory[values]
 
     def encode(
         self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
@@ -143,10 +150,10 @@ class SparseMessageBuffer:
             scale, sent = self._encode_values(entries.values_K)
         self._header_ints[_STEP] = step & 0xFFFFFFFF
         self._header_ints[_BUCKET] = bucket
-        self._header_ints[_COUNT] = count
-        self._header_ints[_FINITE] = header.finite
+        self._header_ints[COUNT_WORD] = count
+        self._header_ints[FINITE_WORD] = header.finite
         self._header_ints[_PROPOSED_K] = header.proposed_k
-        self._header_floats[_SCALE] = scale
+        self._header_floats[SCALE_WORD] = scale
         self._header_floats[_NORM] = min(header.residual_sq, float(np.finfo(np.float32).max))
         self._header_ints[_CHECKSUM] = self._compute_checksum()
         return sent
@@ -157,7 +164,7 @@ class SparseMessageBuffer:
         Raises:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
-        count = int(self._header_ints[_COUNT])
+        count = int(self._header_ints[COUNT_WORD])
         received = (int(self._header_ints[_STEP]), int(self._header_ints[_BUCKET]))
         if received != (step & 0xFFFFFFFF, bucket):
             raise CorruptMessageError(
@@ -169,7 +176,8 @@ class SparseMessageBuffer:
                 f"the message of step {step}, bucket {bucket} is damaged (count {count} of at most "
                 f"{self.capacity}, checksum {int(self._header_ints[_CHECKSUM])})"
             )
-        finite, proposed_k = bool(self._header_ints[_FINITE]), int(self._header_ints[_PROPOSED_K])
+        finite = bool(self._header_ints[FINITE_WORD])
+        proposed_k = int(self._header_ints[_PROPOSED_K])
         return SparseMessageHeader(finite, float(self._header_floats[_NORM]), proposed_k)
 
     def decode(self, step: int, bucket: int) -> tuple[SparseMessageHeader, np.ndarray, np.ndarray]:
@@ -178,7 +186,7 @@ class SparseMessageBuffer:
         Raises:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
-        header, count = self.decode_header(step, bucket), int(self._header_ints[_COUNT])
+        header, count = self.decode_header(step, bucket), int(self._header_ints[COUNT_WORD])
         indices = self._indices[: count if self.coding.index != "none" else 0]
         if self.coding.index == "block16":
             indices = indices + self._block_starts.repeat(self._counts)
@@ -208,11 +216,11 @@ class SparseMessageBuffer:
         else:
             half = torch.from_numpy(values_K).to(torch.bfloat16)
             self._values[: 2 * count].view(np.int16)[:] = half.view(torch.int16).numpy()
-        self._header_floats[_SCALE] = scale
+        self._header_floats[SCALE_WORD] = scale
         return scale, values_K if coding == "float32" else self._decode_values(count)
 
     def _decode_values(self, count: int) -> np.ndarray:
-        coding, scale = self.coding.value, self._header_floats[_SCALE]
+        coding, scale = self.coding.value, self._header_floats[SCALE_WORD]
         values: np.ndarray
         if coding == "none":
             values = np.empty(0, np.float32)
@@ -245,8 +253,48 @@ def split_into_slots(
     return [SparseMessageBuffer(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
 
 
+def seal_messages(
+    messages_MB: np.ndarray, step: int, bucket: int, header: SparseMessageHeader
+) -> None:
+    """Complete the headers of (messages, bytes) that `GpuSparseCodec` has encoded. Local."""
+    words = messages_MB.view(np.uint32)
+    words[:, _STEP] = step & 0xFFFFFFFF
+    words[:, _BUCKET] = bucket
+    words[:, FINITE_WORD] &= header.finite
+    words[:, _PROPOSED_K] = header.proposed_k
+    words.view(np.float32)[:, _NORM] = min(header.residual_sq, float(np.finfo(np.float32).max))
+    words[:, _CHECKSUM] = _compute_checksums(words)
+
+
+def read_headers(
+    memory: np.ndarray, step: int, bucket: int, n: int, capacity: int, coding: SparseEncoding
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Validate all messages in a byte buffer at once. Local.
+
+    Returns:
+        An array with one entry per message for each field of `SparseMessageHeader`.
+
+    Raises:
+        CorruptMessageError: a message belongs to another step or bucket, or is corrupt.
+    """
+    messages_MB = memory.reshape(-1, coding.message_nbytes(n, capacity))
+    words = messages_MB.view(np.uint32)
+    misplaced = (words[:, _STEP] != step & 0xFFFFFFFF) | (words[:, _BUCKET] != bucket)
+    damaged = (words[:, COUNT_WORD] > capacity) | (words[:, _CHECKSUM] != _compute_checksums(words))
+    for message in messages_MB[misplaced | damaged]:  # this raises the error that describes it
+        SparseMessageBuffer(message, n, capacity, coding).decode_header(step, bucket)
+    residual_sq = words.view(np.float32)[:, _NORM].astype(np.float64)
+    return words[:, FINITE_WORD], residual_sq, words[:, _PROPOSED_K]
+
+
+def _compute_checksums(words: np.ndarray) -> np.ndarray:
+    """Sum each row's 32-bit words except its checksum field, modulo 2^32."""
+    checksums: np.ndarray = words.sum(axis=1, dtype=np.uint32) - words[:, _CHECKSUM]
+    return checksums
+
+
 def _count_index_blocks(n: int) -> int:
-    return -(-n >> _BLOCK_BITS) if n else 0
+    return -(-n >> BLOCK_BITS) if n else 0
 
 
 def _pad_to_8_bytes(nbytes: int) -> int:

@@ -79,12 +79,19 @@ def ineffective_comm_warnings(
     if topology.size == 1:
         remedy = "start several ranks, as with mpirun -n 4"
         return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
-    warnings = ineffective_exchange_warnings(run.exchange, topology, replica_of, on_cpu=on_cpu)
+    warnings = ineffective_exchange_warnings(
+        run.exchange, topology, replica_of, on_cpu=on_cpu, share_gpus=run.train.share_gpus
+    )
     return [*warnings, *_useless_param_sync_warnings(run, topology, replica_of, by_rule)]
 
 
 def ineffective_exchange_warnings(
-    exchange: ExchangeConfig, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
+    exchange: ExchangeConfig,
+    topology: Topology,
+    replica_of: Sequence[int],
+    *,
+    on_cpu: bool,
+    share_gpus: bool = False,
 ) -> Iterator[str]:
     """Yield a warning if gradient averaging or compression is set up where ranks have no peers."""
     ranks = range(topology.size)
@@ -102,7 +109,10 @@ def ineffective_exchange_warnings(
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
     if by_horovod and max(_count_group_members(ranks, by_horovod)) == 1:
         yield f"one rank per node: Horovod has no dense all-reduce to run here; {_MORE_RANKS}"
-    by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
+    if not isinstance(exchange, Topk):
+        return
+    by_nccl = exchange.dense_backend == "auto" and not share_gpus
+    by_node = exchange.hierarchy and (on_cpu or by_nccl)
     if by_node and max(_count_group_members(topology.node_of, replica_of)) == 1:
         also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
         yield (

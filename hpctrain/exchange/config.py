@@ -303,12 +303,13 @@ class TopkSettings(Scoped):
     gives = "update" and sgd with momentum. Densely all-reduced elements keep their momentum.
     """
     hierarchy: bool = True
-    """Sum the gradients within each node before selection. If false, and always on GPUs, every rank
-    selects and sends its own elements.
+    """Sum the gradients within each node before selection. If false, and on GPUs that do not use
+    NCCL, every rank selects and sends its own elements.
     """
     dense_backend: Literal["auto", "horovod", "mpi"] = "auto"
     """Backend of the sum within a node: MPI shared memory (mpi, which auto uses), or Horovod's
-    all-reduce. Horovod needs `hierarchy` and gradients on CPUs.
+    all-reduce. Horovod needs `hierarchy` and gradients on CPUs. On GPUs, auto uses NCCL for all
+    dense sums if every rank has its own GPU, and mpi turns NCCL off.
     """
     xi_every: int = Field(default=0, ge=0)
     """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
@@ -352,7 +353,7 @@ class TopkSettings(Scoped):
         return list(zip(replica_of, node_of, strict=True)) if named else ()
 
     def require_host(self, *, on_host: bool) -> None:
-        """Reject Horovod for gradients on GPUs, where top-k does not sum within nodes. Local.
+        """Reject Horovod for gradients on GPUs, where NCCL sums within nodes. Local.
 
         Raises:
             ValueError: Horovod is selected and `on_host` is False.
@@ -360,7 +361,7 @@ class TopkSettings(Scoped):
         if self.dense_backend == "horovod" and not on_host:
             raise ValueError(
                 'exchange.dense_backend = "horovod" sums over the ranks of a node before top-k, '
-                'but on GPUs every rank sends alone; drop it, or set train.device = "cpu"'
+                'but on GPUs only NCCL does; drop it, or set train.device = "cpu"'
             )
 
     @property

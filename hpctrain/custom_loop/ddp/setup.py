@@ -18,7 +18,9 @@ from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import warn_user
 from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
+from hpctrain.exchange.config import TopkSettings
 from hpctrain.exchange.dense_allreduce import find_quantization_groups
+from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import register_horovod_process_sets
@@ -105,6 +107,8 @@ def list_nccl_groups(
         nodes = [[torch_ranks[rank] for rank in node] for node in find_quantization_groups(replica)]
         if len(set(map(len, nodes))) == 1:
             groups += [*nodes, *map(list, zip(*nodes, strict=True))]
+    if isinstance(config, TopkSettings):
+        groups += [[torch_ranks[r] for r in node] for node in find_summing_groups(config, replica)]
     return _gather_groups(comm, groups)
 
 

@@ -7,8 +7,8 @@
 
 The selection itself is in `hpctrain/compress/topk_select.py` (on GPUs, `topk_select_gpu.py`).
 
-The ranks of a node first sum their gradients in shared memory, and each then works on its shard of
-the sum. 1-D and small parameters are all-reduced densely.
+The ranks of a node first sum their gradients in shared memory or over NCCL, and each then works on
+its shard of the sum. 1-D and small parameters are all-reduced densely.
 
     topk_exchange.py              `TopkExchange`, which runs a step; start here
     compression_groups.py         which rank compresses which shard, in which memory
@@ -16,6 +16,8 @@ the sum. 1-D and small parameters are all-reduced densely.
     sparse_allgather.py           the base class of the sparse collectives, and "gather"
     sparse_reduce_scatter.py      the collective "owner"
     disjoint_partition_topk.py    the collective "exclusive"
+    sparse_collectives_gpu.py     the same three, with their arithmetic on a GPU
+    dense_sums_gpu.py             the sums over NCCL
     compress/error_feedback.py    residual, momentum, weight decay and clipping
     compress/sparse_codec.py      the wire format
 

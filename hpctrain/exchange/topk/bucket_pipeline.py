@@ -5,6 +5,7 @@ from __future__ import annotations
 import queue
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from threading import Event, Thread
 
 import torch
@@ -54,7 +55,7 @@ class BucketPipeline:
     that is ahead still starts the buckets that other ranks wait for.
 
     A bucket's GPU work is also a phase. It is queued for all buckets before the host waits for the
-    first, so the host synchronizes once per step for any number of buckets.
+    first, so the host synchronizes once per round of messages for any number of buckets.
 
     The caller's CUDA stream need not be that of the tasks: under Lightning, DDP's hooks run on a
     stream of their own. Events order a task after the GPU work queued before its `start`, and the
@@ -63,11 +64,19 @@ class BucketPipeline:
     Args:
         threaded: Run the tasks in a background thread; otherwise they all run in `finish`.
         device: The device of the gradients.
+        stream: The background thread's CUDA stream, if it is not the default one.
     """
 
-    def __init__(self, *, threaded: bool, device: torch.device | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        threaded: bool,
+        device: torch.device | None = None,
+        stream: torch.cuda.Stream | None = None,
+    ) -> None:
         self.current = -1
         self._device = device
+        self._stream = stream
         self.sequential = False
         """If True, `finish` runs and times the tasks one by one. Set it before the first `start`.
         """
@@ -81,7 +90,7 @@ class BucketPipeline:
         self._error: BaseException | None = None
         self._thread: Thread | None = None
         if threaded:
-            self._thread = Thread(target=self._thread_loop, name="top-k buckets", daemon=True)
+            self._thread = Thread(target=self._run_thread, name="top-k buckets", daemon=True)
             self._thread.start()
 
     def start(self, index: int, task: BucketTask) -> None:
@@ -124,13 +133,17 @@ class BucketPipeline:
                 self._thread.join()
             self._thread = None
 
+    def _run_thread(self) -> None:
+        if self._device is not None and self._device.type == "cuda":
+            torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
+        with nullcontext() if self._stream is None else torch.cuda.stream(self._stream):
+            self._thread_loop()
+
     def _thread_loop(self) -> None:
         """Run the background thread, which starts and polls the gradient buckets' communication.
 
         Besides tasks, its queue may hold True (complete all running tasks) or False (exit).
         """
-        if self._device is not None and self._device.type == "cuda":
-            torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
         progress_s = 0.0
         while True:
             pause_s = max(pause_after(time.perf_counter() - progress_s), _MIN_PAUSE_S)

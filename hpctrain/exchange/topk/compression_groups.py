@@ -1,8 +1,9 @@
 """Assigns gradient shards to ranks for top-k, and owns their shared memory and residuals.
 
 A compression group is a set of ranks that select from one common sum of their gradients: either a
-node, whose ranks first sum in shared memory, or a single rank. Each bucket is split into shards,
-one for each rank of the smallest group.
+node, whose ranks first sum in shared memory or over NCCL, or a single rank. Each bucket is split
+into shards, one for each rank of the smallest group. On both devices, a shard's messages arrive in
+shared memory, where all ranks of the group read them.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
 
 from hpctrain.compress.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.error_feedback import ErrorFeedback
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback, numpy_to_device
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.sparse_allgather import (
@@ -27,6 +29,7 @@ from hpctrain.exchange.topk.sparse_allgather import (
     SparseAllgather,
     SparseCollective,
 )
+from hpctrain.exchange.topk.sparse_collectives_gpu import GPU_COLLECTIVES, GpuSparseCollective
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
@@ -66,6 +69,7 @@ class CompressionGroups:
     """
 
     def __init__(self, comm: Communicator, *, by_node: bool) -> None:
+        self.by_node = by_node
         private = comm.duplicate()
         self.world_comm = private.duplicate()
         """Communicator of all ranks, for collectives outside the bucket pipeline."""
@@ -132,7 +136,7 @@ class ShardLayout:
     """Maximum number of elements that a group sends per step; 0 if the shard is always dense."""
     inbox: slice
     """Byte range, in the shared memory of the shard's rank, for received messages or for the sum of
-    an always dense shard.
+    an always dense shard on CPUs.
     """
     residual: slice
     """Byte range in the same memory for the residual; empty if no other rank reads it."""
@@ -158,9 +162,11 @@ class GradientShard:
     layout: ShardLayout
     shard_id: int
     """The index, within each group, of the rank that works on this shard."""
+    inbox: np.ndarray
+    """The bytes of `layout.inbox`."""
     sum_N: np.ndarray
-    """The buffer for the result of a dense all-reduce: the inbox if the shard is always dense,
-    otherwise the gradient of the shard's rank.
+    """The host buffer for the result of a dense all-reduce. On CPUs it is the inbox if the shard is
+    always dense, and otherwise the gradient of the shard's rank.
     """
     sparse: SparseCollective | None
     """The shard's sparse collective; None if the shard is always dense."""
@@ -198,6 +204,23 @@ class GradientShard:
         feedback.copy_accumulator_to_shm()
         return CombinedHeader(finite)
 
+    def write_dense_update(self, grads_P: torch.Tensor) -> None:
+        """Replace the shard's GPU gradient by all that a dense all-reduce sends of it. Local."""
+        assert isinstance(self.feedback, GpuErrorFeedback)
+        total_N = grads_P[self.layout.start : self.layout.stop]
+        total_N.copy_(self.feedback.device_accumulator())
+        if isinstance(self.sparse, GpuSparseCollective):
+            self.sparse.release_to_tensor(total_N)
+        elif self.sparse is not None:
+            self.sum_N[:] = 0.0
+            self.sparse.release(self.sum_N)
+            total_N.add_(numpy_to_device(self.sum_N, total_N.device))
+
+
+def _as_tensor(values: np.ndarray | torch.Tensor) -> torch.Tensor:
+    """Return a tensor that shares the memory of `values`."""
+    return torch.from_numpy(values) if isinstance(values, np.ndarray) else values
+
 
 def _align_to_cache_line(nbytes: int) -> int:
     """Round a byte offset up to the next cache line."""
@@ -213,6 +236,7 @@ def plan_shard_layouts(
     groups: CompressionGroups,
     offset: int,
     share_residuals: bool,
+    share_sums: bool,
 ) -> list[list[ShardLayout]]:
     """Split each gradient bucket among a node's ranks, and lay out their shared memory. Local.
 
@@ -227,6 +251,7 @@ def plan_shard_layouts(
         groups: The compression groups.
         offset: Bytes of shared memory before the first inbox.
         share_residuals: Reserve shared memory so that a group's ranks can read all its residuals.
+        share_sums: Reserve shared memory for the sums of the shards that are always dense.
 
     Returns:
         The layouts by bucket, then by shard index.
@@ -239,7 +264,7 @@ def plan_shard_layouts(
             start, stop = bucket.start + bounds[0], bucket.start + bounds[1]
             n = stop - start
             k = 0 if is_dense or size == 1 or config.sends_all else config.count(n, density)
-            nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n
+            nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n * share_sums
             inbox = slice(offset, offset + nbytes)
             at = _align_to_cache_line(inbox.stop)
             residual = slice(at, at + 4 * n * bool(share_residuals and k))
@@ -288,6 +313,7 @@ class TopkGradientShards:
         context: The model, the ranks and the optimizer settings.
         buckets: The buckets in index order.
         groups: The compression groups.
+        gpu_sums: The sums over NCCL, if it is used.
     """
 
     def __init__(
@@ -296,7 +322,9 @@ class TopkGradientShards:
         context: ExchangeContext,
         buckets: Sequence[GradientBucket],
         groups: CompressionGroups,
+        gpu_sums: GpuDenseSums | None,
     ) -> None:
+        self._gpu_sums = gpu_sums
         self._config, self.groups, self._flat = config, groups, context.flat
         self._coding = config.coding
         self.kind = config.algorithm
@@ -324,7 +352,9 @@ class TopkGradientShards:
         """The warm-up schedule of the density."""
         stages = [density for density in self.warmup.stage_densities if density < 1.0]
         top = max(config.density, config.tune.highest if config.tune else 0.0, *stages)
-        plans = plan_shard_layouts(config, self.kind, top, buckets, small, groups, offset, shared)
+        plans = plan_shard_layouts(
+            config, self.kind, top, buckets, small, groups, offset, shared, self._on_host
+        )
         nbytes = max((plan.residual.stop for shards in plans for plan in shards), default=0)
         self.memory = NodeSharedMemory(groups.intra_comm, max(nbytes, report_end))
         self._gradients = [part[:grad_bytes].view(np.float32) for part in self.memory.slices]
@@ -373,7 +403,7 @@ class TopkGradientShards:
                 squares.append(shard.feedback.second_moment.exp_avg_sq_N)
             if shard.sparse is not None:
                 values, where = shard.sparse.pending(shard.layout.start)
-                pending.append(torch.from_numpy(values).to(residual.device))
+                pending.append(_as_tensor(values).to(residual.device))
                 owner_spans.extend(where)
         group, groups = self.groups.index, self.groups.count
         pieces = FlatVectorLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
@@ -416,16 +446,19 @@ class TopkGradientShards:
         for shard in local:
             if shard.sparse is not None:
                 values, _ = shard.sparse.pending(shard.layout.start)
-                values[:] = residual[at : at + len(values)].cpu().numpy()
+                _as_tensor(values).copy_(residual[at : at + len(values)])
                 at += len(values)
 
     def iter_residuals(self) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield each error-feedback residual with the slice of the flat gradient that it covers.
 
-        The residuals are live memory, not copies. Collective.
+        The residuals may be live memory. Collective.
 
         It covers all shards of this rank's group, and is collective over that group only.
         """
+        if self._gpu_sums and self.groups.intra_comm.size > 1:
+            yield from self._all_gather_residuals(self._gpu_sums)
+            return
         self.memory.fence()
         for shard in (shard for shards in self.by_bucket for shard in shards if shard.layout.max_k):
             plan = shard.layout
@@ -434,6 +467,21 @@ class TopkGradientShards:
                 yield slice(plan.start, plan.stop), torch.from_numpy(bytes_N.view(np.float32))
             elif isinstance(shard.feedback, GpuErrorFeedback):
                 yield slice(plan.start, plan.stop), shard.feedback.residual_N
+
+    def _all_gather_residuals(self, sums: GpuDenseSums) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yield the residual of the node's GPUs, one bucket at a time. Collective over the node."""
+        for shards, own in zip(self.by_bucket, self.local, strict=True):
+            if not shards[0].layout.max_k:
+                continue
+            start = shards[0].layout.start
+            stop = shards[-1].layout.stop
+            bucket_N = self._flat.grads_P.new_empty(stop - start)
+            if own is not None:
+                assert isinstance(own.feedback, GpuErrorFeedback)
+                shard_N = bucket_N.narrow(0, own.layout.start - start, own.layout.numel)
+                shard_N.copy_(own.feedback.residual_N)
+            sums.all_gather_in_node(bucket_N)
+            yield slice(start, stop), bucket_N
 
     def increment_adam_step_counts(self, unreached: Sequence[int]) -> None:
         """Count one optimizer update for every parameter except the unused ones. Local."""
@@ -456,7 +504,10 @@ class TopkGradientShards:
         """
         if self._clip_norm is None:
             return 1.0
-        norm = self._node_gradient_norm() if self._on_host else self._flat.grad_norm()
+        if self._gpu_sums:
+            for bucket in range(len(self.by_bucket)):
+                self._gpu_sums.wait_for_sum_in_node(bucket)
+        norm = self._node_gradient_norm()
         limit = self._clip_norm / math.sqrt(self.groups.count)
         return limit / norm if norm > limit else 1.0
 
@@ -468,11 +519,18 @@ class TopkGradientShards:
         self.memory.fence()
         shard_id = self.groups.shard_id
         if shard_id is not None:
-            for bucket, shard in enumerate(self.local):
-                if shard is not None and isinstance(shard.feedback, ErrorFeedback):
-                    self._reports[shard_id][bucket, _GRAD_SQ_COLUMN] = shard.feedback.grad_norm_sq()
+            self._reports[shard_id][:, _GRAD_SQ_COLUMN] = self._squared_shard_norms()
         self.memory.fence()
         return math.sqrt(sum(float(report[:, _GRAD_SQ_COLUMN].sum()) for report in self._reports))
+
+    def _squared_shard_norms(self) -> list[float]:
+        """Return the squared norm of this rank's shard of each bucket; a GPU is awaited once."""
+        shards = [shard for shard in self.local if shard is not None]
+        if self._on_host:
+            return [cast("ErrorFeedback", shard.feedback).grad_norm_sq() for shard in shards]
+        parts = (self._flat.grads_P[shard.layout.start : shard.layout.stop] for shard in shards)
+        norms = torch.stack([torch.linalg.vector_norm(part) for part in parts])
+        return [norm**2 for norm in norms.tolist()]
 
     def write_shard_stats(self, bucket: int, outcome: CombinedHeader, xi: Sequence[float]) -> None:
         """Write this rank's top-k statistics of one gradient bucket to shared memory. Local.
@@ -528,13 +586,13 @@ class TopkGradientShards:
 
     def describe_algorithm(self) -> str:
         """Describe the top-k algorithm, its density and its encoding in one log line. Local."""
-        config, by_node = self._config, self._config.hierarchy and self._on_host
+        config = self._config
         if self.groups.count == 1:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
-            return f"one node: everything is summed {shared}"
+            return f"one node: everything is summed {'by NCCL' if self._gpu_sums else shared}"
         return (
             f"{self.kind} of {config.density:.3g} of the elements per "
-            f"{'node' if by_node else 'rank'}, {config.index} and {config.values}"
+            f"{'node' if self.groups.by_node else 'rank'}, {config.index} and {config.values}"
             f"{', momentum masked' if self._rule.masking else ''}"
         )
 
@@ -544,7 +602,7 @@ class TopkGradientShards:
         Collective over the ranks that share it.
         """
         if self._on_host:
-            self._flat.place_gradients(torch.zeros_like(self._flat.params_P))
+            self._flat.place_gradients(torch.zeros_like(self._flat.grads_P))
         self.by_bucket, self.local, self._gradients, self._reports = [], [], [], []
         self.memory.close()
 
@@ -552,16 +610,21 @@ class TopkGradientShards:
         groups, where = self.groups, slice(plan.start, plan.stop)
         is_local = shard_id == groups.shard_id
         inbox = self.memory.slices[shard_id][plan.inbox]
-        if not plan.max_k:
-            sum_N = inbox.view(np.float32)
-        elif self._on_host:
+        if not self._on_host:  # its pages take no memory until a sum on the host writes them
+            sum_N = np.empty(plan.numel * is_local, np.float32)
+        elif plan.max_k:
             sum_N = self._gradients[shard_id][where]
         else:
-            sum_N = np.zeros(plan.numel, np.float32)
-        shard = GradientShard(plan, shard_id, sum_N, None)
+            sum_N = inbox.view(np.float32)
+        shard = GradientShard(plan, shard_id, inbox, sum_N, None)
         if plan.max_k:
             rank = groups.inter_comm.rank if is_local else None
-            shard.sparse = KINDS[self.kind](plan.numel, groups.count, self._coding, inbox, rank)
+            kind = KINDS[self.kind]
+            arguments = (plan.numel, groups.count, self._coding, inbox, rank)
+            if self._on_host or kind not in GPU_COLLECTIVES:
+                shard.sparse = kind(*arguments)
+            else:
+                shard.sparse = GPU_COLLECTIVES[kind](*arguments, self._flat.grads_P.device)
         if is_local:
             shard.feedback = self._build_error_feedback(plan, shard_id, sum_N)
         return shard
@@ -570,7 +633,9 @@ class TopkGradientShards:
         self, plan: ShardLayout, shard_id: int, sum_N: np.ndarray
     ) -> AnyErrorFeedback:
         flat, where, sparse = self._flat, slice(plan.start, plan.stop), plan.max_k > 0
-        params_N, grads = flat.params_P[where], self._gradients
+        grads = self._gradients
+        # Only weight decay reads the parameters, and a bfloat16 model has no vector of them.
+        params_N = flat.params_P[where] if self._rule.weight_decay else flat.grads_P.new_empty(0)
         rule, moment = self._rule, self._create_adam_second_moment(plan)
         if not self._on_host:
             grad_N = flat.grads_P[where]

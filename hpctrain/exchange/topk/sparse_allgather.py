@@ -18,6 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from torch import Tensor
 
 from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
@@ -122,7 +123,7 @@ class SparseCollective(ABC):
         The values are to be subtracted at those indices. No index repeats within one pair.
         """
 
-    def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
+    def pending(self, start: int) -> tuple[np.ndarray | Tensor, tuple[StridedRange, ...]]:
         """Return gradient values that this rank has received but not yet forwarded. Local.
 
         They are the collective's own residual, and come with their ranges in the flat vector, for a

@@ -72,7 +72,7 @@ class SparseReduceScatter(SparseCollective):
         self._results = split_into_slots(self._received, size, n, self._k_out, coding)
         self._outbox = np.zeros(nbytes, np.uint8)
         (self._out_slot,) = split_into_slots(self._outbox, 1, n, self._k_out, coding)
-        self._capacity = min(n, k, int(np.ceil(k / size + 4 * np.sqrt(k / size))))
+        self._capacity = scatter_capacity(n, size, k)
         if self._rank is not None:
             nbytes = size * coding.message_nbytes(n, self._capacity)
             self._to_owners, self._from_all = np.zeros((2, nbytes), np.uint8)
@@ -133,10 +133,7 @@ class SparseReduceScatter(SparseCollective):
         if self._has_snapshot and self._undo_log:
             pending_N = pending_N.copy()
             _revert_changes(pending_N, self._undo_log)
-        parts, stop = self.partition, start + self.partition.n
-        stride = parts.block * parts.parts
-        span = StridedRange(start + self._rank * parts.block, stop, parts.block, stride)
-        return pending_N, (span,)
+        return pending_N, (self.partition.part_range(self._rank, start),)
 
     def release(self, total_N: np.ndarray) -> None:
         """Move the gradient sums that were received but not yet forwarded into `total_N`. Local.
@@ -221,6 +218,11 @@ class SparseReduceScatter(SparseCollective):
             feedback.subtract_sent_values(owned.indices_K, written)
 
 
+def scatter_capacity(n: int, size: int, k: int) -> int:
+    """Return how many of the top k fit in a message to one of `size` owners of `n` indices each."""
+    return min(n, k, int(np.ceil(k / size + 4 * np.sqrt(k / size))))
+
+
 def _revert_changes(pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]) -> None:
     for positions, values in reversed(changes):
         pending_N[positions] = values
@@ -246,6 +248,11 @@ class BlockCyclicPartition:
         """Return how many of the vector's elements belong to the given part of the partition."""
         rounds, rest = divmod(self.n, self.block * self.parts)
         return rounds * self.block + min(max(rest - part * self.block, 0), self.block)
+
+    def part_range(self, part: int, start: int) -> StridedRange:
+        """Return the indices of one part, for a vector that begins at index `start`."""
+        stride = self.block * self.parts
+        return StridedRange(start + part * self.block, start + self.n, self.block, stride)
 
     def group_indices_by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
         """Sort vector indices by the part of the partition that they belong to.

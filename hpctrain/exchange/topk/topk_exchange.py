@@ -7,27 +7,35 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
 
-from hpctrain.compress.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.buckets import make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
-from hpctrain.exchange.topk.compression_groups import CompressionGroups, TopkGradientShards
+from hpctrain.exchange.topk.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline, BucketTask
+from hpctrain.exchange.topk.compression_groups import (
+    CompressionGroups,
+    GradientShard,
+    TopkGradientShards,
+)
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
+from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
+from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
+from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
+from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
 from hpctrain.optimiser import AdamW
 from hpctrain.state import Counter, State
-from hpctrain.transport.communicator import AsyncOpHandle, DenseReducer
+from hpctrain.transport.communicator import DenseReducer
 from hpctrain.transport.dense_reducer import horovod_step_metrics
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -57,8 +65,8 @@ class TopkExchange(Exchange):
         self.gives = config.gives
         flat = self._flat = context.flat
         self._config, self._comm = config, context.comm
-        if flat.params_P.dtype != torch.float32:
-            raise ConfigError(f"top-k sends float32 gradients; the model is {flat.params_P.dtype}")
+        if flat.grads_P.dtype != torch.float32:
+            raise ConfigError(f"top-k sends float32 gradients; the model is {flat.grads_P.dtype}")
         try:
             config.require_host(on_host=context.on_host)
         except ValueError as error:
@@ -69,20 +77,28 @@ class TopkExchange(Exchange):
         limit = context.bucket_sizing.limit_bytes("topk", flat.grads_P, config.bucket_mib)
         self._buckets = make_topk_buckets(flat.names, sizes, small, itemsize, limit)
         self.bucket_names = [bucket.name for bucket in self._buckets]
-        self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and context.on_host)
+        self._gpu_sums = make_gpu_dense_sums(config, context, self._buckets)
+        self._deferred: list[int] = []
+        """The ready buckets whose tasks start in `finish`."""
+        by_node = config.hierarchy and (context.on_host or self._gpu_sums is not None)
+        self._groups = CompressionGroups(context.comm, by_node=by_node)
         self._reducer: DenseReducer | None = None
         """All-reduces within the node; without it, the ranks read each other's shared memory."""
         if config.dense_backend == "horovod":
             node = self._groups.intra_comm
             self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
-        self._shards = TopkGradientShards(config, context, self._buckets, self._groups)
+        self._shards = TopkGradientShards(
+            config, context, self._buckets, self._groups, self._gpu_sums
+        )
         self._policy = SparseOrDenseSelector(config, self._shards)
-        # With GPU gradients, the CPU selector is only needed for the owners' residuals.
-        selects = self._groups.count > 1 and (context.on_host or self._shards.kind == "owner")
+        selects = self._groups.count > 1 and context.on_host
         kernel = config.kernel if selects else "numpy"
         self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
         threaded = flat.n_params >= MIN_THREADED_PARAMS and context.comm.any_thread
-        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
+        stream = self._gpu_sums.stream if self._gpu_sums else None
+        self._pipeline = BucketPipeline(
+            threaded=threaded, device=flat.grads_P.device, stream=stream
+        )
         self._bucket_hooks = ReadyBuckets(flat, self._buckets, self._on_bucket_ready)
         self._armed = False
         self._divisor = context.divisor
@@ -106,8 +122,10 @@ class TopkExchange(Exchange):
         self._lr, self._clip = math.nan, 1.0
         self._metrics: dict[str, float] = {}
         self.algorithm = self._shards.describe_algorithm()
-        if selects and context.on_host:
+        if selects:
             self.algorithm += f", selected with {self._selector.kernel}"
+        elif self._groups.count > 1:
+            self.algorithm += f"; dense sums {'by NCCL' if self._gpu_sums else 'on the host'}"
         if self._reducer:
             self.algorithm += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
 
@@ -169,11 +187,10 @@ class TopkExchange(Exchange):
         self._armed = False
         began = time.perf_counter()
         self._bucket_hooks.finish()
-        if self._reducer:
-            self._reducer.wait_for_all_buckets()
-            for bucket in range(len(self._buckets)):
-                self._enqueue_bucket_communication(bucket)
+        self._start_deferred_buckets()
         self._pipeline.finish()
+        if self._gpu_sums:
+            self._gpu_sums.end_step()
         self._shards.memory.fence()
         self._exposed_s = time.perf_counter() - began
         self._groups.report_bytes_sent(self._comm.ledger, self._exposed_s)
@@ -200,20 +217,20 @@ class TopkExchange(Exchange):
             if shard.sparse is not None and (frozen or not keep):
                 shard.sparse.refuse(frozen if keep else None)
         if keep:
-            before = [flat.params_P[region].clone() for region in unused]
+            before = [(region, flat.params_P[region].clone()) for region in unused if updates]
             self._shards.increment_adam_step_counts(unreached)
             self._apply_weight_decay()
             target = SummedUpdateWriter(flat.params_P if updates else flat.grads_P, self.gives)
             apply_s = self._apply_summed_updates(target)
-            for region, values in zip(unused, before, strict=True):
+            for region, values in before:
                 flat.params_P[region] = values
             self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._report)
             self._metrics |= self._policy.timing_overhead_metrics()
             self._metrics |= horovod_step_metrics(self._reducer)
             proposed_k, exchange_s = self._report.proposed_k, self._pipeline.task_seconds
             self._policy.retune_k_and_modes(proposed_k, self._exposed_s, exchange_s, apply_s)
-        if self._policy.sums_use_gradient_memory:
-            # Another rank may still be reading a sum from memory that the next backward overwrites.
+        if self._policy.sums_use_gradient_memory or self._gpu_sums:
+            # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
         self._step += 1
         return unreached
@@ -271,6 +288,8 @@ class TopkExchange(Exchange):
         self._pipeline.close()
         if self._reducer:
             self._reducer.close()
+        if self._gpu_sums:
+            self._gpu_sums.close()
         self._shards.close()
 
     def state(self) -> State:
@@ -308,36 +327,85 @@ class TopkExchange(Exchange):
         With Horovod, only the all-reduce within the node starts here; `finish` does the rest.
         """
         if self._reducer:
-            start, stop = self._buckets[bucket].start, self._buckets[bucket].stop
-            self._reducer.start_bucket_reduce(bucket, self._flat.grads_P[start:stop])
+            self._reducer.start_bucket_reduce(bucket, self._bucket_gradient(bucket))
+            self._deferred.append(bucket)
+            return
+        sums = self._gpu_sums
+        if sums and not self._pipeline.sequential:  # a timed task launches its own collectives
+            sums.start_sum_in_node(bucket)
+        if self._shards.clips_gradient:
+            self._deferred.append(bucket)
+        elif not (sums and self._policy.is_dense[bucket]) or self._pipeline.sequential:
+            self._pipeline.start(bucket, self._sum_bucket(bucket))
+        elif self._divisor is not None:
+            # A rank without a loss sends its count only after the others' backward pass has ended.
+            self._deferred.append(bucket)
         else:
-            self._enqueue_bucket_communication(bucket)
+            task = self._sum_bucket(bucket)
+            with sums.use_side_stream():  # `next` launches the all-reduce from this thread
+                self._pipeline.start(bucket, chain([next(task)], task))
 
-    def _enqueue_bucket_communication(self, bucket: int) -> None:
-        if bucket == 0:
-            self._clip = self._shards.compute_clip_factor()
-        self._pipeline.start(bucket, self._sparsify_and_sum_bucket(bucket))
+    def _start_deferred_buckets(self) -> None:
+        """Start the buckets that had to wait for the end of the backward pass. Collective."""
+        if self._reducer:
+            self._reducer.wait_for_all_buckets()
+        self._clip = self._shards.compute_clip_factor()
+        for bucket in self._deferred:
+            self._pipeline.start(bucket, self._sum_bucket(bucket))
+        self._deferred.clear()
 
-    def _sparsify_and_sum_bucket(self, bucket: int) -> Iterator[AsyncOpHandle]:
-        """Add error feedback to one gradient bucket, select its top k, and send them. Collective.
+    def _sum_bucket(self, bucket: int) -> BucketTask:
+        """Add error feedback to one gradient bucket, and sum it or its top k. Collective.
 
         This is a generator, which yields the non-blocking requests that it must wait for.
         """
-        lr, region = self._lr, self._buckets[bucket]
-        if self._divisor is not None:
-            divisor = yield from self._divisor()
-            if divisor & (divisor - 1):
-                self._flat.grads_P[region.start : region.stop].div_(divisor)
-            else:  # dividing by a power of two is exact, so fold it into the learning rate
-                lr /= divisor
-        self._shards.memory.fence()
+        divisor = 1 if self._divisor is None else (yield from self._divisor())
+        if self._gpu_sums:
+            self._gpu_sums.wait_for_sum_in_node(bucket)
+        self._begin_bucket(bucket, divisor)
+        if not self._gpu_sums:
+            self._shards.memory.fence()
+        if self._gpu_sums and self._policy.is_dense[bucket]:
+            yield from self._all_reduce_on_gpu(self._gpu_sums, bucket)
+        else:
+            yield from self._exchange_shard(bucket)
+
+    def _all_reduce_on_gpu(self, sums: GpuDenseSums, bucket: int) -> BucketTask:
+        """Replace a bucket's gradient by the sum of all groups' accumulators. Collective."""
+        gradient_N = self._bucket_gradient(bucket)
+        shard = self._shards.local[bucket]
+        if shard is not None:
+            shard.write_dense_update(self._flat.grads_P)
+        sums.all_reduce_shards(gradient_N)
+        total = AsyncHostCopy(gradient_N.sum())
+        yield total
+        if shard is not None:
+            outcome = CombinedHeader(math.isfinite(total.wait_and_get_tensor()))
+            self._shards.write_shard_stats(bucket, outcome, [0.0, 0.0])
+
+    def _bucket_gradient(self, bucket: int) -> torch.Tensor:
+        return self._flat.grads_P[self._buckets[bucket].start : self._buckets[bucket].stop]
+
+    def _begin_bucket(self, bucket: int, divisor: int) -> None:
+        """Divide a bucket's gradient, and begin the step of this rank's error feedback. Local."""
+        lr = self._lr
+        if divisor & (divisor - 1):
+            self._bucket_gradient(bucket).div_(divisor)
+        else:  # dividing by a power of two is exact, so fold it into the learning rate
+            lr /= divisor
+        shard = self._shards.local[bucket]
+        if shard is not None and shard.feedback is not None:
+            track_norm = _step_tracks_norm(self._step)
+            shard.feedback.begin_step(lr, self._clip, track_norm=track_norm)
+
+    def _exchange_shard(self, bucket: int) -> BucketTask:
+        """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""
         shard = self._shards.local[bucket]
         if shard is None or shard.feedback is None:
             return
         feedback, phases, every = shard.feedback, self._groups.phase_comms, self._config.xi_every
         xi = [0.0, 0.0]
         step, selector = self._step, self._selector
-        feedback.begin_step(lr, self._clip, track_norm=_step_tracks_norm(step), step=step)
         if self._policy.is_dense[bucket] or shard.sparse is None:
             yield from feedback.prefetch_full_accumulator()
             outcome = shard.dense_allreduce(feedback, phases[-1])
@@ -362,17 +430,31 @@ class TopkExchange(Exchange):
         seconds = []
         for bucket, shards in enumerate(self._shards.by_bucket):
             began = time.perf_counter()
-            for shard in shards:
-                start, stop = shard.layout.start, shard.layout.stop
-                if self._policy.is_dense[bucket] or shard.sparse is None:
-                    target.write_dense_sum(start, stop, shard.sum_N)
-                    continue
-                target.zero_gradient_range(start, stop)
-                for indices, values in shard.sparse.results(self._step, bucket):
-                    target.write_sparse_values(start, indices, values)
+            self._apply_bucket(target, bucket, shards)
             seconds.append(time.perf_counter() - began)
         target.flush_sparse_values_to_gpu()
         return seconds
+
+    def _apply_bucket(
+        self, target: SummedUpdateWriter, bucket: int, shards: Sequence[GradientShard]
+    ) -> None:
+        is_dense = self._policy.is_dense[bucket]
+        if is_dense and self._gpu_sums:  # NCCL has left the sum in the gradient
+            if self.gives == "update":
+                region = self._buckets[bucket]
+                self._flat.params_P[region.start : region.stop].sub_(self._bucket_gradient(bucket))
+            return
+        if not is_dense and isinstance(shards[0].sparse, GpuSparseCollective):
+            target.write_gpu_results(shards, self._step)
+            return
+        for shard in shards:
+            start, stop = shard.layout.start, shard.layout.stop
+            if is_dense or shard.sparse is None:
+                target.write_dense_sum(start, stop, shard.sum_N)
+                continue
+            target.zero_gradient_range(start, stop)
+            for indices, values in shard.sparse.results(self._step, bucket):
+                target.write_sparse_values(start, indices, values)
 
     def _apply_weight_decay(self) -> None:
         """Apply AdamW's decoupled weight decay to the parameters before the update. Local.
@@ -391,67 +473,3 @@ def _step_tracks_norm(step: int) -> bool:
     The next step's messages carry the value to the other ranks.
     """
     return (step + 2) % _NORM_EVERY_STEPS == 0
-
-
-class SummedUpdateWriter:
-    """Writes the top-k values summed over all ranks into the flat weights or gradient. Local.
-
-    Args:
-        vector_P: A flat vector on any device.
-        gives: "update" subtracts the values; "gradient" overwrites the vector, with zeros where
-            nothing was sent.
-    """
-
-    def __init__(self, vector_P: torch.Tensor, gives: Literal["update", "gradient"]) -> None:
-        self._vector_P, self._subtracts = vector_P, gives == "update"
-        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
-        """Sparse (indices, values) pairs that `flush_sparse_values_to_gpu` will apply."""
-        self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
-
-    def write_dense_sum(self, start: int, stop: int, sum_N: np.ndarray) -> None:
-        """Subtract an all-reduced update from the weights, or store it as their gradient.
-
-        It covers the elements [start, stop) of the flat vector.
-        """
-        values = numpy_to_device(sum_N, self._vector_P.device)
-        part = self._vector_P[start:stop]
-        if self._subtracts:
-            part.sub_(values)
-        else:
-            part.copy_(values)
-
-    def zero_gradient_range(self, start: int, stop: int) -> None:
-        """Zero a range of the flat gradient before sparse top-k values are added to it.
-
-        This does nothing if the values go to the weights instead.
-        """
-        if not self._subtracts:
-            self._vector_P[start:stop] = 0.0
-
-    def write_sparse_values(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
-        """Subtract sparse top-k values from the weights, or add them to the gradient.
-
-        The indices are distinct and count from `start`. On a GPU, the values are only queued.
-        """
-        if self._host_P is None:
-            self._pending.append((indices_K + start, values_K))
-        elif self._subtracts:
-            np.subtract.at(self._host_P[start:], indices_K, values_K)
-        else:
-            np.add.at(self._host_P[start:], indices_K, values_K)
-
-    def flush_sparse_values_to_gpu(self) -> None:
-        """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
-
-        A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
-        """
-        if not self._pending:
-            return
-        device = self._vector_P.device
-        on_host = (np.concatenate(parts) for parts in zip(*self._pending, strict=True))
-        indices_N, values_N = (numpy_to_device(part, device) for part in on_host)
-        lengths = [len(indices) for indices, _ in self._pending]
-        sign = -1 if self._subtracts else 1
-        for region, values in zip(indices_N.split(lengths), values_N.split(lengths), strict=True):
-            self._vector_P.index_add_(0, region, values, alpha=sign)
-        self._pending.clear()

@@ -12,7 +12,7 @@ from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk.topk_exchange import SummedUpdateWriter
+from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.transport.threads import run_threads
@@ -64,22 +64,6 @@ def test_values_that_are_not_finite_are_seen():
     feedback.begin_step(1.0)
     assert not feedback.select_topk(TopkSelector(N), K).finite
     assert not feedback.compute_accumulator()
-
-
-def test_a_resumed_run_picks_the_same_entries():
-    """Also where the sample misses, as here where every seventh entry is large."""
-    n, k, results = 200_000, 2_000, []
-    grad_N = torch.zeros(n)
-    for first in (0, 3):
-        feedback = GpuErrorFeedback(
-            PreTopkUpdateRule(), grad_N, torch.zeros(n), np.zeros(n, np.float32), has_residual=True
-        )
-        for step in range(first, 5):
-            grad_N.copy_(torch.arange(n) % 7 == 0)
-            feedback.begin_step(1.0, step=step)
-            results.append(feedback.select_topk(TopkSelector(n), k).indices_K)
-    assert len({picked.tobytes() for picked in results[:5]}) > 1
-    np.testing.assert_array_equal(results[4], results[-1])
 
 
 @pytest.mark.slow

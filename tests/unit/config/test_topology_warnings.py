@@ -61,10 +61,13 @@ def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides,
     assert not any(idle in text for text in warnings(name, nodes, ranks, *overrides, remedy))
 
 
-def test_top_k_acts_between_the_gpus_of_a_node():
+def test_top_k_acts_between_the_gpus_of_a_node_only_without_nccl():
     run = load_config(CONFIGS / "fashion-topk.toml").run
     assert len(job_layout_warnings(run, 1, 4)) == 1
-    assert job_layout_warnings(run, 1, 4, gpus=True) == []
+    assert len(job_layout_warnings(run, 1, 4, gpus=True)) == 1
+    for setting in ("train.share_gpus=true", "exchange.dense_backend=mpi"):
+        run = load_config(CONFIGS / "fashion-topk.toml", [setting]).run
+        assert job_layout_warnings(run, 1, 4, gpus=True) == []
 
 
 @pytest.mark.parametrize(
@@ -94,7 +97,7 @@ def test_other_warnings(name, nodes, ranks, overrides, fragment):
         (["exchange.scope=size:0"], "(allowed: world, switch, group, node, numa, size:N)"),
         (["exchange.scope=nod"], 'did you mean "node"'),
         (["exchange.kind=topk", HOROVOD, "exchange.hierarchy=false"], "no such sum"),
-        (["exchange.kind=topk", HOROVOD, "train.device=cuda"], "on GPUs every rank"),
+        (["exchange.kind=topk", HOROVOD, "train.device=cuda"], "on GPUs only NCCL"),
     ],
 )
 def test_loading_refuses_what_no_start_would_take(overrides, fragment):

@@ -128,7 +128,6 @@ def test_the_compiler():
 
 
 def test_gpu_queries_work_without_a_gpu():
-    assert compat.has_cuda_kernel("aten::nonzero") == (torch.version.cuda is not None)
     assert callable(torch.cuda._raw_device_uuid_nvml)
     assert callable(torch.cuda._get_nvml_device_index)
 

@@ -1,0 +1,397 @@
+"""The three sparse collectives with their arithmetic on a GPU.
+
+The algorithms, message sizes and selected elements are those of `sparse_allgather.py`,
+`sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Where those loop over the groups, these
+treat each group as a row of a matrix, so the host's work does not grow with the number of groups.
+Only encoded messages reach the host, which passes them to MPI and waits for the GPU once per round.
+
+Values with equal indices are summed by `index_put`, which sorts on a GPU. `index_add_` adds in a
+nondeterministic order, so it is used only where the non-zero values have distinct indices.
+
+Shapes: S shards, M groups, C elements of a message's capacity, B bytes of a message.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
+from hpctrain.compress.sparse_codec import (
+    SparseEncoding,
+    SparseMessageHeader,
+    read_headers,
+    seal_messages,
+)
+from hpctrain.compress.sparse_codec_gpu import GpuSparseCodec
+from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk_select_gpu import (
+    SparseRows,
+    find_topk_indices,
+    select_topk_row,
+    take_nonzero_rows,
+)
+from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
+from hpctrain.exchange.topk.sparse_allgather import (
+    CombinedHeader,
+    SparseAllgather,
+    SparseCollective,
+)
+from hpctrain.exchange.topk.sparse_reduce_scatter import (
+    BlockCyclicPartition,
+    SparseReduceScatter,
+    scatter_capacity,
+)
+from hpctrain.state import StridedRange, shard_bounds
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.pinned_memory import AsyncHostCopy, empty_host_buffer
+
+_Exchange = Generator[AsyncOpHandle, None, CombinedHeader]
+
+
+class _Rounds:
+    """Sends the messages of one shard's consecutive rounds in one step."""
+
+    def __init__(self, step: int, bucket: int, feedback: GpuErrorFeedback, wanted: int) -> None:
+        self.step = step
+        self._bucket = bucket
+        self._feedback = feedback
+        self._wanted = wanted
+        self.finite = True
+        """False once inf or NaN is known; later rounds pass that on to all groups."""
+
+    def send(
+        self,
+        collective: Callable[[np.ndarray, np.ndarray], AsyncOpHandle],
+        codec: GpuSparseCodec,
+        messages_MB: Tensor,
+        inbox: np.ndarray,
+    ) -> _Exchange:
+        """Copy messages to the host, exchange them, and validate the received ones. Collective."""
+        copy = AsyncHostCopy(messages_MB)
+        yield copy
+        outbox_MB = copy.wait_and_get_tensor().numpy()
+        header = SparseMessageHeader(self.finite, self._feedback.residual_norm_sq, self._wanted)
+        seal_messages(outbox_MB, self.step, self._bucket, header)
+        yield collective(outbox_MB.reshape(-1), inbox)
+        finite_M, residual_sq_M, proposed_k_M = read_headers(
+            inbox, self.step, self._bucket, codec.n, codec.capacity, codec.coding
+        )
+        self.finite = bool(finite_M.all())
+        return CombinedHeader(self.finite, float(residual_sq_M.sum()), float(proposed_k_M.mean()))
+
+
+class GpuSparseCollective(SparseCollective):
+    """Base class of the sparse collectives that select, encode and sum on `device`."""
+
+    _results_overlap = False
+    """True if several groups' results may have the same index."""
+
+    def __init__(
+        self,
+        n: int,
+        size: int,
+        coding: SparseEncoding,
+        inbox: np.ndarray,
+        me: int | None,
+        device: torch.device,
+    ) -> None:
+        self._device = device
+        super().__init__(n, size, coding, inbox, me)
+
+    def exchange(
+        self,
+        step: int,
+        bucket: int,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
+        wanted: int,
+        phases: Sequence[Communicator],
+    ) -> _Exchange:
+        assert isinstance(feedback, GpuErrorFeedback)
+        return self._run_rounds(_Rounds(step, bucket, feedback, wanted), feedback, phases)
+
+    def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        indices_SMC, values_SMC = self._decode_results([self._inbox], step)
+        for indices_C, values_C in zip(indices_SMC[0].cpu(), values_SMC[0].cpu(), strict=True):
+            yield indices_C[values_C != 0.0].numpy(), values_C[values_C != 0.0].numpy()
+
+    def add_results(
+        self, inboxes: Sequence[np.ndarray], step: int, vector_N: Tensor, sign: int
+    ) -> None:
+        """Add `sign` times the results of consecutive shards to the vector that they cover. Local.
+
+        Args:
+            inboxes: One for each shard; all have this shard's length and k.
+            step: The step number.
+            vector_N: The shards' part of the weights or the gradient.
+            sign: 1 or -1.
+        """
+        indices_SMC, values_SMC = self._decode_results(inboxes, step)
+        starts_S = torch.arange(0, len(vector_N), self._n, device=self._device)
+        indices_K = (indices_SMC + starts_S.view(-1, 1, 1)).flatten()
+        if self._results_overlap:
+            vector_N.index_put_((indices_K,), sign * values_SMC.flatten(), accumulate=True)
+        else:
+            vector_N.index_add_(0, indices_K, values_SMC.flatten(), alpha=sign)
+
+    def release(self, total_N: np.ndarray) -> None:
+        self.release_to_tensor(torch.from_numpy(total_N))
+
+    def release_to_tensor(self, total_N: Tensor) -> None:
+        """Do what `release` does, for a tensor on any device. Local."""
+
+    @abstractmethod
+    def _run_rounds(
+        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+    ) -> _Exchange:
+        """Select and exchange the elements, and leave the results in the inbox. Collective."""
+
+    @abstractmethod
+    def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
+        """Return the (S, M, C) indices within each shard and the values, padded with zeros."""
+
+    def _messages_in(self, inbox: np.ndarray, codec: GpuSparseCodec) -> np.ndarray:
+        """Return the start of a byte buffer that holds one message for each group."""
+        return inbox[: self._size * codec.nbytes]
+
+    def _decode(self, codec: GpuSparseCodec, inboxes: Sequence[np.ndarray]) -> SparseRows:
+        """Copy all groups' messages in each inbox to the device at once, and decode them."""
+        shape = (len(inboxes) * self._size, codec.nbytes)
+        pinned_MB = empty_host_buffer(shape, torch.uint8, self._device)
+        parts = [self._messages_in(inbox, codec) for inbox in inboxes]
+        np.concatenate(parts, out=pinned_MB.numpy().reshape(-1))
+        return codec.decode(pinned_MB.to(self._device, non_blocking=True))
+
+    def _by_shard(self, rows_MC: Tensor) -> Tensor:
+        """Reshape (S M, C) to (S, M, C)."""
+        return rows_MC.view(-1, self._size, rows_MC.shape[1])
+
+    def _group_indices(self) -> Tensor:
+        """Return 0, ..., M - 1 with shape (M, 1)."""
+        return torch.arange(self._size, device=self._device).unsqueeze(1)
+
+
+class GpuSparseAllgather(GpuSparseCollective):
+    """Runs the collective "gather" on a GPU."""
+
+    inbox_bytes = staticmethod(SparseAllgather.inbox_bytes)
+    sent_bytes = staticmethod(SparseAllgather.sent_bytes)
+    _results_overlap = True
+
+    def set_count(self, k: int) -> None:
+        self._codec = GpuSparseCodec(self._n, k, self._coding)
+
+    def _run_rounds(
+        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+    ) -> _Exchange:
+        codec = self._codec
+        message_1B = _encode_and_subtract(
+            codec, select_topk_row(feedback.device_accumulator(), codec.capacity), feedback
+        )
+        inbox = self._messages_in(self._inbox, codec)
+        return (yield from rounds.send(phases[0].iallgather, codec, message_1B, inbox))
+
+    def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
+        rows = self._decode(self._codec, inboxes)
+        return self._by_shard(rows.indices_MC), self._by_shard(rows.values_MC)
+
+
+class GpuSparseReduceScatter(GpuSparseCollective):
+    """Runs the collective "owner" on a GPU.
+
+    Each step makes a new tensor for the owner's residual, so a rollback needs only the old one.
+    """
+
+    inbox_bytes = staticmethod(SparseReduceScatter.inbox_bytes)
+    sent_bytes = staticmethod(SparseReduceScatter.sent_bytes)
+
+    def _partition_among_groups(self) -> None:
+        self._partition = BlockCyclicPartition(self._n, self._size)
+        length = 0 if self._rank is None else self._partition.part_length(0)
+        self._residual_N = torch.zeros(length, dtype=torch.float32, device=self._device)
+        """The sums that this owner has not forwarded, padded with zeros to the longest part."""
+        self._before_step_N = self._residual_N
+        self._snapshot_N: Tensor | None = None
+
+    def set_count(self, k: int) -> None:
+        self._k = k
+        n = self._partition.part_length(0)
+        self._scatter = GpuSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
+        self._gather = GpuSparseCodec(n, -(-k // self._size), self._coding)
+
+    def pending(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
+        assert self._rank is not None
+        residual_N = self._residual_N if self._snapshot_N is None else self._snapshot_N
+        length = self._partition.part_length(self._rank)
+        spans = (self._partition.part_range(self._rank, start),) if length else ()
+        return residual_N[:length], spans
+
+    def release_to_tensor(self, total_N: Tensor) -> None:
+        assert self._rank is not None
+        length = self._partition.part_length(self._rank)
+        positions_N = torch.arange(length, device=total_N.device)
+        indices_N = self._to_indices(self._rank, positions_N)
+        total_N.index_add_(0, indices_N, self._residual_N[:length].to(total_N.device))
+        self._before_step_N = self._residual_N
+        self._residual_N = torch.zeros_like(self._residual_N)
+
+    def refuse(self, parts: Sequence[slice] | None = None) -> None:
+        if parts is None:
+            self._residual_N = self._before_step_N
+            return
+        assert self._rank is not None
+        owned = self._partition.part_range(self._rank, 0)
+        for part in parts:
+            region = slice(owned.count_below(part.start), owned.count_below(part.stop))
+            self._residual_N[region] = self._before_step_N[region]
+
+    def remember(self) -> None:
+        self._snapshot_N = self._residual_N
+
+    def undo(self) -> None:
+        if self._snapshot_N is not None:
+            self._residual_N = self._snapshot_N
+
+    def forget(self) -> None:
+        self._snapshot_N = None
+
+    def _run_rounds(
+        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+    ) -> _Exchange:
+        messages_MB = self._encode_for_owners(feedback)
+        received = np.empty(messages_MB.numel(), np.uint8)
+        yield from rounds.send(phases[0].ialltoall, self._scatter, messages_MB, received)
+        message_1B = self._sum_and_encode_largest(received)
+        inbox = self._messages_in(self._inbox, self._gather)
+        return (yield from rounds.send(phases[1].iallgather, self._gather, message_1B, inbox))
+
+    def _encode_for_owners(self, feedback: GpuErrorFeedback) -> Tensor:
+        """Return each owner's message, and subtract what it holds from the accumulator."""
+        rows = self._select_by_owner(feedback.device_accumulator())
+        block = self._partition.block
+        cycles_MC = rows.indices_MC // (block * self._size)
+        positions_MC = (rows.indices_MC & (block - 1)).add_(cycles_MC, alpha=block)
+        messages_MB, sent_MC = self._scatter.encode(replace(rows, indices_MC=positions_MC))
+        feedback.subtract_sent_rows(rows, sent_MC)
+        return messages_MB
+
+    def _select_by_owner(self, acc_N: Tensor) -> SparseRows:
+        """Return the top k in one row per owner. A row that overflows keeps its largest."""
+        indices_K = find_topk_indices(acc_N, self._k).sort().values
+        owners_K = indices_K // self._partition.block % self._size
+        # Magnitudes are ordered as their bits are. The keys of owner m lie in (m - 1, m] * 2^32.
+        keys_K = (owners_K << 32).sub_(acc_N[indices_K].view(torch.int32) & 0x7FFFFFFF)
+        keys_K, order_K = keys_K.sort(stable=True)
+        edges = torch.arange(-1, self._size, device=self._device) << 32
+        firsts = torch.searchsorted(keys_K, edges, right=True).unsqueeze(1)
+        places_MC = firsts[:-1] + torch.arange(self._scatter.capacity, device=self._device)
+        is_owned_MC = places_MC < firsts[1:]
+        indices_MC = indices_K[order_K[places_MC.clamp_(max=self._k - 1)]]
+        return take_nonzero_rows(acc_N, indices_MC, is_owned_MC)
+
+    def _sum_and_encode_largest(self, received: np.ndarray) -> Tensor:
+        """Add all groups' messages to the owner's residual, and move its largest to a message."""
+        rows = self._decode(self._scatter, [received])
+        self._before_step_N = self._residual_N
+        sums_N = self._residual_N.index_put((rows.indices_MC,), rows.values_MC, accumulate=True)
+        largest = select_topk_row(sums_N, self._gather.capacity)
+        message_1B, sent_1C = self._gather.encode(largest)
+        self._residual_N = sums_N.index_add_(0, largest.indices_MC[0], sent_1C[0], alpha=-1)
+        return message_1B
+
+    def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
+        rows = self._decode(self._gather, inboxes)
+        indices_SMC = self._to_indices(self._group_indices(), self._by_shard(rows.indices_MC))
+        return indices_SMC.clamp_(max=self._n - 1), self._by_shard(rows.values_MC)
+
+    def _to_indices(self, owners: int | Tensor, positions: Tensor) -> Tensor:
+        """Convert positions within the owners' parts to indices of the shard."""
+        block = self._partition.block
+        indices = positions.add(positions & -block, alpha=self._size - 1)
+        return indices.add_(owners, alpha=block)
+
+
+class GpuDisjointPartitionTopk(GpuSparseCollective):
+    """Runs the collective "exclusive" on a GPU."""
+
+    inbox_bytes = staticmethod(DisjointPartitionTopk.inbox_bytes)
+    sent_bytes = staticmethod(DisjointPartitionTopk.sent_bytes)
+
+    def set_count(self, k: int) -> None:
+        n = shard_bounds(self._n, 0, self._size)[1]
+        k_part = -(-k // self._size)
+        self._index_codec = GpuSparseCodec(n, k_part, replace(self._coding, value="none"))
+        self._value_codec = GpuSparseCodec(n, k_part, replace(self._coding, index="none"))
+        self._sums_start = self._size * self._index_codec.nbytes
+
+    def _run_rounds(
+        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+    ) -> _Exchange:
+        assert self._rank is not None
+        acc_N = feedback.device_accumulator()
+        message_1B = self._encode_selected_indices(acc_N, rounds.step)
+        inbox = self._messages_in(self._inbox, self._index_codec)
+        yield from rounds.send(phases[0].iallgather, self._index_codec, message_1B, inbox)
+
+        codec = self._value_codec
+        chosen = self._decode(self._index_codec, [inbox])
+        indices_MC = self._to_indices(chosen.indices_MC, rounds.step)
+        values_MC = acc_N[indices_MC].where(chosen.valid_MC, 0.0)
+        chosen = SparseRows(indices_MC, values_MC, chosen.valid_MC)
+        messages_MB = _encode_and_subtract(codec, chosen, feedback)
+        received = np.empty(messages_MB.numel(), np.uint8)
+        yield from rounds.send(phases[1].ialltoall, codec, messages_MB, received)
+
+        own = slice(self._rank, self._rank + 1)
+        total_1C = self._decode(codec, [received]).values_MC.sum(0, keepdim=True)
+        sums = SparseRows(indices_MC[own], total_1C, chosen.valid_MC[own])
+        message_1B, rounded_1C = codec.encode(sums)
+        feedback.subtract_sent_rows(sums, rounded_1C - total_1C)
+        inbox = self._messages_in(self._inbox[self._sums_start :], codec)
+        return (yield from rounds.send(phases[2].iallgather, codec, message_1B, inbox))
+
+    def _encode_selected_indices(self, acc_N: Tensor, step: int) -> Tensor:
+        """Return a message with the indices of the largest elements in this group's partition."""
+        assert self._rank is not None
+        codec = self._index_codec
+        start, stop = shard_bounds(self._n, (self._rank + step) % self._size, self._size)
+        row = select_topk_row(pad(acc_N[start:stop], (0, codec.n - stop + start)), codec.capacity)
+        # The values only decide whether the message is finite, which must cover all partitions.
+        largest_11 = torch.linalg.vector_norm(acc_N, torch.inf).view(1, 1)
+        return codec.encode(replace(row, values_MC=largest_11))[0]
+
+    def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
+        positions_SMC = self._by_shard(self._decode(self._index_codec, inboxes).indices_MC)
+        sums = self._decode(self._value_codec, [inbox[self._sums_start :] for inbox in inboxes])
+        return self._to_indices(positions_SMC, step), self._by_shard(sums.values_MC)
+
+    def _to_indices(self, positions_MC: Tensor, step: int) -> Tensor:
+        """Convert positions within each group's partition of this step to indices of the shard."""
+        length, n_longer = divmod(self._n, self._size)
+        parts_M1 = (self._group_indices() + step) % self._size
+        starts_M1 = parts_M1.clamp(max=n_longer).add_(parts_M1, alpha=length)
+        return (positions_MC + starts_M1).clamp_(max=self._n - 1)
+
+
+def _encode_and_subtract(
+    codec: GpuSparseCodec, rows: SparseRows, feedback: GpuErrorFeedback
+) -> Tensor:
+    """Return one message per row, and subtract what it holds from the accumulator."""
+    messages_MB, sent_MC = codec.encode(rows)
+    feedback.subtract_sent_rows(rows, sent_MC)
+    return messages_MB
+
+
+GPU_COLLECTIVES: dict[type[SparseCollective], type[GpuSparseCollective]] = {
+    SparseAllgather: GpuSparseAllgather,
+    SparseReduceScatter: GpuSparseReduceScatter,
+    DisjointPartitionTopk: GpuDisjointPartitionTopk,
+}
+"""The GPU version of each built-in collective. Any other gets its selection copied to the host."""

@@ -1,0 +1,88 @@
+"""Writes the results of a top-k step into the weights or the gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Literal
+
+import numpy as np
+import torch
+
+from hpctrain.compress.error_feedback_gpu import numpy_to_device
+from hpctrain.exchange.topk.compression_groups import GradientShard
+from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
+
+
+class SummedUpdateWriter:
+    """Writes the top-k values summed over all ranks into the flat weights or gradient. Local.
+
+    Args:
+        vector_P: A flat vector on any device.
+        gives: "update" subtracts the values; "gradient" overwrites the vector, with zeros where
+            nothing was sent.
+    """
+
+    def __init__(self, vector_P: torch.Tensor, gives: Literal["update", "gradient"]) -> None:
+        self._vector_P, self._subtracts = vector_P, gives == "update"
+        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
+        """Sparse (indices, values) pairs that `flush_sparse_values_to_gpu` will apply."""
+        self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
+
+    def write_dense_sum(self, start: int, stop: int, sum_N: np.ndarray) -> None:
+        """Subtract an all-reduced update from the weights, or store it as their gradient.
+
+        It covers the elements [start, stop) of the flat vector.
+        """
+        values = numpy_to_device(sum_N, self._vector_P.device)
+        part = self._vector_P[start:stop]
+        if self._subtracts:
+            part.sub_(values)
+        else:
+            part.copy_(values)
+
+    def zero_gradient_range(self, start: int, stop: int) -> None:
+        """Zero a range of the flat gradient before sparse top-k values are added to it.
+
+        This does nothing if the values go to the weights instead.
+        """
+        if not self._subtracts:
+            self._vector_P[start:stop] = 0.0
+
+    def write_gpu_results(self, shards: Sequence[GradientShard], step: int) -> None:
+        """Decode a bucket's messages on the GPU and apply them, equally large shards together."""
+        self.zero_gradient_range(shards[0].layout.start, shards[-1].layout.stop)
+        for _, group in groupby(shards, lambda shard: (shard.layout.numel, shard.k)):
+            alike = list(group)
+            if isinstance(sparse := alike[0].sparse, GpuSparseCollective):  # unless they are empty
+                part_N = self._vector_P[alike[0].layout.start : alike[-1].layout.stop]
+                inboxes = [shard.inbox for shard in alike]
+                sparse.add_results(inboxes, step, part_N, -1 if self._subtracts else 1)
+
+    def write_sparse_values(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
+        """Subtract sparse top-k values from the weights, or add them to the gradient.
+
+        The indices are distinct and count from `start`. On a GPU, the values are only queued.
+        """
+        if self._host_P is None:
+            self._pending.append((indices_K + start, values_K))
+        elif self._subtracts:
+            np.subtract.at(self._host_P[start:], indices_K, values_K)
+        else:
+            np.add.at(self._host_P[start:], indices_K, values_K)
+
+    def flush_sparse_values_to_gpu(self) -> None:
+        """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
+
+        A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
+        """
+        if not self._pending:
+            return
+        device = self._vector_P.device
+        on_host = (np.concatenate(parts) for parts in zip(*self._pending, strict=True))
+        indices_N, values_N = (numpy_to_device(part, device) for part in on_host)
+        lengths = [len(indices) for indices, _ in self._pending]
+        sign = -1 if self._subtracts else 1
+        for region, values in zip(indices_N.split(lengths), values_N.split(lengths), strict=True):
+            self._vector_P.index_add_(0, region, values, alpha=sign)
+        self._pending.clear()

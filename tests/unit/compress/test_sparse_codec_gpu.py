@@ -1,0 +1,80 @@
+"""The codec for GPUs, run on CPU tensors, writes and reads the messages of the CPU's codec."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from hpctrain.compress.sparse_codec import (
+    CorruptMessageError,
+    SparseEncoding,
+    SparseMessageHeader,
+    read_headers,
+    seal_messages,
+    split_into_slots,
+)
+from hpctrain.compress.sparse_codec_gpu import GpuSparseCodec
+from hpctrain.compress.topk_select import SparseEntries
+from hpctrain.compress.topk_select_gpu import take_nonzero_rows
+
+N = 200_000
+CAPACITY = 21
+COUNTS = [CAPACITY, 0, 1, 13]
+HEADER = SparseMessageHeader(True, 2.5, 7)
+
+
+def make_rows(scale=1.0):
+    """Return full, empty and partly filled rows; the first has the ends of the index blocks."""
+    random = torch.Generator().manual_seed(0)
+    indices_MC = torch.randint(N, (len(COUNTS), CAPACITY), generator=random)
+    indices_MC[0, :4] = torch.tensor([0, 65_535, 65_536, N - 1])
+    wanted_MC = torch.arange(CAPACITY) < torch.tensor(COUNTS)[:, None]
+    return take_nonzero_rows(scale * torch.randn(N, generator=random), indices_MC, wanted_MC)
+
+
+def seal(rows):
+    messages_MB = GpuSparseCodec(N, CAPACITY, SparseEncoding()).encode(rows)[0].numpy()
+    seal_messages(messages_MB, 3, 5, HEADER)
+    return messages_MB
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-39, 1e37])
+@pytest.mark.parametrize("value", ["float32", "float16", "bfloat16", "sign"])
+@pytest.mark.parametrize("index", ["uint32", "block16"])
+def test_each_codec_reads_the_messages_of_the_other(index, value, scale):
+    coding = SparseEncoding(index, value)
+    codec = GpuSparseCodec(N, CAPACITY, coding)
+    rows = make_rows(scale)
+    messages_MB, sent_MC = codec.encode(rows)
+    seal_messages(messages_MB.numpy(), 3, 5, HEADER)
+    slots = split_into_slots(messages_MB.numpy().ravel(), len(COUNTS), N, CAPACITY, coding)
+    for row, (slot, count) in enumerate(zip(slots, COUNTS, strict=True)):
+        header, indices_K, values_K = slot.decode(3, 5)
+        assert header == HEADER
+        assert indices_K.tolist() == rows.indices_MC[row, :count].tolist()
+        messages_MB[row] = 255
+        entries = SparseEntries(indices_K, rows.values_MC[row, :count].numpy())
+        np.testing.assert_array_equal(slot.encode(3, 5, entries, HEADER), values_K)
+    decoded = codec.decode(messages_MB)
+    assert torch.equal(decoded.values_MC, sent_MC)
+    assert torch.equal(decoded.valid_MC, rows.valid_MC)
+    assert torch.equal(decoded.indices_MC[rows.valid_MC], rows.indices_MC[rows.valid_MC])
+
+
+@pytest.mark.parametrize("value", [np.nan, -np.inf])
+def test_the_headers_say_which_messages_are_finite(value):
+    rows = make_rows()
+    rows.values_MC[3, 2] = value
+    fields = read_headers(seal(rows), 3, 5, N, CAPACITY, SparseEncoding())
+    assert [field.tolist() for field in fields] == [[1, 1, 1, 0], [2.5] * 4, [7] * 4]
+
+
+def test_a_misplaced_or_damaged_message_is_refused():
+    messages_MB = seal(make_rows())
+    for step, bucket in ((4, 5), (3, 6)):
+        with pytest.raises(CorruptMessageError, match="out of step"):
+            read_headers(messages_MB, step, bucket, N, CAPACITY, SparseEncoding())
+    messages_MB[2, 60] ^= 1
+    with pytest.raises(CorruptMessageError, match="damaged"):
+        read_headers(messages_MB, 3, 5, N, CAPACITY, SparseEncoding())
