@@ -5,7 +5,12 @@ synchronization is counted, including copies in both directions, and blocks unti
 `FakeGpu.queue` is done. An operation without a CUDA kernel in the oldest supported torch fails too.
 Backward hooks run in a separate thread. A thread started by a rank defaults to another GPU, and the
 test fails if it creates a CUDA context there. Values are computed on the CPU, so results can be
-compared. There are no streams and no races.
+compared.
+
+Each thread has a current stream and a current device. An access to GPU memory or pinned memory that
+no event orders after another stream's fails (see `fake_gpu_streams.py`). After
+`torch.cuda.set_device(1)` a thread is like a script that never chose its GPU: the test fails if a
+call falls back on the current device.
 """
 
 from __future__ import annotations
@@ -16,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,8 +34,18 @@ from torch.utils import dlpack
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.models.dtensor import is_dtensor
+from tests.fake_gpu_streams import (
+    GPU,
+    Clock,
+    FakeEvent,
+    FakeStream,
+    advance,
+    check_accesses,
+    find_memory,
+    is_pinned,
+)
 
-CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
+CPU = torch.device("cpu")
 
 
 class OnGpu(torch.Tensor):
@@ -38,6 +54,15 @@ class OnGpu(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl
 
     def record_stream(self, stream: object) -> None: ...
+
+
+@dataclass
+class Host:
+    """What the threads of one rank share."""
+
+    clock: Clock = field(default_factory=dict)
+    """The GPU work that they have waited for."""
+    streams: list[FakeStream] = field(default_factory=list)
 
 
 class FakeGpu:
@@ -53,6 +78,18 @@ class FakeGpu:
         """Code locations at which threads created a context on another GPU."""
         self._free_at = 0.0
         self._local = threading.local()
+        self._main_host = Host()
+        self.default_stream = FakeStream(self, "the default stream")
+
+    @property
+    def host(self) -> Host:
+        """The state of this thread's rank."""
+        return getattr(self._local, "host", self._main_host)
+
+    @property
+    def stream(self) -> FakeStream:
+        """This thread's current stream on its rank's GPU."""
+        return getattr(self._local, "stream", self.default_stream)
 
     @property
     def free_at(self) -> float:
@@ -70,21 +107,69 @@ class FakeGpu:
             self._local.waits = [0]
         return self._local.waits
 
-    def start_elsewhere(self) -> None:
-        """Make this thread default to the first GPU, which belongs to another rank."""
-        self._local.elsewhere = True
+    def start_thread(self, host: Host, *, elsewhere: bool) -> None:
+        """Give this thread its rank; with `elsewhere` it defaults to another rank's GPU."""
+        self._local.host = host
+        self._local.device = None if elsewhere else GPU.index
 
-    def set_device(self, *_: object) -> None:
-        """Make this thread use its rank's GPU."""
-        self._local.elsewhere = False
+    def current_device(self) -> int:
+        index = getattr(self._local, "device", GPU.index)
+        return 1 if index is None else index
 
-    def touch(self) -> None:
-        """Simulate a CUDA call, and note if it would create a context on another rank's GPU."""
-        if getattr(self._local, "elsewhere", False):
+    def _device_index(self, device: Any) -> int:
+        index = device if device is None or isinstance(device, int) else torch.device(device).index
+        return self.current_device() if index is None else index
+
+    def set_device(self, device: Any) -> None:
+        self._local.device = self._device_index(device)
+
+    @contextlib.contextmanager
+    def use_device(self, device: Any) -> Iterator[None]:
+        before = getattr(self._local, "device", GPU.index)
+        if device not in (None, -1):
+            self.set_device(device)
+        try:
+            yield
+        finally:
+            self._local.device = before
+
+    @contextlib.contextmanager
+    def use_stream(self, stream: FakeStream | None) -> Iterator[None]:
+        self.touch()
+        before = self.stream
+        self._local.stream = stream or before
+        try:
+            with self.use_device(stream and GPU):
+                yield
+        finally:
+            self._local.stream = before
+
+    def current_stream(self, device: Any = None) -> FakeStream:
+        self.check_device(device)
+        return self.stream
+
+    def create_stream(self, device: Any = None, priority: int = 0) -> FakeStream:
+        self.check_device(device)
+        stream = FakeStream(self, f"side stream {len(self.host.streams)}")
+        self.host.streams.append(stream)
+        return stream
+
+    def synchronize(self, device: Any = None) -> None:
+        self.check_device(device)
+        self.wait(*(stream.clock for stream in (self.default_stream, *self.host.streams)))
+
+    def check_device(self, device: Any) -> None:
+        """Note a call for another rank's GPU; without an index it means the current device."""
+        if self._device_index(device) != GPU.index:
             frame = sys._getframe()
-            while "hpctrain" not in frame.f_globals["__name__"]:
+            while frame.f_back and "hpctrain" not in frame.f_globals.get("__name__", ""):
                 frame = frame.f_back
             self.strays.add(f"{frame.f_globals['__name__']}:{frame.f_lineno}")
+
+    def touch(self) -> None:
+        """Simulate a CUDA call, and note if this thread has not chosen any GPU for it."""
+        if getattr(self._local, "device", GPU.index) is None:
+            self.check_device(None)
 
     def run_backward(self, *args: Any, **kwargs: Any) -> Any:
         """Run a backward pass in a separate thread, as torch does for a GPU."""
@@ -93,9 +178,11 @@ class FakeGpu:
         if not hasattr(self._local, "thread"):
             self._local.thread = ThreadPoolExecutor(1, AUTOGRAD)
         waits, with_grad = self._waits_here, torch.is_grad_enabled()
+        stream = self.stream
 
         def run() -> Any:
-            self.set_device()
+            self.set_device(GPU)
+            self._local.stream = stream
             self._local.waits, self._local.computes = waits, True
             with torch.set_grad_enabled(with_grad):
                 return self._engine.run_backward(*args, **kwargs)
@@ -109,9 +196,11 @@ class FakeGpu:
         """Give the GPU work that the host does not wait for."""
         self._free_at = self.free_at + seconds
 
-    def wait(self, *_: object) -> None:
-        """Block the host until the queue is empty."""
+    def wait(self, *clocks: Clock) -> None:
+        """Block the host until this work is done; by default, that of the current stream."""
         self.touch()
+        for clock in clocks or [self.stream.clock]:
+            advance(self.host.clock, clock)
         self.waits += 1
         self._waits_here[0] += 1
         time.sleep(max(0.0, self._free_at - time.perf_counter()))
@@ -168,6 +257,41 @@ WITHOUT_KERNEL = {
 }
 """Operations that run on a CPU and not on CUDA in torch 2.4, the oldest that is allowed: by its
 native_functions.yaml, those with a dispatch key for the one and none for the other."""
+IN_PLACE_OPERATORS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
+IN_PLACE_OPERATORS |= {"__iand__", "__ior__", "__ixor__", "__ilshift__", "__irshift__"}
+WITHOUT_ACCESS = {"requires_grad_", "detach_", "squeeze_", "unsqueeze_", "set_", "record_stream"}
+WITHOUT_ACCESS |= {"empty", "empty_like", "new_empty", "empty_strided"}
+"""Functions that seem to write a tensor, and launch no kernel."""
+
+
+def find_accesses(
+    func: Any, args: Any, kwargs: Any, result: Any
+) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the tensors that a call has read, and those that it has written."""
+    name = getattr(func, "__name__", "")
+    if name in WITHOUT_ACCESS:
+        return [], []
+    reads = collect_tensors([*args, *kwargs.values()])
+    if func is Tensor.__setitem__ and not collect_tensors([args[1]]):
+        part = args[0].detach()[args[1]]
+        return reads[1:], [part if find_memory(part) is find_memory(args[0]) else args[0]]
+    if name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__")):
+        return reads, collect_tensors(args[:1])
+    if kwargs.get("out") is not None:
+        return reads, collect_tensors([kwargs["out"]])
+    if func in SYNCHRONIZING or func in (Tensor.numpy, Tensor.__array__):
+        return reads, []
+    if not (results := collect_tensors([result])):
+        return [], []
+    given = {id(find_memory(tensor)) for tensor in reads}
+    created = [tensor for tensor in results if id(find_memory(tensor)) not in given]
+    reads_values = created and not (name.startswith("new_") or name.endswith("_like"))
+    return reads if reads_values else [], created
+
+
+def pin(tensor: Tensor) -> Tensor:
+    find_memory(tensor).is_pinned = True
+    return tensor
 
 
 class FakeGpuMode(TorchFunctionMode):
@@ -200,10 +324,10 @@ class FakeGpuMode(TorchFunctionMode):
             return False
         if func is Tensor.pin_memory:
             self._gpu.touch()
-            return first.clone()
+            return pin(first.clone())
         if func in (Tensor.to, Tensor.cpu, Tensor.cuda):
             return self._to(func, first, args[1:], kwargs)
-        if kwargs.pop("pin_memory", None):
+        if pins := kwargs.pop("pin_memory", None):
             self._gpu.pinned += 1
             self._gpu.touch()
         inputs = collect_tensors([*args, *kwargs.values()])
@@ -213,22 +337,38 @@ class FakeGpuMode(TorchFunctionMode):
             assert not on_cpu, f"{name}: tensors on cuda:0 and cpu in one call"
         if uses_gpu and name in WITHOUT_KERNEL:
             raise NotImplementedError(f"{name} has no CUDA kernel in torch 2.4")
-        if uses_gpu and (
+        blocks = uses_gpu and (
             func in SYNCHRONIZING or (func is Tensor.copy_ and self._is_blocking_copy(args, kwargs))
-        ):
-            self._gpu.wait()
+        )
+        to_gpu = from_gpu if func in (Tensor.copy_, Tensor.view_as) else uses_gpu
         device = kwargs.get("device")
         if device is not None:
             kwargs["device"] = CPU
-            uses_gpu = torch.device(device).type == "cuda"
-            if uses_gpu and func in FROM_HOST:
-                self._gpu.wait()
-        if func in (Tensor.copy_, Tensor.view_as):  # return their first argument
-            uses_gpu = from_gpu
-        return move(func(*args, **kwargs), OnGpu if uses_gpu else Tensor)
+            if to_gpu := torch.device(device).type == "cuda":
+                self._gpu.check_device(device)
+                blocks = blocks or func in FROM_HOST
+        result = move(func(*args, **kwargs), OnGpu if to_gpu else Tensor)
+        if uses_gpu or to_gpu:
+            self._launch(name, *find_accesses(func, args, kwargs, result))
+        elif any(map(is_pinned, inputs)):
+            reads, writes = find_accesses(func, args, kwargs, result)
+            pinned = filter(is_pinned, reads), filter(is_pinned, writes)
+            check_accesses(name, *pinned, self._gpu.host.clock)
+        if blocks:
+            self._gpu.wait()
+        return pin(result) if pins else result
+
+    def _launch(self, name: str, reads: list[Tensor], writes: list[Tensor]) -> None:
+        """Queue an operation on the current stream. Unpinned host memory is copied at once."""
+        if reads or writes:
+            queued = ([t for t in part if on_gpu(t) or is_pinned(t)] for part in (reads, writes))
+            self._gpu.stream.launch(name, *queued)
 
     def _wrap_hook(self, hook: Callable[[Any], Any], kind: type[Tensor]) -> Callable[[Any], Any]:
         def run(tensor: Tensor) -> Any:
+            if kind is OnGpu and tensor is not None:  # autograd's own kernels are not intercepted
+                is_parameter = tensor.is_leaf and tensor.grad is not None
+                self._gpu.stream.launch("backward", [], [tensor.grad if is_parameter else tensor])
             with FakeGpuMode(self._gpu):
                 return hook(move(tensor, kind))
 
@@ -236,53 +376,33 @@ class FakeGpuMode(TorchFunctionMode):
 
     def _to(self, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor:
         from_gpu = to_gpu = on_gpu(tensor)
+        copies = kwargs.pop("copy", False)
         dtype, order, later = None, None, bool(kwargs.get("non_blocking"))
         if func is not Tensor.to:
             to_gpu = func is Tensor.cuda
         elif args and isinstance(args[0], Tensor):
             to_gpu, dtype = isinstance(args[0], OnGpu), args[0].dtype
         else:
-            kwargs.pop("copy", None)
             device, dtype, later, order = torch._C._nn._parse_to(*args, **kwargs)
             to_gpu = from_gpu if device is None else device.type == "cuda"
-        if from_gpu != to_gpu and not later:
-            self._gpu.wait()
+            if to_gpu and device is not None:
+                self._gpu.check_device(device)
         order = order or torch.preserve_format
-        result = Tensor.to(tensor, dtype or tensor.dtype, memory_format=order)
+        result = Tensor.to(tensor, dtype or tensor.dtype, copy=copies, memory_format=order)
         if to_gpu != from_gpu and result.data_ptr() == tensor.data_ptr():
             result = result.clone()
-        return result if is_dtensor(result) else result.as_subclass(OnGpu if to_gpu else Tensor)
+        is_copy = result is not tensor
+        if not is_dtensor(result):
+            result = result.as_subclass(OnGpu if to_gpu else Tensor)
+        if is_copy and (from_gpu or to_gpu):
+            self._launch("to", [tensor], [pin(result) if later and not to_gpu else result])
+        if from_gpu != to_gpu and not later:
+            self._gpu.wait()
+        return result
 
     def _is_blocking_copy(self, args: Any, kwargs: Any) -> bool:
         kinds = {isinstance(t, OnGpu) for t in args[:2]}
         return len(kinds) == 2 and not (kwargs.get("non_blocking") or args[2:] == (True,))
-
-
-class FakeStream:
-    """A stream or an event of the one queue."""
-
-    def __init__(self, gpu: FakeGpu) -> None:
-        self._gpu = gpu
-        self._waits, self._at = 0, 0.0
-
-    def synchronize(self) -> None:
-        self._gpu.wait()
-
-    def query(self) -> bool:
-        """Return whether this thread has waited for the queue since `record`."""
-        self._gpu.touch()
-        return self._gpu.waits_here > self._waits
-
-    def record(self, *_: object) -> None:
-        self._waits, self._at = self._gpu.waits_here, self._gpu.free_at
-
-    def elapsed_time(self, later: FakeStream) -> float:
-        assert later.query(), "the GPU has not come so far"
-        return 1e3 * (later._at - self._at)
-
-    def _nothing(self, *_: object) -> None: ...
-
-    wait_stream = wait_event = _nothing
 
 
 class HostGenerator(torch.Generator):
@@ -307,16 +427,16 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
     """Simulate one GPU for every rank and for every thread that starts inside the block."""
     gpu = FakeGpu()
     run, start, outside = threading.Thread.run, threading.Thread.start, threading.current_thread()
-    rank_threads = set()
+    origins = {}
 
     def start_tracked(thread: threading.Thread) -> None:
-        if threading.current_thread() is not outside:
-            rank_threads.add(thread)
+        host = Host(dict(gpu.host.clock)) if thread.name.startswith("rank-") else gpu.host
+        origins[thread] = host, threading.current_thread() is not outside
         start(thread)
 
     def run_simulated(thread: threading.Thread) -> None:
-        if thread in rank_threads:
-            gpu.start_elsewhere()
+        host, elsewhere = origins.pop(thread, (gpu.host, False))
+        gpu.start_thread(host, elsewhere=elsewhere)
         with contextlib.nullcontext() if thread.name.startswith(AUTOGRAD) else FakeGpuMode(gpu):
             run(thread)
 
@@ -325,15 +445,16 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         "get_device_properties": lambda _: SimpleNamespace(uuid="GPU-fake"),
         "get_device_name": lambda _: "simulated",
         "get_device_capability": lambda _: (9, 0),
-        "current_device": lambda: 0,
+        "current_device": gpu.current_device,
         "set_device": gpu.set_device,
-        "synchronize": gpu.wait,
-        "Stream": lambda *_: FakeStream(gpu),
-        "Event": lambda **_: FakeStream(gpu),
-        "device": lambda _: contextlib.nullcontext(),
-        "stream": lambda _: contextlib.nullcontext(),
+        "synchronize": gpu.synchronize,
+        "Stream": gpu.create_stream,
+        "Event": lambda **_: FakeEvent(gpu),
+        "device": gpu.use_device,
+        "stream": gpu.use_stream,
         "is_current_stream_capturing": lambda: False,
-        "current_stream": lambda *_: FakeStream(gpu),
+        "current_stream": gpu.current_stream,
+        "default_stream": lambda *_: gpu.default_stream,
         "get_rng_state": lambda *_: torch.zeros(16, dtype=torch.uint8),
         "set_rng_state": lambda *_: None,
         "manual_seed_all": lambda _: None,
@@ -354,8 +475,12 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
 
     def shared(tensor):
         """Return the same memory in a new storage, on the same simulated device."""
+        if on_gpu(tensor) and gpu.current_device() != GPU.index:
+            raise BufferError("Can't export tensors on a different CUDA device index")
         with torch._C.DisableTorchFunction():
-            return from_dlpack(tensor.as_subclass(Tensor)).as_subclass(type(tensor))
+            alias = from_dlpack(tensor.as_subclass(Tensor)).as_subclass(type(tensor))
+            alias.untyped_storage().memory = find_memory(tensor)
+        return alias
 
     with monkeypatch.context() as patch:
         for name, value in stubs.items():

@@ -3,12 +3,15 @@
 Collectives are queued and the rank continues. As with NCCL, a group's first all-reduce blocks until
 all its ranks call it. So does the first collective of each kind, dtype and size, for which NCCL may
 select another algorithm.
+
+A collective runs on its group's own stream, after the work of the current stream. `Work.wait` makes
+the current stream wait for it.
 """
 
 from __future__ import annotations
 
 import threading
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -18,13 +21,35 @@ from torch import Tensor
 
 from hpctrain.transport import nccl_reducer, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from tests.fake_gpu import on_gpu
+from tests.fake_gpu_streams import GPU, FakeEvent, FakeStream
+
+
+class CollectiveStream:
+    """The stream on which the collectives of one process group run."""
+
+    def __init__(self) -> None:
+        self._stream: FakeStream | None = None
+
+    def launch(self, kind: str, source: Tensor, target: Tensor) -> FakeEvent | None:
+        """Queue a collective, and return the event of its end; None for host tensors."""
+        assert on_gpu(source) == on_gpu(target), f"{kind}: tensors on cuda:0 and cpu in one call"
+        if not on_gpu(target):
+            return None
+        self._stream = self._stream or torch.cuda.Stream(GPU)
+        self._stream.wait_stream(torch.cuda.current_stream(GPU))
+        self._stream.launch(kind, [source], [target])
+        return self._stream.record_event()
 
 
 class Group:
     """One rank's end of a process group."""
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, ranks: list[int] | None = None) -> None:
         self.comm = comm
+        self.ranks = sorted(ranks or range(comm.size))
+        """The members' ranks in the default group."""
+        self.stream = CollectiveStream()
         self._connected = False
         self.used: set[tuple[str, torch.dtype, int]] = set()
 
@@ -49,8 +74,13 @@ class Work:
     ) -> None:
         self._handle, self._into, self._result, self._divisor = handle, into, result, divisor
         self._done = False
+        self.end: FakeEvent | None = None
 
     def wait(self) -> None:
+        if self.end is not None:
+            torch.cuda.current_stream(GPU).wait_event(self.end)
+        if self._done:
+            return
         self._handle.wait()
         if self._divisor != 1:
             self._result /= self._divisor
@@ -96,8 +126,11 @@ class FakeDistributed:
     def get_rank(self, group: Group | None = None) -> int:
         return (group or self.WORLD).comm.rank
 
-    def get_world_size(self) -> int:
-        return self.WORLD.comm.size
+    def get_world_size(self, group: Group | None = None) -> int:
+        return (group or self.WORLD).comm.size
+
+    def get_global_rank(self, group: Group, group_rank: int) -> int:
+        return group.ranks[group_rank]
 
     def init_process_group(self, _backend: str, *, store: Communicator, **_: Any) -> None:
         self._local.world = Group(store.duplicate())
@@ -106,13 +139,14 @@ class FakeDistributed:
         world = self.WORLD.comm
         inside = ranks is None or world.rank in ranks
         part = world.split(0 if inside else None, world.rank)
-        return Group(part) if part is not None else SimpleNamespace()
+        return Group(part, ranks) if part is not None else SimpleNamespace()
 
     def destroy_process_group(self, group: Group | None = None) -> None:
         if group is None:
             self._local.world = None
 
-    def _begin(self, work: Work, group: Group, async_op: bool) -> Work | None:
+    def _begin(self, work: Work, end: FakeEvent | None, async_op: bool) -> Work | None:
+        work.end = end
         if async_op:
             return work
         work.wait()
@@ -124,36 +158,53 @@ class FakeDistributed:
         group.use(f"all-reduce {op}", tensor)
         total = to_numpy_copy(tensor)
         divisor = group.comm.size if op == self.ReduceOp.AVG else 1
-        work = Work(group.comm.iallreduce(total), tensor, total, divisor)
-        return self._begin(work, group, async_op)
+        name = "sum" if op == self.ReduceOp.AVG else op.name.lower()
+        work = Work(group.comm.iallreduce(total, name), tensor, total, divisor)
+        return self._begin(work, group.stream.launch("all-reduce", tensor, tensor), async_op)
 
-    def reduce_scatter(
+    def reduce_scatter_tensor(
         self, part: Tensor, full: Tensor, *, group: Group, async_op: bool = False
     ) -> Work | None:
         group.use("reduce-scatter", full)
         total = to_numpy_copy(full)
         shard = total.reshape(group.comm.size, -1)[group.comm.rank]
-        return self._begin(Work(group.comm.iallreduce(total), part, shard), group, async_op)
+        work = Work(group.comm.iallreduce(total), part, shard)
+        return self._begin(work, group.stream.launch("reduce-scatter", full, part), async_op)
 
-    def all_gather(self, full: Tensor, part: Tensor, *, group: Group) -> None:
+    def all_gather_into_tensor(
+        self, full: Tensor, part: Tensor, *, group: Group, async_op: bool = False
+    ) -> Work | None:
         group.use("all-gather", full)
         result = np.empty_like(to_numpy_copy(full))
-        self._begin(
-            Work(group.comm.iallgather(to_numpy_copy(part), result), full, result), group, False
-        )
+        work = Work(group.comm.iallgather(to_numpy_copy(part), result), full, result)
+        return self._begin(work, group.stream.launch("all-gather", part, full), async_op)
 
-    def all_to_all_single(self, recv: Tensor, send: Tensor, *, group: Group) -> None:
+    def all_to_all_single(
+        self, recv: Tensor, send: Tensor, *, group: Group, async_op: bool = False
+    ) -> Work | None:
         group.use("all-to-all", send)
         result = np.empty_like(to_numpy_copy(recv))
         work = Work(group.comm.ialltoall(to_numpy_copy(send), result), recv, result)
-        self._begin(work, group, False)
+        return self._begin(work, group.stream.launch("all-to-all", send, recv), async_op)
+
+    def broadcast(
+        self, tensor: Tensor, src: int, group: Group, async_op: bool = False
+    ) -> Work | None:
+        """Broadcast from `src`, which as in torch is a rank of the default group."""
+        group.use("broadcast", tensor)
+        own = to_numpy_copy(tensor)
+        rows = np.empty((group.comm.size, len(own)), own.dtype)
+        handle = group.comm.iallgather(own, rows.reshape(-1))
+        work = Work(handle, tensor, rows[group.ranks.index(src)])
+        return self._begin(work, group.stream.launch("broadcast", tensor, tensor), async_op)
 
 
-def with_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make thread ranks all-reduce dense gradients with `NcclReducer` on the simulation."""
+def with_nccl(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
+    """Make thread ranks use `NcclReducer` on the simulation, and replace `dist` in `modules`."""
     distributed = FakeDistributed()
-    monkeypatch.setattr(nccl_reducer, "dist", distributed)
-    monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter)
-    monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather)
+    for module in (nccl_reducer, *modules):
+        monkeypatch.setattr(module, "dist", distributed)
+    monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter_tensor)
+    monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather_into_tensor)
     monkeypatch.setattr(nccl_reducer, "_create_tcp_store", lambda comm, timeout_s: comm)
     monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)

@@ -17,7 +17,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
-from tests.fake_gpu import FakeStream, one_gpu
+from tests.fake_gpu import FakeEvent, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 from tests.needs import framework_params
 from tests.trainings.test_gpu import TREE
@@ -65,7 +65,7 @@ def slow_gpu(monkeypatch):
     here = threading.local()
     monkeypatch.setattr(ThreadCommunicator, "is_simulated", False)
     monkeypatch.setattr(slow_node_detection, "WINDOW_STEPS", 5)
-    monkeypatch.setattr(FakeStream, "elapsed_time", lambda *_: 1e5 * (1 + 0.3 * here.rank))
+    monkeypatch.setattr(FakeEvent, "elapsed_time", lambda *_: 1e5 * (1 + 0.3 * here.rank))
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         yield here

@@ -24,7 +24,7 @@ from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from tests.fake_gpu import FakeStream, OnGpu, one_gpu
+from tests.fake_gpu import FakeEvent, OnGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 from tests.trainings.test_gpu import SPARSE, TREE, train
 
@@ -39,7 +39,7 @@ class Waits:
 
     def __init__(self, monkeypatch):
         self.late, self.here = 0, Here()
-        record, synchronize = FakeStream.record, FakeStream.synchronize
+        record, synchronize = FakeEvent.record, FakeEvent.synchronize
 
         def recorded(event, *stream):
             event.step, event.rank = self.here.step, vars(self.here)
@@ -51,8 +51,8 @@ class Waits:
             self.late += getattr(event, "step", now) < now
             synchronize(event)
 
-        monkeypatch.setattr(FakeStream, "record", recorded)
-        monkeypatch.setattr(FakeStream, "synchronize", synchronized)
+        monkeypatch.setattr(FakeEvent, "record", recorded)
+        monkeypatch.setattr(FakeEvent, "synchronize", synchronized)
 
     def next_step(self):
         self.here.step += 1

@@ -1,0 +1,102 @@
+"""The simulated GPU rejects unordered accesses, and the bucket pipeline orders its own."""
+
+from __future__ import annotations
+
+from contextlib import closing, nullcontext
+
+import pytest
+import torch
+
+from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
+from hpctrain.transport import nccl_reducer
+from hpctrain.transport.threads import run_threads
+from tests.fake_gpu import GPU, one_gpu
+from tests.fake_gpu_nccl import with_nccl
+
+
+@pytest.fixture(autouse=True)
+def gpu(monkeypatch):
+    with one_gpu(monkeypatch) as fake:
+        yield fake
+
+
+def races():
+    return pytest.raises(AssertionError, match="no event orders")
+
+
+@pytest.mark.parametrize(
+    "order",
+    [
+        lambda side: torch.cuda.current_stream().wait_stream(side),
+        lambda side: side.record_event().wait(),
+        lambda side: side.record_event().synchronize(),
+        lambda side: torch.cuda.synchronize(),
+    ],
+)
+def test_another_streams_memory_is_used_only_after_a_wait(order):
+    values = torch.zeros(6, device=GPU)
+    side = torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    too_early = side.record_event()
+    with torch.cuda.stream(side):
+        values[:2] = values[2:4] + 1
+    too_early.wait()
+    values[4:].add_(values[2:4])
+    for use in (values.sum, values.cpu, values.tolist, values[2:].zero_):
+        with races():
+            use()
+    order(side)
+    assert values[:2].tolist() == [1, 1]
+
+
+def test_the_host_reads_pinned_memory_only_after_its_copy():
+    host = torch.empty(2, pin_memory=True).copy_(torch.ones(2, device=GPU), non_blocking=True)
+    with races():
+        host.numpy()
+    torch.cuda.current_stream().synchronize()
+    assert host.tolist() == [1, 1]
+
+
+def test_the_result_of_a_collective_is_read_only_after_its_wait(monkeypatch):
+    def rank_program(comm):
+        dist = nccl_reducer.dist
+        dist.init_process_group("nccl", store=comm)
+        values = torch.full((2,), comm.rank, device=GPU)
+        work = dist.broadcast(values, 1, dist.group.WORLD, async_op=True)
+        with races():
+            values.sum()
+        work.wait()
+        return values.tolist()
+
+    with_nccl(monkeypatch)
+    assert run_threads(2, rank_program) == [[1, 1]] * 2
+
+
+@pytest.mark.parametrize("name", ["Stream", "current_stream", "synchronize"])
+def test_a_call_on_another_current_device_is_noted(gpu, name):
+    with torch.cuda.device(1):
+        getattr(torch.cuda, name)(GPU)
+        assert not gpu.strays
+        getattr(torch.cuda, name)()
+    assert gpu.strays.pop()
+
+
+@pytest.mark.parametrize("has_events", [True, False])
+def test_the_pipelines_thread_follows_the_stream_of_the_hooks(has_events, monkeypatch):
+    """Under Lightning, DDP's hooks write the gradient on a stream of their own."""
+
+    def double(gradient):
+        gradient.mul_(2)
+        yield from ()
+
+    if not has_events:
+        monkeypatch.setattr(BucketPipeline, "_record_event", lambda _: None)
+    with (
+        closing(BucketPipeline(threaded=True, device=GPU)) as pipeline,
+        torch.cuda.stream(torch.cuda.Stream()),
+        nullcontext() if has_events else races(),
+    ):
+        gradient = torch.ones(2, device=GPU)
+        pipeline.start(0, double(gradient))
+        pipeline.finish()
+        assert gradient.tolist() == [2, 2]
