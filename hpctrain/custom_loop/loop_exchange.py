@@ -161,7 +161,7 @@ class LoopExchange:
         reducers = partial(
             make_dense_reducer,
             comm=self.comm,
-            device=flat.params_P.device,
+            device=flat.device,
             stall_check_s=WatchdogConfig().warn_s,
             torch_ranks=torch_ranks,
             script_groups=script_groups,

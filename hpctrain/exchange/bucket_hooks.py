@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch import nn
@@ -38,11 +39,15 @@ class ReadyBuckets:
         """True if the next backward pass is the step's last, and so starts the buckets."""
         self._next_bucket = 0
         self._missing = [0] * len(buckets)
-        pairs = [(bucket.index, position) for bucket in buckets for position in bucket.parameters]
-        self._has_gradient = bytearray(len(pairs))
+        self._buckets_of: dict[int, list[int]] = {}
+        """The buckets of each parameter; a large one has several."""
+        for bucket in buckets:
+            for position in bucket.parameters:
+                self._buckets_of.setdefault(position, []).append(bucket.index)
+        self._has_gradient = bytearray(len(flat.parameters))
         self._hooks = [
-            flat.register_gradient_hook(position, self._make_gradient_hook(number, index))
-            for number, (index, position) in enumerate(pairs)
+            flat.register_gradient_hook(position, partial(self._on_gradient, position))
+            for position in self._buckets_of
         ]
 
     def arm(self) -> None:
@@ -61,13 +66,18 @@ class ReadyBuckets:
 
         These are left over if some parameters received no gradient.
         """
-        if not self.armed:
+        was_armed = self.armed
+        if not was_armed:
             self.arm()
         self.armed = False
-        for bucket in self._buckets[self._next_bucket :]:
-            for position in bucket.parameters:
-                if not self._flat.owns_gradient(self._flat.parameters[position]):
-                    self._flat.adopt_gradient(self._flat.parameters[position])
+        flat = self._flat
+        for position in self._buckets_of:
+            parameter = flat.parameters[position]
+            is_missing = was_armed and not self._has_gradient[position]
+            if not self._has_started(position) and (
+                is_missing or not flat.owns_gradient(parameter)
+            ):
+                flat.collect_gradient(parameter)
         self._start_buckets_until(len(self._buckets))
 
     def close(self) -> None:
@@ -75,34 +85,30 @@ class ReadyBuckets:
         for hook in self._hooks:
             hook.remove()
 
-    def _make_gradient_hook(self, number: int, index: int) -> Callable[[torch.Tensor], None]:
-        """Create the autograd hook that records that one parameter's gradient has been computed.
+    def _has_started(self, position: int) -> bool:
+        """Return True if the communication of this parameter's gradient has started."""
+        return self._buckets_of[position][0] < self._next_bucket
 
-        The parameter is in bucket `index`. The hook starts communicating all completed buckets.
-        """
-
-        def on_gradient(parameter: torch.Tensor) -> None:
-            assert isinstance(parameter, nn.Parameter)
-            if not self._flat.owns_gradient(parameter):
-                self._flat.adopt_gradient(parameter)
-            if not self.armed:
-                return
-            if index < self._next_bucket:
-                raise UsageError(
-                    f"a gradient of {self._buckets[index].name} arrived after its all-reduce "
-                    "had started: a layer is used in several reentrant checkpoints. Call "
-                    "torch.utils.checkpoint.checkpoint with use_reentrant=False"
-                )
-            if self._has_gradient[number]:
-                return
-            self._has_gradient[number] = 1
+    def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
+        """Note that a parameter has its gradient, and start the buckets that are now due."""
+        assert isinstance(parameter, nn.Parameter)
+        indices = self._buckets_of[position]
+        if self.armed and self._has_started(position):
+            raise UsageError(
+                f"a gradient of {self._buckets[indices[0]].name} arrived after its all-reduce "
+                "had started: a layer is used in several reentrant checkpoints. Call "
+                "torch.utils.checkpoint.checkpoint with use_reentrant=False"
+            )
+        self._flat.collect_gradient(parameter)
+        if not self.armed or self._has_gradient[position]:
+            return
+        self._has_gradient[position] = 1
+        for index in indices:
             self._missing[index] -= 1
-            ready = self._next_bucket
-            while ready < len(self._buckets) and self._missing[ready] == 0:
-                ready += 1
-            self._start_buckets_until(ready)
-
-        return on_gradient
+        ready = self._next_bucket
+        while ready < len(self._buckets) and self._missing[ready] == 0:
+            ready += 1
+        self._start_buckets_until(ready)
 
     def _start_buckets_until(self, end: int) -> None:
         """Start communicating, in order, the gradient buckets below index `end` not yet started."""

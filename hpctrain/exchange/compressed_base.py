@@ -118,7 +118,7 @@ def check_float32_model(kind: str, flat: FlatModel) -> None:
         ConfigError: the parameters have another dtype.
     """
     try:
-        check_dtype_is_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
+        check_dtype_is_float32(kind, str(flat.dtype).removeprefix("torch."))
     except ValueError as error:
         raise ConfigError(str(error)) from None
 

@@ -18,6 +18,10 @@ checkpoints too. So all ranks use rank 0's layout, and a resumed run the one tha
 The vectors are always real. A complex element occupies two entries, its real and imaginary parts,
 which is also how torch's optimizers treat it. Complex parameters precede the real ones, because a
 complex view must start at an even offset, and they are stored contiguously.
+
+A script's model may have bfloat16 parameters, also beside float32 ones. It has no `params_P`: each
+parameter keeps its own memory, in the vector's element order. `grads_P` is float32. The `.grad` of
+a bfloat16 parameter is a view of a second vector, which is copied to `grads_P` and back.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -43,6 +48,10 @@ from hpctrain.transport.communicator import Communicator
 
 _ALIGNMENT_BYTES = 16
 """The alignment that Inductor assumes for its faster code."""
+_FLOAT32_REMEDY = (
+    "Call model.float() or from_pretrained(..., dtype=torch.float32), and use autocast for "
+    "mixed precision"
+)
 
 
 class FlatModel:
@@ -57,7 +66,9 @@ class FlatModel:
         names, shapes: The name and the shape of each parameter, in order.
         slices: The slice of each parameter in both vectors.
         n_params: P, the length of both vectors. A complex element counts twice.
-        grads_P: The contiguous gradient vector, with the parameters' real dtype and device.
+        device: The device of the parameters and of both vectors.
+        dtype: The dtype of both vectors: the parameters' real dtype, and float32 for bfloat16.
+        has_bfloat16: True if a parameter is bfloat16.
         on_ready: Optional callback, called with [start, stop) when that part of the gradient is
             complete and before an exchange that overlaps with the backward pass may change it.
     """
@@ -69,6 +80,7 @@ class FlatModel:
         held: Collection[nn.Parameter] | None = None,
         *,
         allows_complex: bool = False,
+        allows_bfloat16: bool = False,
     ) -> None:
         """Flatten the module: overwrite `.data` and `.grad` of its parameters with views. Local.
 
@@ -80,6 +92,7 @@ class FlatModel:
             held: The parameters to include. Default: the trainable ones.
             allows_complex: Accept complex parameters. It does not suit a script's own model, since
                 `torch.save` refuses real and complex tensors that share one storage.
+            allows_bfloat16: Accept bfloat16 in place of float32, if `params_P` is not needed.
 
         Raises:
             ConfigError: There is no trainable parameter, or the parameters do not share one device
@@ -94,7 +107,7 @@ class FlatModel:
         named = [(n, p) for n, p in named if (p.requires_grad if ids is None else id(p) in ids)]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
-        _check_dtype_and_device(named, allows_complex)
+        _check_dtype_and_device(named, allows_complex, allows_bfloat16)
         named.sort(key=lambda item: not item[1].is_complex())
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
@@ -112,29 +125,63 @@ class FlatModel:
             self.slices.append(slice(self.n_params, self.n_params + size))
             self.n_params += size
         self._channels_last = [is_channels_last(p) and not p.is_complex() for p in self.parameters]
-        self._separate_storages = _has_unaligned_gpu_params(self.parameters, self.slices)
-        like = self.parameters[0].detach().real if named else torch.empty(0)
-        padding = _ALIGNMENT_BYTES // like.element_size() if self._separate_storages else 0
-        self._params_P = like.new_zeros(padding + self.n_params)[padding:]
-        self.grads_P = torch.zeros_like(self._params_P)
+        like = self.parameters[0].detach() if named else torch.empty(0)
+        self.device = like.device
+        self.dtype = _vector_dtype(like)
+        self.has_bfloat16 = any(p.dtype == torch.bfloat16 for p in self.parameters)
+        is_unaligned = _has_unaligned_gpu_params(self.parameters, self.slices)
+        self._separate_storages = is_unaligned and not self.has_bfloat16
+        padding = _ALIGNMENT_BYTES // self.dtype.itemsize if self._separate_storages else 0
+        length = 0 if self.has_bfloat16 else padding + self.n_params
+        self._params_P = like.new_zeros(length, dtype=self.dtype)[padding:]
+        self._grad_views: dict[nn.Parameter, Tensor] = {}
+        self._bfloat16_grads_N: Tensor | None = None
+        self._float32_grads: dict[nn.Parameter, Tensor] = {}
+        """The view of `grads_P` for each parameter whose `.grad` is bfloat16."""
         self.on_ready: Callable[[int, int], None] | None = None
         if self._separate_storages and torch_compat.is_dynamo_imported():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
-        self._make_params_flat_views([p.detach() for p in self.parameters])
+        self._make_params_flat_views(p.detach() for p in self.parameters)
+        self._make_gradient_views()
         self.attach_gradients()
 
-    def _make_params_flat_views(self, values: list[Tensor]) -> None:
+    @cached_property
+    def grads_P(self) -> Tensor:
+        """The contiguous gradient vector (P,), which is allocated at its first use. Local."""
+        return self._params_P.new_zeros(self.n_params)
+
+    @property
+    def gradient_vectors(self) -> list[Tensor]:
+        """The 1-D tensors of which the `.grad` tensors are views; a bfloat16 one is first."""
+        return [v for v in (self._bfloat16_grads_N, self.grads_P) if v is not None]
+
+    def _make_gradient_views(self) -> None:
+        """Create the tensors that `attach_gradients` assigns to `.grad`."""
+        self._grad_views = dict(zip(self.parameters, self.typed_views(self.grads_P), strict=True))
+        if not self.has_bfloat16:
+            return
+        narrow = {i: p for i, p in enumerate(self.parameters) if p.dtype == torch.bfloat16}
+        sizes = [p.numel() for p in narrow.values()]
+        self._bfloat16_grads_N = self.grads_P.new_zeros(sum(sizes), dtype=torch.bfloat16)
+        start = 0
+        for (position, p), size in zip(narrow.items(), sizes, strict=True):
+            self._float32_grads[p] = self._grad_views[p]
+            self._grad_views[p] = self.view(position, self._bfloat16_grads_N[start : start + size])
+            start += size
+
+    def _make_params_flat_views(self, values: Iterable[Tensor]) -> None:
         """Make the parameters views of the flat vector and fill them with `values`.
 
         The values must not alias the vector.
         """
-        self._grad_views = dict(zip(self.parameters, self.typed_views(self.grads_P), strict=True))
-        parts = [self._parameter_memory(where) for where in self.slices]
-        self._param_views = [
-            self._typed_view(position, part) for position, part in enumerate(parts)
-        ]
-        for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
-            p.data = view.copy_(value)
+        self._param_views: list[Tensor] = []
+        for position, (p, value) in enumerate(zip(self.parameters, values, strict=True)):
+            if self.has_bfloat16:
+                part_N = value.new_empty(value.numel())
+            else:
+                part_N = self._parameter_memory(self.slices[position])
+            self._param_views.append(self._typed_view(position, part_N).copy_(value))
+            p.data = self._param_views[position]
         self._addresses = [p.data_ptr() for p in self.parameters]
 
     def _parameter_memory(self, where: slice) -> Tensor:
@@ -151,7 +198,15 @@ class FlatModel:
         It is always the same memory, even after `p.data = ...`.
 
         A caller that keeps it, or a slice of it, must call `adopt_parameters` before each use.
+
+        Raises:
+            ConfigError: The model has bfloat16 parameters.
         """
+        if self.has_bfloat16:
+            raise ConfigError(
+                "this method needs all parameters in one float32 or float64 vector, and the model "
+                f"has bfloat16 parameters. {_FLOAT32_REMEDY}"
+            )
         self.adopt_parameters()
         return self._params_P
 
@@ -227,12 +282,13 @@ class FlatModel:
         """
         if flags == self._channels_last:
             return
-        values = self.typed_views(self.params_P.clone())
-        gradients = self.typed_views(self.grads_P.clone())
-        owned = [self.owns_gradient(p) for p in self.parameters]
+        self.adopt_parameters()
+        values = [p.detach().clone() for p in self.parameters]
+        gradients = [(p, v.clone(), self.owns_gradient(p)) for p, v in self._grad_views.items()]
         self._channels_last = flags
         self._make_params_flat_views(values)
-        for p, gradient, was_owned in zip(self.parameters, gradients, owned, strict=True):
+        self._make_gradient_views()
+        for p, gradient, was_owned in gradients:
             self._grad_views[p].copy_(gradient)
             if was_owned:
                 p.grad = self._grad_views[p]
@@ -261,7 +317,7 @@ class FlatModel:
                 f"{tuple(memory_P.shape)} {memory_P.dtype}"
             )
         self.grads_P = memory_P.zero_()
-        self._grad_views = dict(zip(self.parameters, self.typed_views(memory_P), strict=True))
+        self._make_gradient_views()
         self.attach_gradients()
 
     @torch.no_grad()
@@ -289,7 +345,9 @@ class FlatModel:
         first = self._params_P.data_ptr()
         addresses = range(first, first + self._params_P.nbytes)
         # Parameters may have changed places with each other.
-        values = [p.clone() if p.data_ptr() in addresses else p for _, p, _ in moved]
+        values = [
+            p.clone() if self.has_bfloat16 or p.data_ptr() in addresses else p for _, p, _ in moved
+        ]
         for (_, p, view), value in zip(moved, values, strict=True):
             view.copy_(value)
             p.data = view
@@ -314,7 +372,8 @@ class FlatModel:
 
     def zero_grad(self) -> None:
         """Set all gradients to zero, in place. Local."""
-        self.grads_P.zero_()
+        for vector in self.gradient_vectors:
+            vector.zero_()
 
     def grad_norm(self) -> float:
         """Return the Euclidean norm of the flat gradient vector. Local."""
@@ -354,20 +413,30 @@ class FlatModel:
             view.copy_(grad.to_dense() if grad.is_sparse else grad)
         parameter.grad = view
 
+    def collect_gradient(self, parameter: nn.Parameter) -> None:
+        """Make the flat gradient vector hold a parameter's `.grad`, for an exchange. Local."""
+        if not self.owns_gradient(parameter):
+            self.adopt_gradient(parameter)
+        if parameter in self._float32_grads:
+            self._float32_grads[parameter].copy_(self._grad_views[parameter].detach())
+
     def adopt_gradients(self) -> None:
         """Make every `.grad` a view into the flat gradient vector again. Local.
 
         Gradients that were reassigned are copied into the vector, `grads_P`; None becomes zeros.
         """
         for parameter in self.parameters:
-            if not self.owns_gradient(parameter):
-                self.adopt_gradient(parameter)
+            self.collect_gradient(parameter)
 
     def attach_gradients(self) -> None:
         """Point every parameter's `.grad` at its slice of the flat gradient vector. Local.
 
-        The vector, `grads_P`, keeps its values.
+        The vector, `grads_P`, keeps its values. Those of a bfloat16 parameter are instead moved
+        into its `.grad`, so that `gradient_vectors` holds each gradient once.
         """
+        for parameter, gradient in self._float32_grads.items():
+            self._grad_views[parameter].copy_(gradient)
+            gradient.zero_()
         for parameter, view in self._grad_views.items():
             parameter.grad = view
 
@@ -385,12 +454,14 @@ class FlatModel:
             BackendError: Several ranks use the same GPU.
             ConfigError: On all ranks, if their models differ.
         """
-        gpu_assignment.check_gpu_sharing(comm, self._params_P.device)
+        gpu_assignment.check_gpu_sharing(comm, self.device)
         self.agree_on_layout(comm, root)
-        others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
+        in_vector = set() if self.has_bfloat16 else set(self.parameters)
+        others = [(n, p) for n, p in self.module.named_parameters() if p not in in_vector]
         others_and_buffers = [*others, *self.module.named_buffers()]
         check_shapes_match_on_ranks(comm, others_and_buffers, "other parameters or buffers")
-        for name, source in [("", self.params_P), *others_and_buffers]:
+        vectors = [] if self.has_bfloat16 else [("", self.params_P)]
+        for name, source in [*vectors, *others_and_buffers]:
             tensor = source.detach()
             flat = tensor.cpu().contiguous().flatten()
             comm.broadcast(flat.view(torch.uint8).numpy(), root)
@@ -454,7 +525,17 @@ def _view_with_separate_storage(part_N: Tensor, offset: int) -> Tensor:
     any address.
     """
     before = part_N.as_strided((offset + len(part_N),), (1,), part_N.storage_offset() - offset)
-    return dlpack.from_dlpack(before)[offset:]
+    return alias_with_own_storage(before)[offset:]
+
+
+def alias_with_own_storage(tensor: Tensor) -> Tensor:
+    """Return a tensor with the same memory and a new storage object. Local."""
+    with gpu_assignment.use_device(tensor.device):  # DLPack exports only from the current GPU
+        return dlpack.from_dlpack(tensor)
+
+
+def _vector_dtype(parameter: Tensor) -> torch.dtype:
+    return torch.float32 if parameter.dtype == torch.bfloat16 else parameter.dtype.to_real()
 
 
 def _check_even_offset(name: str, offset: int) -> None:
@@ -467,21 +548,26 @@ def _check_even_offset(name: str, offset: int) -> None:
         )
 
 
-def _check_dtype_and_device(named: list[tuple[str, nn.Parameter]], allows_complex: bool) -> None:
-    """Raise `ConfigError` unless all parameters share one device and are float32 or float64."""
+def _check_dtype_and_device(
+    named: list[tuple[str, nn.Parameter]], allows_complex: bool, allows_bfloat16: bool
+) -> None:
+    """Raise `ConfigError` unless all parameters share one device and one vector dtype."""
     if not named:
         return
     first_name, first = named[0]
     for name, p in named:
         dtype = p.dtype.to_real() if allows_complex else p.dtype
+        if allows_bfloat16 and dtype == torch.bfloat16:
+            dtype = torch.float32
         if dtype not in (torch.float32, torch.float64):
-            remedy = "half precision is for autocast and for communication"
+            allowed = "bfloat16, " * allows_bfloat16 + "float32 or float64"
+            remedy = _FLOAT32_REMEDY
             if p.is_complex():
                 remedy = "hpctrain.attach and runs from a configuration train complex ones"
             raise ConfigError(
-                f'parameter "{name}" is {p.dtype}; parameters must be float32 or float64 ({remedy})'
+                f'parameter "{name}" is {p.dtype}; parameters must be {allowed}. {remedy}'
             )
-        if (dtype, p.device) != (first.dtype.to_real(), first.device):
+        if (dtype, p.device) != (_vector_dtype(first), first.device):
             raise ConfigError(
                 f'parameters differ: "{first_name}" is {first.dtype} on {first.device}, "{name}" '
                 f"is {p.dtype} on {p.device}. Move the whole module to one dtype and device first."

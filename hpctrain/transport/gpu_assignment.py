@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -150,6 +151,11 @@ def assign_gpus_to_ranks(
             assigned[rank] = best
             used.add(visible[rank][best])
     return assigned
+
+
+def use_device(device: torch.device) -> AbstractContextManager[object]:
+    """Make a GPU the current device in a `with` block, since a script need not have. Local."""
+    return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
 def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:

@@ -7,10 +7,9 @@ from collections.abc import Callable, Collection
 
 import torch
 from torch import Tensor, nn
-from torch.utils import dlpack
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.models.flat import FlatModel, alias_with_own_storage
 
 
 class DdpFlatModel(FlatModel):
@@ -30,7 +29,7 @@ class DdpFlatModel(FlatModel):
         comes_last: Callable[[torch.Size], bool],
         held: Collection[nn.Parameter],
     ) -> None:
-        super().__init__(module, comes_last, held)
+        super().__init__(module, comes_last, held, allows_bfloat16=True)
         self.positions = {parameter: index for index, parameter in enumerate(self.parameters)}
         """The index of each parameter in `parameters`."""
         self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
@@ -43,7 +42,11 @@ class DdpFlatModel(FlatModel):
         An exchange that has all gradients of one of its own buckets then starts to send that.
         """
         position = self.positions[parameter]
-        torch.mul(gradient_N, factor, out=self.grads_P[self.slices[position]])
+        target_N = self.grads_P[self.slices[position]]
+        if gradient_N.dtype == self.dtype:
+            torch.mul(gradient_N, factor, out=target_N)
+        else:  # `mul` would round the product to bfloat16
+            target_N.copy_(gradient_N).mul_(factor)
         for hook in self._gradient_hooks[position].values():
             hook(parameter)
 
@@ -63,14 +66,14 @@ class DdpFlatModel(FlatModel):
         """Return True, because the vector never needs to take a gradient from `.grad`."""
         return True
 
-    def attach_gradients(self) -> None:
-        """Leave `.grad` to DDP."""
+    def _make_gradient_views(self) -> None:
+        """Leave `.grad` to DDP, so that only an exchange allocates the gradient vector."""
 
     def _set_channels_last_format(self, flags: list[bool]) -> None:
         if flags != self._channels_last:
             super()._set_channels_last_format(flags)
-            self.module.zero_grad()  # the base class has made them views of the vector
+            self.module.zero_grad()  # they have the former strides
 
     def _parameter_memory(self, where: slice) -> Tensor:
         part_N = super()._parameter_memory(where)
-        return part_N if self._separate_storages else dlpack.from_dlpack(part_N)
+        return part_N if self._separate_storages else alias_with_own_storage(part_N)

@@ -173,7 +173,8 @@ class GradientReducer(LoopExchange):
 
         They must be equal on all ranks after an optimizer step.
         """
-        return [self.flat.params_P, *(p for p in self._unbucketed if p.requires_grad)]
+        bucketed = self.flat.parameters if self.flat.has_bfloat16 else [self.flat.params_P]
+        return [*bucketed, *(p for p in self._unbucketed if p.requires_grad)]
 
     def broadcast_model_state(self, root: int) -> None:
         """Broadcast parameters, buffers and optimizer state from rank `root`. Collective."""
@@ -245,7 +246,7 @@ class GradientReducer(LoopExchange):
         if unfrozen:
             self._rebuild_grad_exchange(unfrozen)
         if self.clipping:
-            self.clipping.record_unclipped_norm(self.flat.grads_P, self._residual_scale)
+            self.clipping.record_unclipped_norm(self.flat.gradient_vectors[0], self._residual_scale)
         self._unbucketed_grads = {p: p.grad for p in self._unbucketed if p.grad is not None}
         self._grad_version = self._grad_version_counter()
         self.enable_grad_sync()
@@ -268,7 +269,7 @@ class GradientReducer(LoopExchange):
                 for parameter in self.flat.parameters:  # the loop may have assigned clipped ones
                     if parameter.grad is not None and not self.flat.owns_gradient(parameter):
                         self.flat.adopt_gradient(parameter)
-            self.clipping.infer_clipping_factor(self.flat.grads_P, step.optimizer)
+            self.clipping.infer_clipping_factor(self.flat.gradient_vectors[0], step.optimizer)
         self._end_accumulation()
 
     def _end_accumulation(self) -> None:
@@ -311,7 +312,7 @@ class GradientReducer(LoopExchange):
         They are the flat gradient vector and the gradients of the parameters outside it.
         """
         others = [grad_as_dense_real(p.grad) for p in self._unbucketed if p.grad is not None]
-        return [self.flat.grads_P, *others]
+        return [*self.flat.gradient_vectors, *others]
 
     def has_reduced_grads(self) -> bool:
         """Return True if any `.grad` still holds the result of the last all-reduce. Local."""
@@ -383,7 +384,7 @@ class GradientReducer(LoopExchange):
         embeddings = [layer for layer in self.module.modules() if isinstance(layer, kinds)]
         self._sparse_params = {layer.weight for layer in embeddings if layer.sparse}
         real = [p for p in params if not p.is_complex() and p not in self._sparse_params]
-        self.flat = FlatModel(self.module, self._config.comes_last, real)
+        self.flat = FlatModel(self.module, self._config.comes_last, real, allows_bfloat16=True)
         self.flat.agree_on_layout(self._aux_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
@@ -530,7 +531,8 @@ class GradientReducer(LoopExchange):
 
     def _grad_version_counter(self) -> int:
         """Return a counter that grows with every in-place write to the reduced gradients. Local."""
-        return sum(map(tensor_version, (self.flat.grads_P, *self._unbucketed_grads.values())))
+        gradients = (*self.flat.gradient_vectors, *self._unbucketed_grads.values())
+        return sum(map(tensor_version, gradients))
 
     def _is_reduced_grad(self, parameter: nn.Parameter) -> bool:
         """Return True if the parameter's `.grad` is the tensor that the reduction assigned.
