@@ -68,6 +68,7 @@ def make_dense_reducer(
             names=names,
             wire_dtype=wire,
             scatter=scatter,
+            device=device,
             timeout_s=abort_s or _NO_TIMEOUT_S,
             torch_ranks=torch_ranks,
             script_groups=script_groups,

@@ -20,6 +20,7 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.gpu_assignment import use_device
 from hpctrain.transport.half_allreduce import (
     HALF_DTYPES,
     BucketOrderChecker,
@@ -50,8 +51,8 @@ class NcclReducer:
         names: One name per bucket, for error messages.
         wire_dtype: "native", "float16" or "bfloat16"; buckets are cast before and after.
         scatter: Reduce-scatter the buckets that divide evenly, and all-reduce the others.
-        backend: "nccl" for CUDA buckets (one GPU per rank, selected beforehand with
-            torch.cuda.set_device), or "gloo" for CPU buckets.
+        backend: "nccl" for CUDA buckets (one GPU per rank), or "gloo" for CPU buckets.
+        device: The GPU of the buckets; by default the current one.
         timeout_s: Timeout of NCCL collectives, and of the rendezvous (at most half an hour).
         torch_ranks: The ranks of `comm` in a torch.distributed that the script has initialized,
             ascending.
@@ -73,6 +74,7 @@ class NcclReducer:
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
         backend: str = "nccl",
+        device: torch.device | None = None,
         timeout_s: float = 1800.0,
         torch_ranks: Sequence[int] | None = None,
         script_groups: ScriptProcessGroups | None = None,
@@ -97,12 +99,15 @@ class NcclReducer:
         self._started: list[tuple[dist.Work, torch.Tensor, torch.Tensor]] = []
         self._works: list[dist.Work] = []
         """Work handles of the last step, which may still be queued on the GPU after the wait."""
-        self._device = torch.cuda.current_device() if backend == "nccl" else None
+        self._device = torch.device("cpu")
+        if backend == "nccl":
+            self._device = device or torch.device("cuda", torch.cuda.current_device())
         self._timeout_s = timeout_s
         self._torch_ranks = torch_ranks
         self._creates_groups = script_groups is None
         if torch_ranks is None:
-            self._group = _acquire_process_group(backend, comm, timeout_s)
+            with use_device(self._device):
+                self._group = _acquire_process_group(backend, comm, timeout_s)
         else:
             assert dist.group.WORLD is not None
             self._script_groups = script_groups or ScriptProcessGroups(dist.group.WORLD, backend)
@@ -113,7 +118,7 @@ class NcclReducer:
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the first gradient bucket whose all-reduce is unfinished, or -1 if none."""
-        if self._device is not None:
+        if self._device.type == "cuda":
             # A new thread defaults to GPU 0, where querying the work would create a context.
             torch.cuda.set_device(self._device)
         return next((i for i, work in enumerate(self._works) if not work.is_completed()), -1)
@@ -171,7 +176,7 @@ class NcclReducer:
         """
         intra = self._create_subgroup(groups)
         inter = self._create_subgroup(list(zip(*groups, strict=True)))
-        return NcclTwoLevelCollectives(intra, inter, groups)
+        return NcclTwoLevelCollectives(intra, inter, groups, self._device)
 
     def make_group_collectives(self, groups: _RankGroups | None = None) -> NcclGroupCollectives:
         """Return the collectives within this rank's group, by default of all ranks. Collective."""
@@ -193,14 +198,15 @@ class NcclReducer:
                 self._script_groups.create(members)
             subgroup = self._script_groups.find(members[own])
         assert isinstance(subgroup, dist.ProcessGroup)
-        _warm_up_process_group(subgroup)
+        with use_device(self._device):
+            _warm_up_process_group(subgroup)
         return subgroup
 
     def close(self) -> None:
         # While an exception unwinds, buckets may be in flight that will never complete.
         if not self._started and dist.is_initialized():
-            if self._device is not None:
-                torch.cuda.synchronize()  # before 2.6 torch aborts unfinished collectives
+            if self._device.type == "cuda":
+                torch.cuda.synchronize(self._device)  # torch 2.5 aborts unfinished collectives
             self._comm.barrier()
             if self._torch_ranks is None:
                 _release_process_group(self._group)
@@ -281,25 +287,30 @@ class NcclTwoLevelCollectives:
         intra: The process group of this rank's group.
         inter: The process group of the ranks that have this rank's position in their groups.
         groups: Equally large groups of ranks that contain every rank once.
+        device: The GPU of the tensors; by default the current one.
     """
 
     def __init__(
-        self, intra: dist.ProcessGroup, inter: dist.ProcessGroup, groups: _RankGroups
+        self,
+        intra: dist.ProcessGroup,
+        inter: dist.ProcessGroup,
+        groups: _RankGroups,
+        device: torch.device | None = None,
     ) -> None:
         self._intra_group, self._inter_group = intra, inter
         self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
         self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
-        self._stream = torch.cuda.Stream() if dist.get_backend(intra) == "nccl" else None
+        self._stream = torch.cuda.Stream(device) if dist.get_backend(intra) == "nccl" else None
 
     def use_comm_stream(self) -> AbstractContextManager[object]:
         if self._stream is None:
             return nullcontext()
-        self._stream.wait_stream(torch.cuda.current_stream())
+        self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
         return torch.cuda.stream(self._stream)
 
     def wait_for_comm_stream(self) -> None:
         if self._stream:
-            torch.cuda.current_stream().wait_stream(self._stream)
+            torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
 
     def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:
         if self.group_size == 1:
