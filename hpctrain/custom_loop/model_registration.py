@@ -80,6 +80,9 @@ class CheckpointedModel:
         self.synchronizer: ReplicaSynchronizer | None = None
         self.replicas: ReplicaLayout | None = None
         """The groups of ranks that hold equal parameters; None if all ranks do."""
+        self.build_omitted_exchange: Callable[[], LoopExchange] | None = None
+        """Builds the exchange that DDP's all-reduce stands in for. A run that began with it, as
+        all of 0.3.0 did, resumes with it, because the two round their sums differently."""
         self._reducer: LoopExchange | None = None
         self._flat: FlatModel | None = None
         self._shard: int | None = None
@@ -171,7 +174,11 @@ class CheckpointedModel:
 
     def restore_buckets(self, name: str, stored: dict[str, State]) -> None:
         """Give the exchange the buckets that a checkpoint's counters describe. Collective."""
-        if self._reducer and f"exchange.{name}" in stored:
+        if f"exchange.{name}" not in stored:
+            return
+        if self.build_omitted_exchange and not self._reducer:
+            self.add_exchange(self.build_omitted_exchange())
+        if self._reducer:
             self._reducer.restore_buckets(stored[f"exchange.{name}"])
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -21,6 +23,7 @@ from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
 from hpctrain.exchange.config import TopkSettings
 from hpctrain.exchange.dense_allreduce import find_quantization_groups
 from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
+from hpctrain.state import State
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import register_horovod_process_sets
@@ -32,7 +35,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
 
     With rules, a replica is a node unless the exchange has another scope. DDP then gets the process
     group of its replica, so that its buffer broadcast and its search for unused parameters stay
-    inside it too.
+    inside it too. Rules alone leave the gradients to DDP's own all-reduce over that group.
 
     Raises:
         UsageError: The wrapper or the optimizer cannot be combined with these methods.
@@ -64,14 +67,15 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         groups.create(_gather_groups(comm, [torch_ranks]))
         torch_compat.set_ddp_process_group(ddp, groups.find(torch_ranks))
         record.cleanup.callback(_restore_process_group, ddp, world)
-    if flat.grads_P.is_cuda and dist.is_nccl_available():
+    if flat.device.type == "cuda" and dist.is_nccl_available():
         if "nccl" not in dist.get_backend_config(world):
             groups = ScriptProcessGroups(world, "nccl")
             record.collective_cleanup.callback(groups.destroy)
         groups.create(list_nccl_groups(config, comm, layout.replica_comm, torch_ranks))
     if labels := config.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
         register_horovod_process_sets(comm, labels, WatchdogConfig().warn_s)
-    reducer = DdpGradientReducer(
+    build_reducer = partial(
+        DdpGradientReducer,
         ddp,
         flat,
         config,
@@ -81,11 +85,22 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         groups,
         layout.replica_of_rank,
     )
-    record.add_exchange(reducer)
+    exchange_state = State()
+    if _needs_comm_hook(ddp, methods):
+        reducer = build_reducer()
+        record.add_exchange(reducer)
+        exchange_state = reducer.exchange.state()
+    else:
+        record.build_omitted_exchange = build_reducer
     if methods.rules:
-        record.replicas = layout.with_compression_group_counts(comm, reducer.exchange.state())
+        record.replicas = layout.with_compression_group_counts(comm, exchange_state)
     warnings = checks.list_ineffective_methods(
-        methods, config, comm.topology, layout.replica_of_rank, by_rule, on_cpu=flat.grads_P.is_cpu
+        methods,
+        config,
+        comm.topology,
+        layout.replica_of_rank,
+        by_rule,
+        on_cpu=flat.device.type == "cpu",
     )
     for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
         warn_user(f"warning: {warning}")
@@ -110,6 +125,17 @@ def list_nccl_groups(
     if isinstance(config, TopkSettings):
         groups += [[torch_ranks[r] for r in node] for node in find_summing_groups(config, replica)]
     return _gather_groups(comm, groups)
+
+
+def _needs_comm_hook(ddp: DistributedDataParallel, methods: DdpMethods) -> bool:
+    """Return False if DDP's own all-reduce within the replica can average the gradients."""
+    if not methods.rules or torch_compat.ddp_comm_hooks(ddp):  # an earlier training's hook stays
+        return True
+    if methods.exchange is not None:
+        return type(methods.exchange) is not NoExchange
+    # A resume cannot restore the buckets of a static graph, and DDP's all-reduce would be in flight
+    # while SyncBatchNorm uses another process group.
+    return ddp.static_graph or any(isinstance(m, nn.SyncBatchNorm) for m in ddp.modules())
 
 
 def _choose_exchange(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -258,7 +259,7 @@ class ScriptCheckpointState:
         """Return the order of the parameters in DDP's gradient buckets as JSON, for a checkpoint.
 
         There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
-        communication hook is checkpointed, or it has no hook and `keeps_bucket_order` is set.
+        communication hook is checkpointed, or it has no hook and its sums must resume exactly.
         """
         is_saved = self._is_bucket_order_saved
         orders = [is_saved(w) and ddp_state.gradient_bucket_order(w) for w in self.ddp_wrappers]
@@ -272,7 +273,10 @@ class ScriptCheckpointState:
 
     def _is_bucket_order_saved(self, wrapper: DistributedDataParallel) -> bool:
         if not torch_compat.ddp_comm_hooks(wrapper):
-            return self.keeps_bucket_order
+            # Rules may amplify rounding errors. A sum of two ranks does not depend on the order.
+            sizes = Counter(self.replicas.replica_of_rank if self.replicas else ()).values()
+            has_rules = any(model.synchronizer and model.ddp is wrapper for model in self.models)
+            return self.keeps_bucket_order or (has_rules and max(sizes) > 2)
         tracked = {id(obj) for obj in self.objects.values()}
         return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
 
