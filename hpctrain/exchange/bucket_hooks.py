@@ -18,26 +18,41 @@ class ReadyBuckets:
 
     They call `start(index)` once per step for each bucket, as soon as it is ready.
 
-    A bucket is ready when all of its parameters have their gradients. Buckets always start in index
-    order, not in the order in which they become ready, so every rank issues the same sequence of
-    collectives. A bucket whose parameters received no gradient (an unused parameter, a rank without
-    samples) starts in `finish`. All methods are local; `start` may be collective.
+    A bucket is ready when all of its parameters have their gradients. Buckets start in an order
+    that is fixed before the pass, so every rank issues the same sequence of collectives. A bucket
+    whose parameters received no gradient (an unused parameter, a rank without samples) starts in
+    `finish`. All methods are local; `start` may be collective.
+
+    With torch's `SyncBatchNorm` on GPUs, all buckets start in `finish`. That layer communicates
+    during the backward pass, and two NCCL groups must not have work in flight at the same time.
 
     Args:
         flat: The model; hooks on its parameters observe the backward pass.
         buckets: The buckets, which together hold every parameter.
         start: Starts the communication of one bucket.
+        any_order: True if `start` takes the model's `arrival_order` in place of the index order.
     """
 
     def __init__(
-        self, flat: FlatModel, buckets: Sequence[GradientBucket], start: Callable[[int], None]
+        self,
+        flat: FlatModel,
+        buckets: Sequence[GradientBucket],
+        start: Callable[[int], None],
+        *,
+        any_order: bool = False,
     ) -> None:
         self._flat = flat
         self._buckets = buckets
         self._start = start
+        self._any_order = any_order
+        self.order = list(range(len(buckets)))
+        """The indices of the buckets, in the order in which they start in this step."""
+        self._is_started = bytearray(len(buckets))
+        has_sync_norm = any(isinstance(layer, nn.SyncBatchNorm) for layer in flat.module.modules())
+        self._overlaps = not (has_sync_norm and flat.device.type == "cuda")
         self.armed = False
         """True if the next backward pass is the step's last, and so starts the buckets."""
-        self._next_bucket = 0
+        self.n_started = 0
         self._missing = [0] * len(buckets)
         self._buckets_of: dict[int, list[int]] = {}
         """The buckets of each parameter; a large one has several."""
@@ -53,7 +68,12 @@ class ReadyBuckets:
     def arm(self) -> None:
         """Make the next backward pass start communicating each gradient bucket once it is ready."""
         self.armed = True
-        self._next_bucket = 0
+        if self._any_order:
+            arrivals = self._flat.arrival_order
+            last = [max(arrivals[p] for p in bucket.parameters) for bucket in self._buckets]
+            self.order = sorted(range(len(last)), key=last.__getitem__)
+        self._is_started = bytearray(len(self._buckets))
+        self.n_started = 0
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
         self._has_gradient = bytearray(len(self._has_gradient))
 
@@ -87,7 +107,7 @@ class ReadyBuckets:
 
     def _has_started(self, position: int) -> bool:
         """Return True if the communication of this parameter's gradient has started."""
-        return self._buckets_of[position][0] < self._next_bucket
+        return any(self._is_started[index] for index in self._buckets_of[position])
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
         """Note that a parameter has its gradient, and start the buckets that are now due."""
@@ -105,16 +125,16 @@ class ReadyBuckets:
         self._has_gradient[position] = 1
         for index in indices:
             self._missing[index] -= 1
-        ready = self._next_bucket
-        while ready < len(self._buckets) and self._missing[ready] == 0:
+        ready = self.n_started
+        while self._overlaps and ready < len(self.order) and not self._missing[self.order[ready]]:
             ready += 1
         self._start_buckets_until(ready)
 
     def _start_buckets_until(self, end: int) -> None:
-        """Start communicating, in order, the gradient buckets below index `end` not yet started."""
-        while self._next_bucket < end:
+        """Start communicating those of the first `end` buckets in `order` that have not started."""
+        for index in self.order[self.n_started : end]:
             if self._flat.on_ready is not None:
-                bucket = self._buckets[self._next_bucket]
-                self._flat.on_ready(bucket.start, bucket.stop)
-            self._start(self._next_bucket)
-            self._next_bucket += 1
+                self._flat.on_ready(self._buckets[index].start, self._buckets[index].stop)
+            self._start(index)
+            self._is_started[index] = 1
+            self.n_started += 1

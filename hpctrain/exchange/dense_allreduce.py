@@ -3,15 +3,15 @@
     grad <- sum over ranks of grad_r        (grad_r already divided by the global sample count)
 
 The sum is a ring all-reduce by Horovod, MPI or NCCL: each rank sends 2(P-1)/P times the gradient
-per step. Buckets start in index order, not in the order in which they become ready, so every rank
+per step. Buckets start in an agreed order, whichever of them becomes ready first, so every rank
 issues the same sequence of collectives and the sums are bitwise reproducible. A bucket whose
 parameters received no gradient (an unused parameter, a rank without samples) starts in `finish`
 with zeros. A parameter larger than a bucket is all-reduced in parts. No memory is needed beyond the
 reducer's communication buffers.
 
 Source: Sergeev and Del Balso 2018 (arXiv 1802.05799) for the Horovod ring. Overlapping backward and
-communication with fixed buckets follows Li et al. 2020 (arXiv 2006.15704, section 3.2), with two
-differences: buckets are never rebuilt, and they start in index order.
+communication with fixed buckets follows Li et al. 2020 (arXiv 2006.15704, section 3.2), with one
+difference: buckets are never rebuilt. In a script, only their order follows the backward pass.
 """
 
 from __future__ import annotations
@@ -129,14 +129,17 @@ class DenseExchange(Exchange):
         self._flat, self._reducer, self._residual = flat, reducer, residual
         self._check_finite = check_finite or residual is not None
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
-        self._bucket_hooks = ReadyBuckets(flat, buckets, self._start_bucket_allreduce)
+        self._bucket_hooks = ReadyBuckets(
+            flat, buckets, self._start_bucket_allreduce, any_order=True
+        )
         self.bucket_names = [bucket.name for bucket in buckets]
         self.algorithm = f"{reducer.name}: {reducer.algorithm}" if reducer else "none: one rank"
 
     @property
     def current(self) -> int:
         """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
-        return self._reducer.awaited_bucket_index if self._reducer else -1
+        number = self._reducer.awaited_bucket_index if self._reducer else -1
+        return number if self._residual or number < 0 else self._bucket_hooks.order[number]
 
     def arm(self, lr: float = 1.0) -> None:
         """Make the next backward pass start the buckets' all-reduces; `lr` is unused. Local."""
@@ -236,7 +239,9 @@ class DenseExchange(Exchange):
 
     def _start_bucket_allreduce(self, index: int) -> None:
         if self._reducer is not None:
-            self._reducer.start_bucket_reduce(index, self._bucket_grads[index])
+            # A reducer without a residual knows the buckets only by their turn in this step.
+            number = index if self._residual else self._bucket_hooks.n_started
+            self._reducer.start_bucket_reduce(number, self._bucket_grads[index])
 
 
 class ShardedGradExchange(DenseExchange):

@@ -202,6 +202,7 @@ class QuantizedReducer(QuantizationResidual):
         """The message buffers by bucket and bits per element, one for each part of the bucket."""
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
         self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
+        self._in_flight = False
         self._pending_copies: list[tuple[Tensor, Tensor]] = []
         """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
@@ -213,8 +214,9 @@ class QuantizedReducer(QuantizationResidual):
         return self._pipeline.current
 
     def start_bucket_reduce(self, index: int, bucket: Tensor) -> None:
-        """Start the quantized all-reduce of one bucket; call in index order. Collective."""
-        if index == 0:
+        """Start the quantized all-reduce of one bucket, in the ranks' common order. Collective."""
+        if not self._in_flight:
+            self._in_flight = True
             self._select_bits_and_buffer()
         self._pipeline.start(index, self._allreduce_bucket(index, AsyncHostCopy(bucket)))
 
@@ -225,6 +227,7 @@ class QuantizedReducer(QuantizationResidual):
         """
         began = time.perf_counter()
         self._pipeline.finish()
+        self._in_flight = False
         for target, sum_N in self._pending_copies:
             target.copy_(sum_N, non_blocking=True)
         self._pending_copies.clear()

@@ -69,6 +69,8 @@ class FlatModel:
         device: The device of the parameters and of both vectors.
         dtype: The dtype of both vectors: the parameters' real dtype, and float32 for bfloat16.
         has_bfloat16: True if a parameter is bfloat16.
+        arrival_order: For each parameter, a number that is larger if its gradient is expected
+            later. Buckets start in this order, so it must be equal on all ranks.
         on_ready: Optional callback, called with [start, stop) when that part of the gradient is
             complete and before an exchange that overlaps with the backward pass may change it.
     """
@@ -138,6 +140,7 @@ class FlatModel:
         self._bfloat16_grads_N: Tensor | None = None
         self._float32_grads: dict[nn.Parameter, Tensor] = {}
         """The view of `grads_P` for each parameter whose `.grad` is bfloat16."""
+        self.arrival_order = [0] * len(named)
         self.on_ready: Callable[[int, int], None] | None = None
         if self._separate_storages and torch_compat.is_dynamo_imported():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets

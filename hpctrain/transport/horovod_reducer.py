@@ -22,6 +22,7 @@ from types import ModuleType
 from typing import Any, ClassVar
 
 import torch
+import torch.distributed as dist
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
@@ -107,6 +108,8 @@ class HorovodReducer:
         self._order = BucketOrderChecker(names)
         self._wires: dict[int, torch.Tensor] = {}
         self._started: list[tuple[int, torch.Tensor, torch.Tensor]] = []
+        self._on_gpu = device.type == "cuda"
+        self._deferred: list[tuple[int, torch.Tensor]] = []
         self._hvd = _import_horovod()
         if not _supports_device(self._hvd, device):
             # Horovod would accept GPU tensors, its thread would die, and the run would hang.
@@ -147,6 +150,14 @@ class HorovodReducer:
             self._fallback.start_bucket_reduce(index, bucket)
             return
         self._order.check_next_bucket(index, bucket)
+        # Horovod's thread would launch NCCL kernels between the script's, in an order that differs
+        # by rank and can deadlock. So it gets the buckets only while the script waits for them.
+        if self._on_gpu and dist.is_initialized() and "nccl" in dist.get_backend_config():
+            self._deferred.append((index, bucket))
+        else:
+            self._submit_bucket(index, bucket)
+
+    def _submit_bucket(self, index: int, bucket: torch.Tensor) -> None:
         wire = bucket
         if self._half:
             wire = cast_to_cached_buffer(self._wires, index, bucket, torch.float16)
@@ -163,6 +174,10 @@ class HorovodReducer:
             self._fallback.wait_for_all_buckets()
             return
         with time_communication(self._comm.ledger):
+            if self._deferred:
+                torch.cuda.synchronize(self._deferred[0][1].device)  # the script's collectives
+            while self._deferred:
+                self._submit_bucket(*self._deferred.pop(0))
             for index, (handle, bucket, wire) in enumerate(self._started):
                 self._current = index
                 # synchronize() spins, and would take the core from the thread that it waits for.
@@ -179,7 +194,7 @@ class HorovodReducer:
     def close(self) -> None:
         if self._fallback is not None:
             self._fallback.close()
-        elif self._open and not self._started:
+        elif self._open and not (self._started or self._deferred):
             self._open = False
             _HorovodState.open_reducers -= 1
             # One rank's shutdown ends all process sets, of which others may still be summing. With

@@ -152,6 +152,8 @@ class DdpGradientReducer(LoopExchange):
                 gradient_N = torch.zeros_like(gradient_N)
             self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size)
             self._n_delivered += 1
+            # For the next pass. All ranks have the same DDP buckets, in the order of backward.
+            self.flat.arrival_order[self.flat.positions[parameter]] = len(self._buckets)
         # In the first pass of a static graph, no bucket is marked as the last.
         if bucket.is_last() or self._n_delivered == len(self.flat.parameters):
             self._finish_exchange()

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
+from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
 from hpctrain.custom_loop.grad_sync.residual_transfer import (
     error_feedback_by_parameter,
     load_error_feedback,
@@ -132,6 +133,7 @@ class GradientReducer(LoopExchange):
         self.parameters: list[nn.Parameter] = []
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
+        self._order_observer: GradientOrderObserver | None = None
         self.register_grad_hooks(module.parameters())
         try:
             self._build_grad_exchange([p for p in self.parameters if p.requires_grad])
@@ -220,6 +222,9 @@ class GradientReducer(LoopExchange):
         finite = self.exchange.finish()
         without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
         self._note_exchange(unused, finite=finite)
+        if self._order_observer and len(self.exchange.bucket_names) > 1:
+            self._order_observer.agree(self._aux_comm)
+        self._close_order_observer()
         if self._config.steps_late:
             self._delayed = set(map(self._script_parameter, reached)) if finite else set()
         if not finite:
@@ -374,6 +379,12 @@ class GradientReducer(LoopExchange):
         while self._hooks:
             self._hooks.pop().remove()
         self._grad_nodes.clear()
+        self._close_order_observer()
+
+    def _close_order_observer(self) -> None:
+        if self._order_observer:
+            self._order_observer.close()
+        self._order_observer = None
 
     def _build_grad_exchange(self, params: list[nn.Parameter]) -> None:
         """Flatten parameters into one vector, and build the object that averages its gradient.
@@ -390,6 +401,9 @@ class GradientReducer(LoopExchange):
             parameter.grad = None
         prints = self.shard_comm is None or self.shard_comm.rank == 0
         self._build_exchange(self.flat, divisor=self._await_divisor, prints=prints)
+        self._close_order_observer()
+        if self.exchange.starts_early:
+            self._order_observer = GradientOrderObserver(self.flat)
         self._bucketed = set(self.flat.parameters)
         self._unbucketed = [p for p in self.parameters if p not in self._bucketed]
         self._needs_early_divisor = self.has_residual and self.exchange.starts_early
