@@ -4,7 +4,8 @@
 
 S is linear and E |S g|² = |g|², so the gradient noise estimators stay unbiased if each group's
 sketch replaces its gradient. One all-reduce of m + 3 numbers gives them to all ranks. It is started
-at one sketch and awaited at the next, so no rank waits for another.
+at one sketch and awaited at the next, so no rank waits for another. A GPU's sketch is sent one step
+later, when its copy has reached the host.
 
 Only 2^17 signs are drawn. Each chunk of 2^16 elements reads its signs from a random offset in that
 pool and multiplies them by one more random sign. Signs within a chunk are independent. Two chunks
@@ -24,7 +25,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hpctrain.noise.noise_scale_estimate import GroupSums
+from hpctrain.noise.seeded_draws import draw_once_per_seed
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
 SKETCH_SIZE = 1024
 """Number m of elements in a sketch. Noise that spreads over more than m directions appears to
@@ -49,14 +52,19 @@ class GradientRandomProjection:
 
     def __init__(self, seed: int) -> None:
         self._seed = self._pool_seed = seed
-        self._signs = self._negated_signs = torch.empty(0)
+        self._signs = torch.empty(0)
+        """The pool of signs; on a GPU, followed by its negation."""
+        self._flat_draws = np.empty(0, np.int64)
+        """The random number of each chunk of a flat gradient, as far as they have been drawn."""
         self.sums_M: Tensor | None = None
         self._by_parameter = False
         """True if the gradient is added parameter by parameter, not as slices of a flat vector."""
 
     def restart(self, seed: int) -> None:
         """Begin an empty sketch with other signs, which it reads from the same pool."""
-        self._seed, self.sums_M = seed, None
+        self._seed = seed
+        self.sums_M = None
+        self._flat_draws = np.empty(0, np.int64)
 
     def add_parameter_gradient(self, position: int, grad_N: Tensor) -> None:
         """Add the gradient of the parameter with index `position`, in place of a flat gradient.
@@ -87,13 +95,15 @@ class GradientRandomProjection:
         """Add the gradient's elements [start, start + N) to its random projection."""
         self._begin_sums(part_N)
         stop = start + len(part_N)
+        n_chunks = -(-stop // _CHUNK)
+        if not self._by_parameter and n_chunks > len(self._flat_draws):
+            count = max(n_chunks, 2 * len(self._flat_draws))
+            self._flat_draws = draw_once_per_seed(self._seed * 1_000_003 + 1, count, 2 * _CHUNK)
         first, last = -(-start // _CHUNK), stop // _CHUNK
         if part_N.is_cuda and first < last:  # as few and large kernels as memory allows
             self._project_chunk_by_chunk(start, part_N[: first * _CHUNK - start])
-            for chunk in range(first, last, _CHUNKS_PER_KERNEL):
-                self._project_full_chunks(
-                    chunk, min(chunk + _CHUNKS_PER_KERNEL, last), part_N, start
-                )
+            whole_N = part_N[first * _CHUNK - start : last * _CHUNK - start]
+            self._project_full_chunks(first, whole_N.view(-1, _CHUNK))
             self._project_chunk_by_chunk(last * _CHUNK, part_N[last * _CHUNK - start :])
         else:
             self._project_chunk_by_chunk(start, part_N)
@@ -103,8 +113,11 @@ class GradientRandomProjection:
         if self.sums_M is None:
             self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
         if not len(self._signs):
-            self._signs = self._seeded_randint(self._pool_seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
-            self._negated_signs = -self._signs
+            generator = torch.Generator().manual_seed(self._pool_seed % 2**63)
+            bits = torch.randint(0, 2, (2 * _CHUNK,), generator=generator, device="cpu")
+            self._signs = bits.to(part_N.dtype) * 2 - 1
+            if not part_N.is_cpu:
+                self._signs = _upload(torch.cat([self._signs, -self._signs]), part_N.device)
         return self.sums_M
 
     def _project_chunk_by_chunk(self, start: int, part_N: Tensor) -> None:
@@ -124,16 +137,17 @@ class GradientRandomProjection:
                 signed = F.pad(signed, (low - first, first + _CHUNK - high))
             self.sums_M += sign * signed.view(-1, SKETCH_SIZE).sum(0)
 
-    def _project_full_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
-        """Add the whole gradient chunks [first, last) to the random projection in one batch."""
+    def _project_full_chunks(self, first: int, chunks_KC: Tensor) -> None:
+        """Add K whole chunks, from number `first`, to the random projection on a GPU."""
         assert self.sums_M is not None
-        signs = []
-        for chunk in range(first, last):
-            sign, shift = self._random_sign_and_offset(chunk)
-            signs.append((self._signs if sign > 0 else self._negated_signs)[shift : shift + _CHUNK])
-        chunks = part_N[first * _CHUNK - start :][: len(signs) * _CHUNK].view(-1, _CHUNK)
-        signed = torch.stack(signs).mul_(chunks)
-        self.sums_M += signed.view(len(signs), -1, SKETCH_SIZE).sum(1).double().sum(0)
+        choices = map(self._random_sign_and_offset, range(first, first + len(chunks_KC)))
+        offsets = [shift if sign > 0 else shift + 2 * _CHUNK for sign, shift in choices]
+        offsets_K = _upload(torch.tensor(offsets, device="cpu"), chunks_KC.device)
+        windows = self._signs.unfold(0, _CHUNK, 1)  # a view: row i holds the signs from offset i
+        batches = offsets_K.split(_CHUNKS_PER_KERNEL), chunks_KC.split(_CHUNKS_PER_KERNEL)
+        for rows, chunks in zip(*batches, strict=True):
+            by_chunk = windows[rows].mul_(chunks).view(len(chunks), -1, SKETCH_SIZE).sum(1)
+            self.sums_M += by_chunk.sum(0, dtype=torch.float64)
 
     def _random_sign_and_offset(self, chunk: int) -> tuple[int, int]:
         """Return the random choices with which one chunk of the gradient is projected.
@@ -145,19 +159,18 @@ class GradientRandomProjection:
             digest = blake2b(f"{self._seed} {chunk * _CHUNK}".encode(), digest_size=4).digest()
             drawn = int.from_bytes(digest, "little") % (2 * _CHUNK)
         else:
-            drawn = int(self._seeded_randint(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
+            drawn = int(self._flat_draws[chunk])
         return 2 * (drawn // _CHUNK) - 1, drawn % _CHUNK
-
-    @staticmethod
-    def _seeded_randint(seed: int, count: int, below: int) -> Tensor:
-        generator = torch.Generator()
-        generator.manual_seed(seed % 2**63)
-        return torch.randint(0, below, (count,), generator=generator)
 
     def to_numpy(self) -> np.ndarray:
         """Return the gradient's random projection as an (m,) float64 NumPy array. Local."""
         assert self.sums_M is not None, "no part was added"
         return self.sums_M.cpu().numpy()
+
+
+def _upload(values: Tensor, device: torch.device) -> Tensor:
+    """Copy a host tensor to a GPU without waiting for the work that is queued there."""
+    return pinned_copy(values, device).to(device, non_blocking=True)
 
 
 class GradientProjectionAllreduce:
@@ -175,13 +188,16 @@ class GradientProjectionAllreduce:
         self._comm = comm.duplicate()
         self._message = np.zeros(SKETCH_SIZE + 3)
         self._handle: AsyncOpHandle | None = None
+        self._unsent: tuple[AsyncHostCopy, float, float] | None = None
+        """A sketch on its way to the host, with the samples of the replica and of this rank."""
 
     def start_allreduce(
         self, sketch: GradientRandomProjection, batch_replica: float, batch_local: float
     ) -> None:
         """Start the non-blocking all-reduce of this rank's projected gradient. Collective.
 
-        The previous one must have been completed with `wait_for_gradient_stats`.
+        The previous one must have been completed with `wait_for_gradient_stats`. A GPU's sketch is
+        only copied to the host, and `send_copied_sketch` starts its all-reduce.
 
         Args:
             sketch: Sketch of the sum of this rank's gradients divided by `batch_replica`.
@@ -190,10 +206,26 @@ class GradientProjectionAllreduce:
         """
         assert self._handle is None, "an earlier sketch is still in flight"
         self._message[:] = 0.0
-        if batch_local:
-            sum_M = sketch.to_numpy() * batch_replica
-            self._message[:3] = 1.0, batch_local, sum_M @ sum_M / batch_local
-            self._message[3:] = sum_M
+        if not batch_local:
+            self._handle = self._comm.iallreduce(self._message)
+            return
+        assert sketch.sums_M is not None, "no part was added"
+        self._unsent = AsyncHostCopy(sketch.sums_M), batch_replica, batch_local
+        if sketch.sums_M.is_cpu:
+            self.send_copied_sketch()
+
+    def send_copied_sketch(self) -> None:
+        """Start the all-reduce of a sketch that is still unsent, without waiting for other ranks.
+
+        Call it after the next backward pass, so that the GPU has work while the copy is awaited.
+        """
+        if self._unsent is None:
+            return
+        copy, batch_replica, batch_local = self._unsent
+        self._unsent = None
+        sum_M = copy.wait_and_get_tensor().numpy() * batch_replica
+        self._message[:3] = 1.0, batch_local, sum_M @ sum_M / batch_local
+        self._message[3:] = sum_M
         self._handle = self._comm.iallreduce(self._message)
 
     def wait_for_gradient_stats(self) -> GroupSums | None:
@@ -201,6 +233,7 @@ class GradientProjectionAllreduce:
 
         Returns None if no all-reduce is in flight, or if no rank had samples. Collective.
         """
+        self.send_copied_sketch()
         if self._handle is None:
             return None
         self._handle.wait()

@@ -138,6 +138,8 @@ class GradientNoiseMonitor(NoiseHistory):
         self.current_step = StepGradNormMeasurement(
             values, self._measuring, weight, self._meter.n_micro_batches
         )
+        if self._reducer is not None:
+            self._reducer.send_copied_sketch()
         if self._reducer is not None and self._sketch is not None:
             self._reducer.start_allreduce(self._sketch, batch.batch_replica, batch.batch_local)
             self._sketch = None

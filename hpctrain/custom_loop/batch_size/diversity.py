@@ -47,7 +47,7 @@ class _OptimizerSketch:
         self.sketch.restart(seed)
         self.seen: set[Tensor] = set()
         """The parameters that the latest backward pass has reached."""
-        self.passes: list[np.ndarray] = []
+        self.passes: list[Tensor] = []
         """On a single rank, the sketches of the earlier backward passes."""
         self.is_applied = False
 
@@ -139,9 +139,11 @@ class LoopDiversityMonitor(NoiseHistory):
         """
         while self._fsdp_hooks and self._unsharded:
             self._fsdp_hooks.pop().remove()
+        assert self._reducer is not None
+        self._reducer.send_copied_sketch()
         if self._seed is None:
             return
-        assert self._reducer is not None
+        scale = loss_scale()  # not timed: a GradScaler waits for the GPU
         self._add_last_sketch()  # not timed: it may wait for a slower rank
         began = time.perf_counter()
         parts = [p for p in self._parts if p.is_applied or not self._by_optimizer]
@@ -153,9 +155,9 @@ class LoopDiversityMonitor(NoiseHistory):
                 assert total.sums_M is not None
                 assert other.sums_M is not None
                 total.sums_M += other.sums_M
-            self._reducer.start_allreduce(total, samples / loss_scale(), samples)
+            self._reducer.start_allreduce(total, samples / scale, samples)
         elif samples:
-            self._compare_on_one_rank(parts, samples, loss_scale())
+            self._compare_on_one_rank(parts, samples, scale)
         self._measuring_s += time.perf_counter() - began
 
     def state(self) -> State:
@@ -236,7 +238,7 @@ class LoopDiversityMonitor(NoiseHistory):
         assert self._seed is not None
         part.seen.clear()
         if self.comm.size == 1 and part.sketch.sums_M is not None:
-            part.passes.append(part.sketch.to_numpy())
+            part.passes.append(part.sketch.sums_M)
             part.sketch.restart(self._seed)
 
     def _drop_gradients(self, parameters: Set[Tensor]) -> None:
@@ -256,7 +258,12 @@ class LoopDiversityMonitor(NoiseHistory):
     ) -> None:
         """Add the differences between backward passes, or between two updates, to the estimate."""
         assert self._seed is not None
-        by_part = [np.array([*part.passes, part.sketch.to_numpy()]) for part in parts]
+        began = time.perf_counter()
+        by_part = [
+            np.array([*(sums_M.cpu().numpy() for sums_M in part.passes), part.sketch.to_numpy()])
+            for part in parts
+        ]
+        self._measuring_s -= time.perf_counter() - began  # the GPU was computing the update
         if len(set(map(len, by_part))) > 1:  # the optimizers have had different passes
             by_part = [passes_KM.sum(0, keepdims=True) for passes_KM in by_part]
         passes = np.sum(by_part, axis=0)

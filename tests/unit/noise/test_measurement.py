@@ -14,7 +14,11 @@ from hpctrain.data.loader import MicroBatches, RankBatch
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.estimator_choice import choose_noise_estimator
-from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
+from hpctrain.noise.gradient_sketches import (
+    SKETCH_SIZE,
+    GradientProjectionAllreduce,
+    GradientRandomProjection,
+)
 from hpctrain.noise.noise_history import NoiseMeasurementThrottle
 from hpctrain.noise.noise_monitor import (
     SKEW_INTERVAL,
@@ -22,6 +26,7 @@ from hpctrain.noise.noise_monitor import (
     GradientNoiseMonitor,
 )
 from hpctrain.noise.noise_scale_estimate import GroupSums
+from hpctrain.noise.seeded_draws import draw_once_per_seed
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
@@ -231,3 +236,33 @@ def test_parameters_have_their_own_signs_on_a_gpu_as_on_a_cpu(size, monkeypatch)
         sketch_M = sketch_on("cuda")
     np.testing.assert_allclose(sketch_M, sketch_on("cpu"), atol=1e-4)
     assert sketch_M @ sketch_M == pytest.approx(2 * float(grad_N @ grad_N), rel=0.4)
+
+
+@pytest.mark.parametrize("count", [3, 300])
+@pytest.mark.parametrize("first", [0, 2**32 - 2, 2**70 + 2**31 + 5])
+def test_offsets_are_those_of_one_generator_per_chunk(first, count):
+    """Released runs drew them so, and their batch sizes depend on the sketches."""
+    generators = (torch.Generator().manual_seed((first + n) % 2**63) for n in range(count))
+    expected = [int(torch.randint(0, 2**17, (1,), generator=g)) for g in generators]
+    assert draw_once_per_seed(first, count, 2**17).tolist() == expected
+
+
+def test_a_gpus_sketch_needs_no_wait_and_few_kernels(monkeypatch):
+    grad_N = torch.randn(70 * 2**16 + 5, generator=torch.Generator().manual_seed(0))
+
+    def start(comm, values_N):
+        sketch = GradientRandomProjection(3)
+        sketch.add_gradient_slice(7, values_N)
+        reducer = GradientProjectionAllreduce(comm)
+        reducer.start_allreduce(sketch, 4, 4)
+        return reducer
+
+    def rank_program(comm):
+        reducer = start(comm, grad_N.to("cuda", non_blocking=True))
+        assert gpu.waits == 0
+        assert gpu.stream.clock[gpu.stream] < 30
+        expected = start(comm, grad_N).wait_for_gradient_stats()
+        assert vars(reducer.wait_for_gradient_stats()) == pytest.approx(vars(expected), rel=1e-5)
+
+    with one_gpu(monkeypatch) as gpu:
+        run_threads(1, rank_program)

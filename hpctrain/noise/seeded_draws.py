@@ -1,0 +1,40 @@
+"""Computes the first number that torch's CPU generator draws, for many seeds at once.
+
+That generator is the Mersenne Twister MT19937 (Matsumoto and Nishimura 1998), seeded with the low
+32 bits of the seed. Its first output depends only on the words 0, 1 and 397 of its initial state.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+
+_MIN_VECTORIZED_SEEDS = 256
+"""For fewer seeds, a call of torch for each is cheaper than 397 vector steps."""
+
+
+def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
+    """Return the result of `torch.randint(below, ())` for each of `count` consecutive seeds. Local.
+
+    `below` is at most 2^24, and the result is (count,) int64.
+    """
+    seeds_N = (first_seed % 2**32 + np.arange(count)).astype(np.uint32)
+    if count < _MIN_VECTORIZED_SEEDS:
+        seeded = map(torch.Generator().manual_seed, seeds_N.tolist())
+        draws = [int(torch.randint(below, (), generator=g, device="cpu")) for g in seeded]
+        return np.array(draws, np.int64)
+    word_N = _next_state_word(seeds_N, 1)
+    joined_N = (seeds_N & 0x80000000) | (word_N & 0x7FFFFFFF)
+    for position in range(2, 398):
+        word_N = _next_state_word(word_N, position)
+    word_N ^= (joined_N >> 1) ^ ((joined_N & 1) * np.uint32(0x9908B0DF))
+    word_N ^= word_N >> 11
+    word_N ^= (word_N << 7) & 0x9D2C5680
+    word_N ^= (word_N << 15) & 0xEFC60000
+    word_N ^= word_N >> 18
+    return word_N.astype(np.int64) % below
+
+
+def _next_state_word(word_N: np.ndarray, position: int) -> np.ndarray:
+    following_N: np.ndarray = (word_N ^ (word_N >> 30)) * np.uint32(1812433253) + position
+    return following_N
