@@ -22,6 +22,7 @@ import torch
 from torch import nn
 
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.custom_loop.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, RankSyncedRng, patch_rng_functions
 from hpctrain.errors import UsageError
@@ -118,10 +119,14 @@ class SameRngInOptimizerStep:
         if (shared := ACTIVE_RNG.shared) is None or self._is_shared or not step.is_given:
             return
         self._is_shared = True
-        gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+        gpus = []
+        if torch.cuda.is_initialized():  # a script need not make its model's GPU the current one
+            used = (p.device.index for p in optimizer_params(step.optimizer) if p.is_cuda)
+            gpus = [next(used, torch.cuda.current_device())]
         self._local_rng.enter_context(torch.random.fork_rng(gpus))
-        if gpus:
-            torch.cuda.set_rng_state(shared.generator_for_device(torch.device("cuda")).get_state())
+        for index in gpus:
+            generator = shared.generator_for_device(torch.device("cuda", index))
+            torch.cuda.set_rng_state(generator.get_state(), index)
         torch.default_generator.set_state(shared.torch.get_state())
 
     def _use_local_rng(self, step: OptimizerStep) -> None:
