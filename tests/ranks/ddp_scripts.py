@@ -50,7 +50,7 @@ class Net(nn.Module):
         self.rare = nn.Linear(48, 48) if rare else None
 
     def forward(self, x, use_rare=False):
-        hidden = self.body(x)
+        hidden = self.body(x.to(self.body[0].weight.dtype)).to(x.dtype)
         return self.head(hidden + self.rare(hidden) if use_rare else hidden)
 
 
@@ -99,11 +99,21 @@ class Script:
     """The steps in which the last rank's loss is inf; the script then has a GradScaler."""
     discards: tuple = ()
     sgd: bool = False
+    device: torch.device | None = None
+    bfloat16: bool = False
+    """True to convert all parameters but those of the last layer."""
+
+    def wrap(self, net):
+        if self.bfloat16:
+            net.body.bfloat16()
+        net.to(self.device)
+        with torch.cuda.stream(torch.cuda.Stream(self.device)) if self.device else nullcontext():
+            return DistributedDataParallel(net, find_unused_parameters=self.rare, **self.ddp)
 
     def run(self, world, out, stop_at=None):
         """Train, and return the model; None if the script was stopped."""
         net = Net(self.norm, self.rare)
-        model = DistributedDataParallel(net, find_unused_parameters=self.rare, **self.ddp)
+        model = self.wrap(net)
         kind = torch.optim.SGD if self.sgd else torch.optim.AdamW
         optimizer = kind(model.parameters(), lr=0.05 if self.sgd else 0.01)
         scaler = torch.amp.GradScaler("cpu", 64.0, growth_interval=5, enabled=bool(self.overflows))
@@ -130,7 +140,7 @@ class Script:
         is_last = step % self.passes == 0
         with model.no_sync() if self.no_sync and not is_last else nullcontext():
             use_rare = self.rare and step % 7 == world.rank % 2
-            loss = (model(x, use_rare) - y).square().mean()
+            loss = (model(x.to(self.device), use_rare) - y.to(self.device)).square().mean()
             overflows = step in self.overflows and world.rank == world.size - 1
             scaler.scale(loss * (torch.inf if overflows else 1 / self.passes)).backward()
         if track.update_due() and is_last:

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import hpctrain
 from hpctrain import torch_compat
 from hpctrain.batch import Fixed
+from hpctrain.custom_loop.ddp import setup
 from hpctrain.custom_loop.ddp.setup import list_nccl_groups
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.errors import HpctrainError, UsageError
@@ -383,3 +384,49 @@ def test_join_spreads_what_rank_zero_has_loaded_after_the_loop(world, folder):
         if world.rank == 0:
             net.load_state_dict(best)
     torch.testing.assert_close(net.state_dict(), best, atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("exchange", [None, NoExchange()], ids=["node", "rank"])
+def test_rules_alone_need_no_hook_and_no_gradient_vector(world, folder, exchange):
+    model = DistributedDataParallel(nn.Linear(1, 1, bias=False))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    methods = {"exchange": exchange, "sync": Average(every=2), "diversity": True}
+    with hpctrain.track(model, optimizer, out=folder, **methods) as track:
+        for _ in track.steps(3):
+            optimizer.zero_grad()
+            model(torch.full((1, 1), float(world.rank))).sum().backward()
+            assert model.module.weight.grad.item() == (world.rank if exchange else 1.5)
+            optimizer.step()
+    assert not torch_compat.ddp_comm_hooks(model)
+    assert "grads_P" not in vars(track.model.flat)
+
+
+def test_rules_alone_resume_with_the_all_reduce_that_they_began_with(world, folder, monkeypatch):
+    script = Script({"sync": Average(every=5, outer=Nesterov())}, SMALL_BUCKETS, epochs=4)
+    by_ddp = script.assert_resumes_exactly(world, folder)
+    with monkeypatch.context() as patch:
+        patch.setattr(setup, "_needs_comm_hook", lambda *_: True)  # as in 0.3.0
+        by_hook = script.run(world, folder / "hook")
+        assert script.run(world, folder / "released", stop_at=7) is None
+    assert torch.equal(vector(script.run(world, folder / "released")), vector(by_hook))
+    torch.testing.assert_close(vector(by_ddp), vector(by_hook), atol=1e-4, rtol=0)
+
+
+def test_buckets_overlap_although_the_input_layer_was_registered_last(world, folder):
+    class Reversed(nn.Sequential):
+        def forward(self, x):
+            return self[0](self[1](self[2](x)))
+
+    net = Reversed(*(nn.Linear(22, 22, bias=False) for _ in range(3)))
+    model = DistributedDataParallel(net, bucket_cap_mb=0.001)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    started = []
+    with hpctrain.track(model, optimizer, out=folder, exchange=INT4) as track:
+        hooks = track.model._reducer.exchange._bucket_hooks
+        net[2].weight.register_hook(lambda _: started.append(hooks.n_started * hooks.armed))
+        for _ in track.steps(3):
+            optimizer.zero_grad()
+            model(torch.randn(4, 22) + world.rank).square().mean().backward()
+            optimizer.step()
+    assert started[-1] == 2
+    assert_equal_on_ranks(world, model)

@@ -238,3 +238,22 @@ def test_horovod_without_cuda_refuses_gradients_on_a_gpu(comm: Communicator) -> 
         pytest.skip("this Horovod was built with CUDA")
     with pytest.raises(BackendError, match="without CUDA"):
         HorovodReducer(comm, names=["a"], device=torch.device("cuda", 0))
+
+
+@needs_horovod
+@pytest.mark.ranks(2)
+def test_horovod_waits_for_the_scripts_nccl_group(comm: Communicator, monkeypatch) -> None:
+    reducer = HorovodReducer(comm, names=["a"])
+    reducer._on_gpu = True
+    submitted = []
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_backend_config", lambda: "cuda:nccl")
+    monkeypatch.setattr(
+        torch.cuda, "synchronize", lambda _: submitted.append(len(reducer._started))
+    )
+    bucket = torch.ones(3)
+    reducer.start_bucket_reduce(0, bucket)
+    reducer.wait_for_all_buckets()
+    reducer.close()
+    assert submitted == [0]
+    assert bucket.tolist() == [2.0] * 3

@@ -2,7 +2,8 @@
 
     hpctrain run --ddp library_methods_script.py LIBRARY FOLDER CASE[:RUN[:STOP_AT]] ...
 
-RUN names the run folder, and STOP_AT is the batch at which the script sends itself SIGUSR1.
+RUN names the run folder, and STOP_AT is the batch at which the script sends itself SIGUSR1. A RUN
+that ends with "gpu" uses the simulated GPU.
 """
 
 import gc
@@ -11,7 +12,9 @@ import json
 import os
 import signal
 import sys
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from unittest import mock
 
 import torch
 from torch import nn
@@ -19,7 +22,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.batch import NormTest
-from hpctrain.exchange import Dense, NoExchange
+from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import Leader, Qsparse
 
 BATCH, SAMPLES = 4, 104
@@ -33,6 +36,10 @@ GROWING = NormTest(batch_global=8, batch_max=32, eta=0.1, measure="on", check_ev
 CASES = {
     "plain": {},
     "int4": {"exchange": Dense(wire_dtype="int4")},
+    "bfloat16": {
+        "exchange": Topk(density=0.2, dense_below=100, hierarchy=False),
+        "diversity": True,
+    },
     "sparse": {"exchange": NoExchange(), "sync": [SPARSE]},
     "leaders": {"exchange": NoExchange(), "sync": [LEADER]},
     "diversity": {"diversity": True},
@@ -50,7 +57,8 @@ class Net(nn.Module):
         self._stop_at = stop_at
 
     def forward(self, x):
-        loss = (self.layers(x[:, :6]) - x[:, 6:]).square().mean()
+        loss = (self.layers(x[:, :6].to(self.layers[0].weight.dtype)) - x[:, 6:]).square().mean()
+        SEEN["device"] = loss.device.type
         SEEN["losses"].append(loss.item())
         SEEN["before_last_batch"] = as_lists(self.state_dict())
         if len(SEEN["losses"]) == self._stop_at:
@@ -150,6 +158,25 @@ def with_accelerate(net, out, case):
     return [load_file(f"{out}-saved/model.safetensors")]
 
 
+@contextmanager
+def simulated_gpu(library):
+    """Make the library put the model and its batches on the simulated GPU."""
+    sys.path.append(str(Path(__file__).parents[2]))
+    from tests.fake_gpu import GPU
+    from tests.fake_gpu_ddp import one_gpu_with_ddp
+
+    choice = mock.patch.dict(os.environ, ACCELERATE_TORCH_DEVICE=str(GPU))
+    if library == "lightning":
+        choice = mock.patch("lightning.pytorch.strategies.DDPStrategy.root_device", GPU)
+    accepts = "lightning.pytorch.accelerators.CPUAccelerator.setup_device"
+    with (
+        one_gpu_with_ddp(),
+        choice,
+        mock.patch(accepts) if library == "lightning" else nullcontext(),
+    ):
+        yield
+
+
 def main():
     library, folder, *cases = sys.argv[1:]
     gc.disable()  # collecting among the library's objects would cost each rank a second
@@ -160,7 +187,10 @@ def main():
         case, name, stop_at = [*entry.split(":"), "", ""][:3]
         out, net = Path(folder, name or case), Net(int(stop_at or 0))
         SEEN.update(losses=[], lrs=[])
-        saved = globals()[f"with_{library}"](net, out, case)
+        if case == "bfloat16":
+            net.bfloat16()
+        with simulated_gpu(library) if name.endswith("gpu") else nullcontext():
+            saved = globals()[f"with_{library}"](net, out, case)
         SEEN.update(model=as_lists(net.state_dict()), saved=[as_lists(state) for state in saved])
         Path(f"{out}.{os.environ['RANK']}.json").write_text(json.dumps(SEEN))
 

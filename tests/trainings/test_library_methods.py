@@ -75,13 +75,22 @@ def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
         command = ("-m", "hpctrain", "run", "--ddp", SCRIPT, library, tmp_path, *cases)
         return run_ranks(2, *command, env={"ACCELERATE_USE_CPU": "true"})
 
-    cases = ["plain", "int4", "sparse", "leaders", "diversity", "together"]
+    cases = ["plain", "int4", "sparse", "leaders", "diversity", "together", "bfloat16"]
     cases += ["batch", "batch-late-schedule"] if library == "accelerate" else []
-    stopped = launch(*cases, f"together:parts:{STOP_AT}")
+    on_gpu = [] if library == "accelerate" else ["int4", "sparse", "bfloat16"]
+    stopped = launch(
+        *cases, *(f"{case}:{case}-gpu" for case in on_gpu), f"together:parts:{STOP_AT}"
+    )
     assert stopped.returncode == EXIT_STOPPED, stopped.stderr
     check_final_models(tmp_path, cases)
     check_leader_scores(tmp_path, library)
-    for case in ("diversity", "together"):
+    for case in on_gpu:
+        first, second = seen(tmp_path, f"{case}-gpu")
+        assert first["device"] == "cuda", case
+        assert first["model"] == second["model"], case
+        expected = sum(seen(tmp_path, case)[0]["losses"])
+        assert sum(first["losses"]) == pytest.approx(expected, rel=0.01), case
+    for case in ("diversity", "together", "bfloat16"):
         assert step_lines(tmp_path, case)[-1]["bs_low"] > 0, case
     assert step_lines(tmp_path, "plain")[-1].get("bs_low") is None
     if library == "accelerate":

@@ -1,0 +1,93 @@
+"""The methods of `track` in a DDP script on the simulated GPU, and with bfloat16 parameters."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from hpctrain.batch import NormTest
+from hpctrain.exchange import Auto, Dense, NoExchange, PowerSgd, Quantise, Topk
+from hpctrain.exchange.topk import bucket_pipeline
+from hpctrain.sync import DiLoCo, Leader, SparseLoCo
+from tests.fake_gpu import GPU
+from tests.fake_gpu_ddp import one_gpu_with_ddp
+from tests.ranks import ddp_scripts
+from tests.ranks.ddp_scripts import Net, Script, step_lines, vector
+
+world = ddp_scripts.world
+folder = ddp_scripts.folder
+pytestmark = pytest.mark.ranks(2)
+
+EXCHANGES = {
+    "dense": Dense(bucket_mib=0.005),
+    "mpi": Dense(dense_backend="mpi", wire_dtype="bfloat16", bucket_mib=0.005),
+    "int4": Dense(wire_dtype="int4", bucket_mib=0.005),
+    "int4 by mpi": Dense(wire_dtype="int4", dense_backend="mpi", bucket_mib=0.005),
+    "topk": Topk(density=0.1, dense_below=100, hierarchy=False, bucket_mib=0.005),
+    "powersgd": PowerSgd(start_step=2),
+    "sign": Quantise(chunk=32),
+}
+METHODS = {name: {"exchange": exchange} for name, exchange in EXCHANGES.items()} | {
+    "sparseloco": {"exchange": NoExchange(), "sync": SparseLoCo(every=3, chunk=256)},
+    "leader": {"exchange": NoExchange(), "sync": Leader(every=3)},
+    "diloco": {"sync": DiLoCo(every=3), "diversity": True},
+    "batch": {"batch": NormTest(batch_max=64, eta=0.1, measure="on", check_every=4)},
+}
+SCRIPT = Script(ddp={"bucket_cap_mb": 0.002}, epochs=1, batch=8, clip=1.0, sgd=True)
+
+
+def relative_error(model, expected):
+    """Return the distance of two trained models, as a fraction of what training has changed."""
+    start = vector(Net())
+    return float(
+        (vector(model).cpu() - vector(expected)).norm() / (vector(expected) - start).norm()
+    )
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, monkeypatch):
+    """The script never selects its GPU, and creates DDP on a side stream, as Lightning does."""
+    create = bucket_pipeline.BucketPipeline.__init__
+    monkeypatch.setattr(
+        bucket_pipeline.BucketPipeline,
+        "__init__",
+        lambda self, **options: create(self, **options | {"threaded": world.any_thread}),
+    )
+    script = replace(SCRIPT, methods=METHODS[name], epochs=3 if name == "batch" else 1)
+    expected = script.run(world, folder / "cpu")
+    with one_gpu_with_ddp(), torch.cuda.device(1):
+        script = replace(script, device=GPU)
+        script.run(world, folder / "gpu", stop_at=4)
+        model = script.run(world, folder / "gpu")
+        assert vector(model).is_cuda
+        # NCCL's slices for 4 bits differ from MPI's, and so does the rounding.
+        assert relative_error(model, expected) < (0.05 if name == "int4" else 1e-3)
+    if name == "batch":
+        on_cpu, on_gpu = (step_lines(world, folder / device)[-1] for device in ("cpu", "gpu"))
+        assert on_gpu["batch_global"] == on_cpu["batch_global"] > 16
+        assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=1e-3)
+
+
+@pytest.mark.parametrize("name", EXCHANGES)
+def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, name):
+    script = replace(SCRIPT, methods=METHODS[name])
+    expected = script.run(world, folder / "float32")
+    model = replace(script, bfloat16=True).assert_resumes_exactly(world, folder, stop_at=4)
+    assert {p.dtype for p in model.parameters()} == {torch.bfloat16, torch.float32}
+    assert relative_error(model, expected) < 0.2
+
+
+@pytest.mark.parametrize(
+    ("metric", "exchange"), [("euclidean", EXCHANGES["topk"]), ("optimizer", Auto())]
+)
+def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, exchange):
+    batch = NormTest(batch_max=16, measure="on")  # measures every update, whatever that costs
+    methods = {"exchange": exchange, "diversity": metric, "batch": batch}
+    script = replace(SCRIPT, methods=methods, epochs=2, sgd=False)
+    script.run(world, folder / "cpu")
+    with one_gpu_with_ddp():
+        replace(script, device=GPU, bfloat16=True).run(world, folder / "gpu")
+    on_cpu, on_gpu = (step_lines(world, folder / device)[-1] for device in ("cpu", "gpu"))
+    assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=0.2)
