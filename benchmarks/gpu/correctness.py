@@ -70,6 +70,11 @@ def check_custom_loops(bench: GpuBenchmark) -> None:
                 lines = bench.run_job(ranks, *command, "benchmarks/gpu/custom_loop.py", *parts)
                 losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
         _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
+    with tempfile.TemporaryDirectory() as folder:
+        command = ["-m", "hpctrain", "run", "--ddp", "benchmarks/gpu/custom_loop.py"]
+        lines = bench.run_job(ranks, *command, bench.device, "methods", folder)
+        for case in (json.loads(line) for line in lines if line.startswith("{")):
+            _record_comparison(bench, f"{ranks} ranks, DDP, {case['name']}", case["losses"])
 
 
 def _record_comparison(bench: GpuBenchmark, name: str, losses: Sequence[float]) -> None:
