@@ -183,11 +183,18 @@ class FakeGpu:
         def run() -> Any:
             self.set_device(GPU)
             self._local.stream = stream
+            self._local.reached = set()
             self._local.waits, self._local.computes = waits, True
             with torch.set_grad_enabled(with_grad):
                 return self._engine.run_backward(*args, **kwargs)
 
         return self._local.thread.submit(run).result()
+
+    def note_gradient(self, parameter: Tensor) -> None:
+        """Note, once per pass, the write of `.grad`: autograd's own kernels are not intercepted."""
+        if id(parameter) not in self._local.reached and parameter.grad is not None:
+            self._local.reached.add(id(parameter))
+            self.stream.launch("backward", [], [parameter.grad])
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)  # stands in for torch's engine
@@ -273,7 +280,7 @@ def find_accesses(
         return [], []
     reads = collect_tensors([*args, *kwargs.values()])
     if func is Tensor.__setitem__ and not collect_tensors([args[1]]):
-        part = args[0].detach()[args[1]]
+        part = move(args[0].detach()[args[1]], OnGpu if on_gpu(args[0]) else Tensor)
         return reads[1:], [part if find_memory(part) is find_memory(args[0]) else args[0]]
     if name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__")):
         return reads, collect_tensors(args[:1])
@@ -287,6 +294,12 @@ def find_accesses(
     created = [tensor for tensor in results if id(find_memory(tensor)) not in given]
     reads_values = created and not (name.startswith("new_") or name.endswith("_like"))
     return reads if reads_values else [], created
+
+
+def forget_accesses(tensor: Tensor) -> None:
+    """Make a blocking copy's result complete for all thread ranks, which may share a cache."""
+    if memory := find_memory(tensor):
+        memory.accesses.clear()
 
 
 def pin(tensor: Tensor) -> Tensor:
@@ -317,7 +330,8 @@ class FakeGpuMode(TorchFunctionMode):
                 return attributes[attribute]
             return move(func(*args, **kwargs), OnGpu) if from_gpu else func(*args, **kwargs)
         if func in HOOKS:  # autograd calls them outside any mode
-            return func(first, self._wrap_hook(args[1], OnGpu if from_gpu else Tensor))
+            kind = OnGpu if from_gpu else Tensor
+            return func(first, self._wrap_hook(args[1], kind, func is not Tensor.register_hook))
         if func in (Tensor.numpy, Tensor.__array__) and from_gpu:
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if func is Tensor.is_pinned:
@@ -356,6 +370,8 @@ class FakeGpuMode(TorchFunctionMode):
             check_accesses(name, *pinned, self._gpu.host.clock)
         if blocks:
             self._gpu.wait()
+            if func in FROM_HOST:
+                forget_accesses(result)
         return pin(result) if pins else result
 
     def _launch(self, name: str, reads: list[Tensor], writes: list[Tensor]) -> None:
@@ -364,11 +380,12 @@ class FakeGpuMode(TorchFunctionMode):
             queued = ([t for t in part if on_gpu(t) or is_pinned(t)] for part in (reads, writes))
             self._gpu.stream.launch(name, *queued)
 
-    def _wrap_hook(self, hook: Callable[[Any], Any], kind: type[Tensor]) -> Callable[[Any], Any]:
+    def _wrap_hook(
+        self, hook: Callable[[Any], Any], kind: type[Tensor], accumulates: bool
+    ) -> Callable[[Any], Any]:
         def run(tensor: Tensor) -> Any:
-            if kind is OnGpu and tensor is not None:  # autograd's own kernels are not intercepted
-                is_parameter = tensor.is_leaf and tensor.grad is not None
-                self._gpu.stream.launch("backward", [], [tensor.grad if is_parameter else tensor])
+            if accumulates and kind is OnGpu:
+                self._gpu.note_gradient(tensor)
             with FakeGpuMode(self._gpu):
                 return hook(move(tensor, kind))
 
@@ -398,6 +415,7 @@ class FakeGpuMode(TorchFunctionMode):
             self._launch("to", [tensor], [pin(result) if later and not to_gpu else result])
         if from_gpu != to_gpu and not later:
             self._gpu.wait()
+            forget_accesses(result)
         return result
 
     def _is_blocking_copy(self, args: Any, kwargs: Any) -> bool:

@@ -155,6 +155,8 @@ def assign_gpus_to_ranks(
 
 def use_device(device: torch.device) -> AbstractContextManager[object]:
     """Make a GPU the current device in a `with` block, since a script need not have. Local."""
+    import torch
+
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
