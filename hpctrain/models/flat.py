@@ -429,7 +429,8 @@ class FlatModel:
         Gradients that were reassigned are copied into the vector, `grads_P`; None becomes zeros.
         """
         for parameter in self.parameters:
-            self.collect_gradient(parameter)
+            if not self.owns_gradient(parameter):
+                self.collect_gradient(parameter)
 
     def attach_gradients(self) -> None:
         """Point every parameter's `.grad` at its slice of the flat gradient vector. Local.

@@ -214,7 +214,8 @@ class GradientReducer(LoopExchange):
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
         unfrozen = self._average_unbucketed(reached, divisor)
         if not self.exchange.starts_early:
-            self.flat.adopt_gradients()
+            for parameter in self.flat.parameters:
+                self.flat.collect_gradient(parameter)
             self.flat.grads_P.div_(divisor)
             self.exchange.arm()
         elif self._needs_early_divisor and self._count_request is None:

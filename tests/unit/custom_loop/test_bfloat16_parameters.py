@@ -39,7 +39,7 @@ def test_the_mean_is_computed_in_float32_and_rounded_once():
         model = Mixed(comm.rank)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with attach(model, optimizer, Dense(bucket_mib=1e-4), comm=comm) as sync:
-            with sync.no_sync():
+            with sync.accumulate():
                 model(comm.rank + 4).backward()
             model(comm.rank).backward()
             return [p.grad.clone() for p in model.parameters()]
