@@ -99,7 +99,9 @@ class TopkExchange(Exchange):
         self._pipeline = BucketPipeline(
             threaded=threaded, device=flat.grads_P.device, stream=stream
         )
-        self._bucket_hooks = ReadyBuckets(flat, self._buckets, self._on_bucket_ready)
+        self._bucket_hooks = ReadyBuckets(
+            flat, self._buckets, self._on_bucket_ready, any_order=self._reducer is None
+        )
         self._armed = False
         self._divisor = context.divisor
         optimizer = context.optimiser if self.gives == "update" else None
