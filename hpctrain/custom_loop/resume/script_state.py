@@ -187,7 +187,8 @@ class ScriptCheckpointState:
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
                 equal = ddp_state.replicated_parameter_names(model.ddp, self._world_size)
-            if self._has_ddp_replicas:  # each replica's residual has its own loss scale
+            if self._has_ddp_replicas and f"exchange.{number}" in parts:
+                # Each replica's residual has its own loss scale.
                 expectations[f"exchange.{number}"] = RankConsistencySpec()
             expectations[f"model.{number}"] = RankConsistencySpec(equal, sharded=True)
         return expectations
