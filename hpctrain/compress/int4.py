@@ -34,6 +34,7 @@ from hpctrain.compress.numba_fallback import INT4, choose_numba_or_numpy
 
 _BLOCK_ELEMENTS = 64 * CHUNK
 """Elements per block of the torch fallback, so that its temporaries fit in the CPU cache."""
+THRESHOLDS_T = torch.tensor(levels.THRESHOLDS, dtype=torch.float32, device="cpu")
 
 
 class Codec(ABC):
@@ -245,13 +246,14 @@ def decode_add_int4_chunks(
         out_CK += dequantize_chunks(scales, torch.from_numpy(codes_CB[rows]))
 
 
-def quantize_chunks(x_CK: Tensor) -> tuple[Tensor, Tensor]:
+def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[Tensor, Tensor]:
     """Quantize C chunks of 256 floats to 4 bits per element, on any device.
 
     Returns one scale per chunk (C,) and the codes, packed two to a byte (C, 128).
 
     Args:
         x_CK: (C, 256), float32; overwritten with the rounding error.
+        thresholds_T: `THRESHOLDS_T` on the device of `x_CK`.
     """
     total = magnitude = x_CK.abs()
     while total.shape[1] > 1:  # pairwise, in the same order as the numba kernel
@@ -260,10 +262,8 @@ def quantize_chunks(x_CK: Tensor) -> tuple[Tensor, Tensor]:
     scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * levels.MIN_SCALE_RATIO)
     scales_C = (scale[:, 0].view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
     scale = scales_C[:, None].float()
-    level = torch.zeros_like(x_CK, dtype=torch.uint8)
-    for threshold in levels.THRESHOLDS:
-        level += (magnitude > scale * threshold).view(torch.uint8)
-    level = level.float()
+    exceeds_TCK = magnitude > scale * thresholds_T[:, None, None]
+    level = exceeds_TCK.view(torch.uint8).sum(0, dtype=torch.uint8).float()
     signed = torch.where(x_CK < 0, -level, level)
     low, high = (signed + levels.ZERO_CODE).to(torch.uint8).split(CODE_BYTES, 1)
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))

@@ -150,6 +150,11 @@ class Dense(ExchangeTable):
     use the network better, up to the amount of data that a link can buffer (over TCP, 2 MiB times
     the number of ranks). The default follows the model's size and the number of ranks.
     """
+    gpu_kernel: Literal["torch", "triton"] = "torch"
+    """The implementation of 4-bit quantization over NCCL. "triton" uses three fused kernels, which
+    have not run on a real GPU yet. They are compared with the torch code at startup. If they fail
+    on any rank, all ranks use the torch code, and hpctrain prints a warning.
+    """
 
     @property
     def exact(self) -> bool:
@@ -182,6 +187,17 @@ class Dense(ExchangeTable):
             raise ValueError(
                 f"bucket_mib = {self.bucket_mib:g} is not positive; leave it out, or "
                 "set a size in MiB, such as 4"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_gpu_kernel(self) -> Dense:
+        quantizes_on_gpu = self.wire_bits and self.dense_backend in ("auto", "nccl")
+        if self.gpu_kernel == "triton" and not quantizes_on_gpu:
+            raise ValueError(
+                'gpu_kernel = "triton" needs wire_dtype = "int4" or "auto", and dense_backend = '
+                f'"auto" or "nccl"; got "{self.wire_dtype}" and "{self.dense_backend}". Change '
+                "these, or leave gpu_kernel out"
             )
         return self
 

@@ -89,6 +89,7 @@ def _build_quantized_reducer(
     from hpctrain.exchange.int4_allreduce import QuantizedReducer
 
     formats = config.wire_bits
+    fused = config.gpu_kernel == "triton"
     names = [bucket.name for bucket in buckets]
     nodes = find_quantization_groups(context.comm)
     if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
@@ -97,9 +98,17 @@ def _build_quantized_reducer(
             from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
             nccl = cast("GpuReducer", reducer)
-            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes)
+            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes, fused=fused)
         if reducer:
             reducer.close()
+    if fused:
+        from hpctrain.compress.int4_fused import warn_of_unused_kernels
+
+        warn_of_unused_kernels(
+            context.comm,
+            "it needs NCCL between several GPUs, equally many ranks on all nodes, and an optimizer "
+            "that is not sharded",
+        )
     return QuantizedReducer(formats, buckets, context, scatter=scatter)
 
 

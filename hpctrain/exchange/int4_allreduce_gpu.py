@@ -4,6 +4,13 @@ The algorithm is that of `int4_allreduce.py`. The ranks of a node first reduce-s
 gradients in full precision, so each GPU sends its own shard between nodes. All work is queued on a
 side stream during the backward pass. Slices are aligned to quantization chunks, so the results are
 not bitwise identical to those over MPI. All nodes must have equally many ranks.
+
+Consecutive buckets are interleaved, so that kernels run during the transfers between nodes:
+
+    transfers   reduce-scatter i | all-gather i - 1 | all-to-all i |
+    kernels                      | encode i         | decode i - 1 | sum and encode i
+
+Only one collective is in flight at a time, since NCCL's communicators could block each other.
 """
 
 from __future__ import annotations
@@ -14,8 +21,9 @@ from collections.abc import Generator, Sequence
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import dequantize_chunks, quantize_chunks
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.int4_device import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
+from hpctrain.compress.int4_fused import choose_fused_or_torch
+from hpctrain.compress.int4_quantization_levels import CHUNK
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
@@ -39,6 +47,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: The model and its ranks.
         reducer: The NCCL reducer that carries the messages.
         groups: The ranks of each compression group, which sum their gradients before quantizing.
+        fused: Use the Triton kernels for 4 bits, if they work on all ranks.
     """
 
     name = "quantized all-reduce"
@@ -51,6 +60,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: ExchangeContext,
         reducer: GpuReducer,
         groups: Sequence[Sequence[int]],
+        *,
+        fused: bool = False,
     ) -> None:
         flat, self._comm = context.flat, context.comm
         check_float32_model("dense", flat)
@@ -70,7 +81,13 @@ class GpuQuantizedReducer(QuantizationResidual):
         group = links.group_index, links.n_groups
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._in_flight = False
-        bits = " or ".join(map(str, formats))
+        device = flat.grads_P.device
+        with links.use_comm_stream():
+            int4 = choose_fused_or_torch(self._comm, device) if fused else Int4DeviceCodec(device)
+        self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}
+        self._summed: tuple[Tensor, Tensor] | None = None
+        """This rank's quantized sum that is still to be all-gathered, and its bucket."""
+        bits = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
         self.algorithm = f"{bits} bits per element, all-to-all and all-gather, by {reducer.name}"
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
@@ -88,7 +105,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         This runs inside backward and must not block: a rank without a loss sends its count only
         after the backward pass of the other ranks has ended.
         """
-        if index == 0:
+        if not self._in_flight:
             self._select_bits_and_buffer()
             self._in_flight = True
             self._divisor_task = self._divisor() if self._divisor else None
@@ -100,6 +117,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         """Launch the remaining all-reduces, and make later GPU work wait for all. Collective."""
         self._poll_gradient_divisor(wait=True)
         self._launch_deferred_allreduces()
+        with self._links.use_comm_stream():
+            self._finish_last_bucket()
         with time_communication(self._comm.ledger):
             self._links.wait_for_comm_stream()
         self._in_flight = False
@@ -121,7 +140,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         with self._links.use_comm_stream():
             for self._bits in formats:
                 for size, index in by_size.items():
-                    self._allreduce_bucket(index, self.residual_N.new_zeros(size))
+                    self._advance_pipeline(index, self.residual_N.new_zeros(size))
+                    self._finish_last_bucket()
         self._links.wait_for_comm_stream()
         self._bits = formats[0]
 
@@ -151,54 +171,41 @@ class GpuQuantizedReducer(QuantizationResidual):
         """
         for index, bucket in self._deferred:
             with self._links.use_comm_stream():
-                self._record_bytes_sent(*self._allreduce_bucket(index, bucket))
+                self._record_bytes_sent(*self._advance_pipeline(index, bucket))
         self._deferred.clear()
 
-    def _allreduce_bucket(self, index: int, bucket: Tensor) -> tuple[int, int]:
-        """All-reduce one gradient bucket in place, quantized and with error feedback. Collective.
+    def _advance_pipeline(self, index: int, bucket: Tensor) -> tuple[int, int]:
+        """Sum this rank's slice of a bucket, and complete the previous bucket. Collective.
 
         Returns the bytes of one quantized message and of this rank's float32 part, for statistics.
         """
-        links, packed, (_, real) = self._links, self._padded_slices[index], self._regions[index]
-        padded = bucket.new_zeros(links.group_size * (packed.stop - packed.start))
-        padded[: len(bucket)] = bucket
-        part = links.reduce_scatter(padded)
-        acc = self._next_N[packed]
-        torch.add(self.residual_N[packed], part, alpha=1 / self._divided_by, out=acc)
-        slices = acc.view(links.n_groups, -1)
-        local = slices[links.group_index].clone()
-        outgoing = self._quantize(slices)
-        received = self._dequantize(links.all_to_all(outgoing))
-        received[links.group_index] = local
-        owned = slices[links.group_index : links.group_index + 1]
-        owned[0] = received.sum(0)
-        gathered = links.all_gather(self._quantize(owned), inside=False)
-        acc[real.stop - packed.start :] = 0
-        total = self._dequantize(links.all_gather(gathered, inside=True))
-        bucket.copy_(total.view(-1)[: len(bucket)])
-        return outgoing.shape[1], 4 * len(part)
+        links = self._links
+        codec = self._codecs[self._bits]
+        own = links.group_index
+        residual_PN = self.residual_N[self._padded_slices[index]].view(links.n_groups, -1)
+        error_PN = self._next_N[self._padded_slices[index]].view_as(residual_PN)
+        padding = links.group_size * error_PN.numel() - len(bucket)
+        padded = torch.cat([bucket, bucket.new_zeros(padding)]) if padding else bucket
+        part_PN = links.reduce_scatter(padded).view_as(residual_PN)
+        previous = self._summed
+        if previous:
+            wait_for_sums = links.start_all_gather(previous[0])
+        outgoing_PB = codec.encode(residual_PN, part_PN, 1 / self._divided_by, own, error_PN)
+        if previous:
+            sums_MB = links.all_gather(wait_for_sums(), inside=True)
+        wait_for_slices = links.start_all_to_all(outgoing_PB)
+        if previous:
+            codec.decode(sums_MB, previous[1])
+        self._summed = codec.encode_sum(wait_for_slices(), own, error_PN[own]), bucket
+        return outgoing_PB.shape[1], part_PN.nbytes
 
-    def _quantize(self, x_PN: Tensor) -> Tensor:
-        """Quantize (slices, elements) to (slices, bytes); leave the rounding error in `x_PN`.
-
-        Each row of the result holds the scales, then the codes.
-        """
-        if self._bits == 16:
-            half_PN = x_PN.bfloat16()
-            x_PN.sub_(half_PN)
-            return half_PN.view(torch.uint8)
-        scales_C, codes_CB = quantize_chunks(x_PN.view(-1, CHUNK))
-        scales = scales_C.contiguous().view(torch.uint8).view(len(x_PN), -1)
-        return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
-
-    def _dequantize(self, message_PB: Tensor) -> Tensor:
-        """Dequantize messages of shape (slices, bytes) to float32 (slices, elements)."""
-        if self._bits == 16:
-            return message_PB.view(torch.bfloat16).float()
-        n_chunks = message_PB.shape[1] // (SCALE_BYTES + CODE_BYTES)
-        scales, codes = message_PB.split([SCALE_BYTES * n_chunks, CODE_BYTES * n_chunks], 1)
-        scales_C = scales.contiguous().view(torch.bfloat16).view(-1)
-        return dequantize_chunks(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
+    def _finish_last_bucket(self) -> None:
+        """All-gather and decode the sums of the bucket that no other follows. Collective."""
+        if self._summed:
+            sum_1B, bucket = self._summed
+            sums_PB = self._links.all_gather(sum_1B, inside=False)
+            self._codecs[self._bits].decode(self._links.all_gather(sums_PB, inside=True), bucket)
+            self._summed = None
 
     def _record_bytes_sent(self, message_bytes: int, part_bytes: int) -> None:
         """Add the bytes that this rank sent for one gradient bucket to the traffic statistics.

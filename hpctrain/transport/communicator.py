@@ -13,7 +13,7 @@ them wrongly.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -328,11 +328,18 @@ class TwoLevelGpuCollectives(Protocol):
         The input has shape (group_size * n,), and the result (n,).
         """
 
-    def all_to_all(self, send_PN: torch.Tensor) -> torch.Tensor:
-        """Run an all-to-all among the ranks that have the same local rank, one in each group.
+    def start_all_to_all(self, send_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
+        """Start an all-to-all among the ranks that have the same local rank, one in each group.
 
         Row p of the input is sent to group p, and row p of the result was received from it.
+
+        Returns:
+            A function that makes the current stream wait, and returns the result. Keep the input
+            unchanged until it is called, and start no other collective.
         """
+
+    def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
+        """Start `all_gather` across the groups; the result is like that of `start_all_to_all`."""
 
     def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
         """All-gather a matrix, and return the rows of all participating ranks in rank order.

@@ -6,10 +6,11 @@ torchrun is not needed: rank 0 opens a TCP store on a free port and broadcasts i
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -319,10 +320,15 @@ class NcclTwoLevelCollectives:
         _reduce_scatter(shard, full_N, group=self._intra_group)
         return shard
 
-    def all_to_all(self, send_PN: torch.Tensor) -> torch.Tensor:
+    def start_all_to_all(self, send_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
         recv_PN = torch.empty_like(send_PN)
-        dist.all_to_all_single(recv_PN, send_PN, group=self._inter_group)
-        return recv_PN
+        work = dist.all_to_all_single(recv_PN, send_PN, group=self._inter_group, async_op=True)
+        return partial(_wait_for_result, work, recv_PN)
+
+    def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
+        gathered = rows_PN.new_empty(self.n_groups * len(rows_PN), rows_PN.shape[1])
+        work = _all_gather(gathered, rows_PN, group=self._inter_group, async_op=True)
+        return partial(_wait_for_result, work, gathered)
 
     def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
         group = self._intra_group if inside else self._inter_group
@@ -332,6 +338,12 @@ class NcclTwoLevelCollectives:
         gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
         _all_gather(gathered, rows_PN, group=group)
         return gathered
+
+
+def _wait_for_result(work: dist.Work | None, result: torch.Tensor) -> torch.Tensor:
+    assert work is not None
+    work.wait()
+    return result
 
 
 def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:

@@ -196,7 +196,8 @@ def test_the_torch_reducer_runs_beside_the_scripts_process_group(world, training
     reducer.start_bucket_reduce(0, bucket)
     reducer.wait_for_all_buckets()
     levels = reducer.make_two_level_collectives([(0,), (1,)])
-    assert levels.all_to_all(torch.full((2, 1), float(world.rank))).flatten().tolist() == ranks
+    wait = levels.start_all_to_all(torch.full((2, 1), float(world.rank)))
+    assert wait().flatten().tolist() == ranks
     reducer.close()
     groups.destroy()
     dist.destroy_process_group(scripts_own)
