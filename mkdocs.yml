@@ -65,6 +65,7 @@ nav:
       - Slow networks: benchmarks/slow-networks.md
       - Batch size: benchmarks/batch-size.md
       - Overhead: benchmarks/overhead.md
+      - Counts for GPUs: benchmarks/gpu-counts.md
       - Fault injection: benchmarks/fault-injection.md
       - Studies of papers: benchmarks/studies.md
   - Development:

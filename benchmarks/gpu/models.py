@@ -10,9 +10,16 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from hpctrain.data.spec import Spec
+from hpctrain.models.config import Gpt
 
 VOCABULARY = 50_304
 """GPT-2's 50,257 tokens, filled up to a multiple of 64, as nanoGPT has them."""
+
+
+def build_gpt(layers: int, width: int, context: int, vocabulary: int) -> nn.Module:
+    """Build hpctrain's GPT, which maps (B, context) tokens to (B, context, vocabulary) logits."""
+    config = Gpt(n_layer=layers, n_head=width // 64 or 1, d_model=width)
+    return config.build(Spec("language", (context,), "int64", vocabulary))
 
 
 def tokens(count: int, context: int, vocabulary: int) -> tuple[TensorDataset, TensorDataset]:

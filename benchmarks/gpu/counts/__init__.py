@@ -1,0 +1,1 @@
+"""Counts of what the methods do on a GPU, made without one."""

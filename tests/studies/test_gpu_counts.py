@@ -1,0 +1,32 @@
+"""The counts of `benchmarks.gpu.counts` hold for a smaller model of the same shape."""
+
+import pytest
+import torch
+
+from benchmarks.gpu.counts import int4
+from benchmarks.gpu.counts.counter import DeviceCounter
+from benchmarks.gpu.counts.job import Job
+from hpctrain.exchange import Dense
+
+
+def test_the_counter_sees_operations_transfers_and_memory():
+    x = torch.empty(100, device="meta")
+    with DeviceCounter() as counter:
+        for _ in range(2):
+            (x + x).view(10, 10).mul_(2)
+        assert counter.operations == {"add": 2, "mul_": 2}
+        assert counter.traffic_bytes == 2 * (3 + 2) * 400
+        x[:10].copy_(x[:10].cpu() * 2)
+        x[0].item()
+    assert counter.transfer_bytes == 40 + 40 + 4
+    assert counter.peak_bytes == {"device": 400, "host": 80}
+
+
+@pytest.mark.parametrize(
+    ("kernel", "max_operations", "max_traffic"), [("torch", 4000, 180), ("triton", 1000, 45)]
+)
+def test_a_4_bit_step(kernel, max_operations, max_traffic):
+    job = Job(width=768, vocabulary=18_864)
+    operations, traffic = int4.count_step(job, Dense(wire_dtype="int4", gpu_kernel=kernel))
+    assert max_operations / 3 < operations <= max_operations
+    assert max_traffic / 3 < traffic <= max_traffic
