@@ -66,9 +66,9 @@ unit trainings:
 faults: setup ## Run the tests that start whole jobs and let something go wrong
 	@$(ONE_THREAD) $(PYTEST) tests/faults -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
 
-test-frameworks: ## Add Lightning, Transformers, Accelerate, peft and torchdata, and run their tests
+test-frameworks: ## Add Lightning, Transformers, Accelerate, peft, torchdata and Triton, and run their tests
 	@tools/setup frameworks
-	@$(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
+	@HPCTRAIN_REQUIRE_FRAMEWORKS=1 $(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
 	  $(JOB_OPTIONS) $(ARGS)
 
 # Ranks always see a terminal under Open MPI, so color is decided out here.

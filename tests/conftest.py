@@ -53,6 +53,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if missing := [name for name in frameworks_of(item) if find_spec(name) is None]:
             reason = f"needs {', '.join(missing)}, which `make test-frameworks` installs"
+            if os.environ.get("HPCTRAIN_REQUIRE_FRAMEWORKS") == "1":
+                raise pytest.UsageError(f"{item.nodeid} {reason}")
             item.add_marker(pytest.mark.skip(reason=reason))
     if (seed := config.getoption("shuffle", None)) is not None:
         # The tests of a file stay together, so that its shared fixtures are built once.
