@@ -94,7 +94,7 @@ test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer (root, 
 	@$(BIN)/python -m tests.cluster.packages && $(BIN)/python -m tests.cluster.images.install && \
 	  $(CLUSTER) $(ARGS)
 
-gpu: setup ## Check and measure hpctrain on a GPU of this machine (ten minutes)
+gpu: setup ## Check and measure hpctrain on a GPU of this machine (15 minutes)
 	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 check: setup ## Check format, lint and types

@@ -15,8 +15,6 @@ from typing import Any
 
 import torch
 
-from hpctrain.errors import EXIT_STOPPED
-
 ROOT = Path(__file__).resolve().parents[2]
 Tree = dict[str, Any]
 
@@ -52,12 +50,13 @@ class GpuBenchmark:
         print(f"{self.seconds - self.left_s:5.0f} s  {name:52} {text or value}", flush=True)
         (self.out / "gpu.json").write_text(json.dumps(self.results, indent=1, default=str) + "\n")
 
-    def run_job(self, ranks: int, *command: str) -> Iterator[str]:
-        """Launch Python with `command` on `ranks` ranks, and yield rank 0's output line by line."""
+    def run_job(self, ranks: int, module: str, *arguments: str) -> Iterator[str]:
+        """Launch a module on `ranks` ranks, and yield rank 0's output line by line."""
+        command = ["-m", module, *arguments, *(["--tiny"] if self.tiny else [])]
         argv = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable, "-Wignore", *command]
         with tempfile.TemporaryFile("w+") as errors:
             job = subprocess.Popen(argv, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors, text=True)
-            limit = threading.Timer(max(1.0, min(180.0, self.left_s)), job.terminate)
+            limit = threading.Timer(max(1.0, min(360.0, self.left_s)), job.terminate)
             limit.start()
             assert job.stdout is not None
             yield from job.stdout
@@ -65,10 +64,9 @@ class GpuBenchmark:
             limit.cancel()
             errors.seek(0)
             stderr = errors.read()[-600:]
-        if code not in (0, EXIT_STOPPED):
+        if code != 0:
             raise RuntimeError(f"the ranks ended with code {code}: {stderr}")
 
     def run_json_job(self, ranks: int, module: str, *arguments: str) -> Iterator[Any]:
         """Launch a module on `ranks` ranks, and return an iterator over its JSON output lines."""
-        tiny = ["--tiny"] if self.tiny else []
-        return map(json.loads, self.run_job(ranks, "-m", module, *arguments, *tiny))
+        return map(json.loads, self.run_job(ranks, module, *arguments))

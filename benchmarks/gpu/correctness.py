@@ -1,7 +1,7 @@
 """Check that GPU runs reach the same loss as CPU runs, also when stopped and resumed.
 
-The runs have two ranks, which share the GPU if there is only one. `loop.py` is the custom training
-loop that is checked in the same way.
+The runs have two ranks, which share the GPU if there is only one. `custom_loop.py` is the custom
+training loop that is checked in the same way.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ CASES: dict[str, Tree] = {
     "dense": {},
     "dense, bfloat16 on the wire": {"exchange": {"kind": "dense", "wire_dtype": "bfloat16"}},
     "dense, 4 bits on the wire": {"exchange": {"kind": "dense", "wire_dtype": "int4"}},
+    "dense, 4 bits with Triton": {"exchange": {"wire_dtype": "int4", "gpu_kernel": "triton"}},
     "topk": {"exchange": {"kind": "topk", **SPARSE}},
     "powersgd": {"exchange": {"kind": "powersgd", "start_step": 2}},
     "quantise": {"exchange": {"kind": "quantise"}},
@@ -44,6 +45,8 @@ CASES: dict[str, Tree] = {
     "auto": {"exchange": {"kind": "auto"}},
     "adamw, clipped, sharded": {"optimiser": {"kind": "adamw", "clip_norm": 0.5, "sharded": True}},
     "local SGD": NO_EXCHANGE | {"sync": [{"kind": "average", "every": 4}]},
+    "SparseLoCo": NO_EXCHANGE | {"sync": [{"kind": "sparseloco"}]},
+    "DiLoCo": NO_EXCHANGE | {"sync": [{"kind": "diloco", "every": 4}]},
     "leader": NO_EXCHANGE | {"sync": [{"kind": "leader", "every": 3}]},
 }
 RESUMED = ("topk", "adamw, clipped, sharded", "leader")

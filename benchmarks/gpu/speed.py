@@ -25,6 +25,8 @@ from torch import Tensor
 
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
+from hpctrain.compress.int4_device import DeviceCodec, Int4DeviceCodec
+from hpctrain.compress.int4_fused import FusedInt4Codec, find_kernel_problem
 from hpctrain.compress.topk_select_gpu import select_topk_row
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
@@ -61,6 +63,26 @@ def benchmark_topk_selection(bench: GpuBenchmark) -> None:
         text = f"{ms:.2f} ms, {share:.0%} of the copy's rate; torch.topk {exact_ms:.2f} ms"
         bench.record_result(f"select {density:.1%} of {n:.0e}", [ms, exact_ms], text)
         bench.headlines.setdefault("selection of 1 %, share of the copy's rate", share)
+
+
+def benchmark_int4_kernels(bench: GpuBenchmark) -> None:
+    """Check the Triton kernels, and time the three stages of the 4-bit codec with and without."""
+    device = torch.device(bench.device)
+    codecs: list[DeviceCodec] = [Int4DeviceCodec(device)]
+    if not bench.tiny:
+        if problem := find_kernel_problem(device):
+            raise RuntimeError(problem)
+        codecs.append(FusedInt4Codec())
+    residual, gradient, error = torch.randn(3, 4, 1 << (12 if bench.tiny else 22), device=device)
+    for codec in codecs:
+        encode = partial(codec.encode, residual, gradient, 1.0, 0, error)
+        encode_sum = partial(codec.encode_sum, encode(), 0, error[0])
+        decode = partial(codec.decode, encode(), error.view(-1))
+        ms = [median_ms(bench, stage) for stage in (encode, encode_sum, decode)]
+        share = 3e-6 * error.nbytes / ms[0] / bench.results[COPY]
+        text = f"encode {ms[0]:.2f} ms, {share:.0%} of the copy's rate; "
+        text += f"sum {ms[1]:.2f} ms; decode {ms[2]:.2f} ms"
+        bench.record_result(f"4 bits of {error.numel():.1e} with {codec.kernel}", ms, text)
 
 
 def median_ms(bench: GpuBenchmark, run: Callable[[], object], repeats: int = 20) -> float:
