@@ -92,6 +92,7 @@ def make_config(exchange, steps=2, optimizer="sgd"):
         "data": {"kind": "digits"},
         "model": {"kind": "mlp", "widths": [12, 12]},
         "optimizer": {"kind": optimizer},
+        "lr": {"base": 0.01},
         "exchange": exchange,
         "batch": {"batch_global": 6},
         "train": {"steps": steps},
@@ -115,6 +116,7 @@ EXCHANGES = pytest.mark.parametrize(
 
 
 @EXCHANGES
+@pytest.mark.slow
 def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path):
     explicit = exchange.model_copy(update={"bucket_mib": 2 * PER_RANK / MIB})
     for epochs, ranks in enumerate([2, 4, 3], start=1):
