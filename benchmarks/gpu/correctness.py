@@ -50,7 +50,6 @@ CASES: dict[str, Tree] = {
     "leader": NO_EXCHANGE | {"sync": [{"kind": "leader", "every": 3}]},
 }
 RESUMED = ("topk", "adamw, clipped, sharded", "leader")
-LOOPS = {"attach and track": [], "DDP and track": ["--ddp"]}
 LOSS_TOLERANCE = 0.01
 """The largest allowed difference from the CPU's loss after 12 steps."""
 
@@ -65,19 +64,9 @@ def check_configured_runs(bench: GpuBenchmark) -> None:
 def check_custom_loops(bench: GpuBenchmark) -> None:
     """Compare the CPU's loss of a custom loop with that on up to two GPUs, stopped and resumed."""
     ranks = min(2, bench.n_gpus)
-    for name, option in LOOPS.items():
-        losses = []
-        with tempfile.TemporaryDirectory() as folder:
-            for number, parts in enumerate([["cpu"], [bench.device, "stop"], [bench.device]]):
-                command = ["-m", "hpctrain", "run", *option, "--out", f"{folder}/{number > 0}"]
-                lines = bench.run_job(ranks, *command, "benchmarks/gpu/custom_loop.py", *parts)
-                losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
-        _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
     with tempfile.TemporaryDirectory() as folder:
-        command = ["-m", "hpctrain", "run", "--ddp", "benchmarks/gpu/custom_loop.py"]
-        lines = bench.run_job(ranks, *command, bench.device, "methods", folder)
-        for case in (json.loads(line) for line in lines if line.startswith("{")):
-            _record_comparison(bench, f"{ranks} ranks, DDP, {case['name']}", case["losses"])
+        for name, losses in bench.run_json_job(ranks, "benchmarks.gpu.custom_loop", folder):
+            _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 
 
 def _record_comparison(bench: GpuBenchmark, name: str, losses: Sequence[float]) -> None:

@@ -1,19 +1,21 @@
-"""A typical custom training loop, with `hpctrain.attach`, or with DDP if torch's variables are set.
+"""A typical custom training loop, with `hpctrain.attach` or with DDP, on the CPU and on the GPU.
 
-    tools/launch 2 -- python -m hpctrain run [--ddp] --out FOLDER SCRIPT cuda [stop]
-    tools/launch 2 -- python -m hpctrain run --ddp SCRIPT cuda methods FOLDER
+    tools/launch 2 -- python -m benchmarks.gpu.custom_loop FOLDER [--tiny]
 
-SCRIPT is this file. With "stop" it signals itself to stop in mid-training; without, it runs or
-resumes to the end. With "methods" it trains with each entry of `METHODS`, on the CPU and the GPU.
+Each case trains straight through on the CPU. On the GPU, it stops at a signal in mid-training and
+resumes. Rank 0 prints a line of JSON for each: [name, [the CPU's loss, the GPU's loss]].
 """
 
 from __future__ import annotations
 
+import argparse
 import json
-import os
 import signal
 import sys
+from contextlib import redirect_stdout
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -23,12 +25,16 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import hpctrain
 from hpctrain.batch import NormTest
+from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import SparseLoCo
+from hpctrain.trainer import stop_request
 
 EPOCHS = 2
 BATCH = 32
-METHODS: dict[str, dict[str, Any]] = {
+CASES: dict[str, dict[str, Any]] = {
+    "attach and track": {"ddp": False},
+    "DDP and track": {},
     "exchange= with 4 bits": {"exchange": Dense(wire_dtype="int4")},
     "exchange= with top-k": {"exchange": Topk(density=0.1, dense_below=100, hierarchy=False)},
     "sync= and diversity=": {"exchange": NoExchange(), "sync": SparseLoCo(), "diversity": True},
@@ -36,55 +42,67 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 
 
-def train(kind: str, *, stops: bool = False, **options: Any) -> float:
+def train(kind: str, *, ddp: bool = True, stops: bool = False, **options: Any) -> float:
     """Train on a kind of device with these arguments of `track`, and return the final loss."""
-    ddp = dist.is_initialized()
     device = hpctrain.device() if kind == "cuda" else torch.device("cpu")
     torch.manual_seed(0)
     inputs = torch.randn(512, 32)
     data = TensorDataset(inputs, (inputs @ torch.randn(32, 10)).argmax(1))
-    model: nn.Module = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 10)).to(device)
+    module = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 10)).to(device)
+    model: nn.Module = module
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, fused=True)
     if ddp:
+        backend = "nccl" if kind == "cuda" else "gloo"
+        store = dist.FileStore(f"{options['out']}-{stops}.store")
+        dist.init_process_group(
+            backend, store=store, rank=hpctrain.rank(), world_size=hpctrain.size()
+        )
         model = nn.parallel.DistributedDataParallel(model)
         per_rank = BATCH // dist.get_world_size()
         loader = DataLoader(data, per_rank, sampler=DistributedSampler(data))
     else:
         loader = hpctrain.share(DataLoader(data, BATCH, shuffle=True))
         hpctrain.attach(model, optimizer)
-    track = hpctrain.track(model, optimizer, loader=loader, **options)
-    for epoch in track.epochs(EPOCHS):
-        if ddp:
-            loader.sampler.set_epoch(epoch)
-        for number, (inputs, targets) in enumerate(loader):
-            if stops and (epoch, number) == (1, 3) and hpctrain.rank() == 0:
-                signal.raise_signal(signal.SIGUSR1)
-            F.cross_entropy(model(inputs.to(device)), targets.to(device)).backward()
-            if track.update_due():
-                optimizer.step()
-                optimizer.zero_grad()
-    track.join()
+    try:
+        with hpctrain.track(model, optimizer, loader=loader, **options) as track:
+            for epoch in track.epochs(EPOCHS):
+                if ddp:
+                    loader.sampler.set_epoch(epoch)
+                for number, (inputs, targets) in enumerate(loader):
+                    if stops and (epoch, number) == (1, 3) and hpctrain.rank() == 0:
+                        signal.raise_signal(signal.SIGUSR1)
+                    F.cross_entropy(model(inputs.to(device)), targets.to(device)).backward()
+                    if track.update_due():
+                        optimizer.step()
+                        optimizer.zero_grad()
+    except SystemExit as stop:
+        if not stops or stop.code != EXIT_STOPPED:
+            raise
+    else:
+        assert not stops, "the signal has not stopped the training"
+    if dist.is_initialized():
+        dist.destroy_process_group()
     with torch.no_grad():
         all_inputs, all_targets = (tensor.to(device) for tensor in data.tensors)
-        return F.cross_entropy(model(all_inputs), all_targets).item()
-
-
-def report(**result: Any) -> None:
-    if hpctrain.rank() == 0:
-        print(json.dumps(result), flush=True)
+        return F.cross_entropy(module(all_inputs), all_targets).item()
 
 
 def main() -> None:
-    kind, *mode = sys.argv[1:]
-    if "MASTER_ADDR" in os.environ:
-        dist.init_process_group("cpu:gloo,cuda:nccl" if kind == "cuda" else "gloo")
-    if mode[:1] != ["methods"]:
-        report(loss=train(kind, stops=bool(mode)))
-        return
-    for number, (name, methods) in enumerate(METHODS.items()):
-        kinds = dict.fromkeys(["cpu", kind])  # a dry run trains once
-        losses = {k: train(k, out=f"{mode[1]}/{number}-{k}", **methods) for k in kinds}
-        report(name=name, losses=[losses["cpu"], losses[kind]])
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
+    args = parser.parse_args()
+    kind = "cpu" if args.tiny else "cuda"
+    for number, (name, options) in enumerate(CASES.items()):
+        out = args.folder / f"{number}-stopped"
+        with redirect_stdout(sys.stderr):
+            expected = train("cpu", out=args.folder / f"{number}-straight", **options)
+            # A signal would also stop all later trainings of this process.
+            with patch.object(stop_request, "_early_signal", stop_request.NONE):
+                train(kind, stops=True, out=out, **options)
+            resumed = train(kind, out=out, **options)
+        if hpctrain.rank() == 0:
+            print(json.dumps([name, [expected, resumed]]), flush=True)
 
 
 if __name__ == "__main__":

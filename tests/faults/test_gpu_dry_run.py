@@ -12,5 +12,6 @@ def test_the_dry_run_finds_nothing_wrong(tmp_path):
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     result = json.loads((tmp_path / "gpu.json").read_text())
-    assert sum("ranks" in name for name in result) == 17
+    assert sum("ranks" in name for name in result) == 24
+    assert [row[-1][:2] for row in result["methods"][2:]] == ["ok"] * 12
     assert not any("left out" in name for name in result)

@@ -25,7 +25,7 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
     gradients = {p: torch.empty_like(p).view(-1) for p in reversed(flat.parameters)}
 
     def make_reducer(backend: str, wire: str, names: list[str], scatter: bool) -> NcclReducer:
-        return NcclReducer(comm, names=names)
+        return NcclReducer(comm, names=names, device=flat.device)
 
     with (
         count_on_meta_gpu(comm) as counter,

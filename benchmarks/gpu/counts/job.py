@@ -57,9 +57,10 @@ def count_on_meta_gpu(comm: FakeCommunicator, *modules: ModuleType) -> Iterator[
     counter = DeviceCounter()
     dist = _CountingDistributed(comm, counter)
     with ExitStack() as stack:
-        cuda = ("Event", "Stream", "current_device", "current_stream", "device", "stream")
+        cuda = ("Event", "Stream", "current_stream", "device", "stream")
         for name in (*cuda, "set_device", "synchronize"):
             stack.enter_context(patch.object(torch.cuda, name, MagicMock()))
+        stack.enter_context(patch.object(torch.cuda, "current_device", lambda: 0))
         stack.enter_context(patch.object(Tensor, "is_cuda", property(lambda t: t.is_meta)))
         stack.enter_context(patch.object(Tensor, "record_stream", lambda *_: None))
         for module in (nccl_reducer, *modules):
