@@ -6,9 +6,10 @@ Each method trains the same GPT of 124 million parameters for 64 steps, with Ada
 4 x 1,024 tokens per rank. The last 32 steps are timed together, so they include whole periods of
 all synchronization rounds. A replica is a node, or a rank if there is only one node.
 
-A method passes if all ranks end with equal parameters, and if the loss has fallen at least half as
-far as with DDP. Rank 0 prints the table row by row. All ranks need access to FOLDER, which holds
-one checkpoint at a time.
+A method passes if all ranks end with equal parameters, and if the loss has fallen far enough: nine
+tenths as far as with DDP for `Dense`, and a tenth for the others, some of which start slowly.
+`correctness.py` checks more strictly. Rank 0 prints the table row by row. All ranks need access to
+FOLDER, which holds one checkpoint at a time.
 """
 
 from __future__ import annotations
@@ -152,11 +153,12 @@ def train(
     return Result(step_ms, peak_bytes, first_loss, last_loss, len(set(checksums)) == 1)
 
 
-def check(result: Result, ddp: Result) -> str:
+def check(result: Result, ddp: Result, *, is_dense: bool) -> str:
     """Return "ok", or what is wrong with a method's result."""
     if not result.ranks_are_equal:
         return "WRONG: the ranks differ"
-    has_learned = result.last_loss < (ddp.first_loss + ddp.last_loss) / 2
+    needed = (0.9 if is_dense else 0.1) * (ddp.first_loss - ddp.last_loss)
+    has_learned = result.first_loss - result.last_loss > needed
     return "ok" if has_learned else "WRONG: the loss is too high"
 
 
@@ -185,7 +187,7 @@ def main() -> None:
             result = train(task, comm, device, hook, arguments, out)
         ddp = ddp or result
         if comm.rank == 0:
-            verdict = check(result, ddp)
+            verdict = check(result, ddp, is_dense=isinstance(arguments.get("exchange"), Dense))
             if name == FUSED and "(triton)" not in (out / "env.json").read_text():
                 verdict += ", but without Triton"
             ratio = result.step_ms / ddp.step_ms
