@@ -63,7 +63,7 @@ class GpuBenchmark:
             code = job.wait()
             limit.cancel()
             errors.seek(0)
-            stderr = errors.read()[-600:]
+            stderr = errors.read()[-4000:]
         if code != 0:
             raise RuntimeError(f"the ranks ended with code {code}: {stderr}")
 

@@ -29,6 +29,7 @@ from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import SparseLoCo
 from hpctrain.trainer import stop_request
+from hpctrain.transport import mpi
 
 EPOCHS = 2
 BATCH = 32
@@ -53,7 +54,7 @@ def train(kind: str, *, ddp: bool = True, stops: bool = False, **options: Any) -
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, fused=True)
     if ddp:
         backend = "nccl" if kind == "cuda" else "gloo"
-        store = dist.FileStore(f"{options['out']}-{stops}.store")
+        store = dist.FileStore(f"{options['out']}.store")
         dist.init_process_group(
             backend, store=store, rank=hpctrain.rank(), world_size=hpctrain.size()
         )
@@ -93,6 +94,7 @@ def main() -> None:
     parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
     args = parser.parse_args()
     kind = "cpu" if args.tiny else "cuda"
+    comm = mpi.start()
     for number, (name, options) in enumerate(CASES.items()):
         out = args.folder / f"{number}-stopped"
         with redirect_stdout(sys.stderr):
@@ -100,7 +102,11 @@ def main() -> None:
             # A signal would also stop all later trainings of this process.
             with patch.object(stop_request, "_early_signal", stop_request.NONE):
                 train(kind, stops=True, out=out, **options)
-            resumed = train(kind, out=out, **options)
+            moved = args.folder / f"{number}-resumed"  # a process uses each folder only once
+            comm.barrier()
+            if comm.rank == 0:
+                out.rename(moved)
+            resumed = train(kind, out=moved, **options)
         if hpctrain.rank() == 0:
             print(json.dumps([name, [expected, resumed]]), flush=True)
 
