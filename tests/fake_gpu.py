@@ -215,7 +215,7 @@ class FakeGpu:
 
 def on_gpu(value: Any) -> bool:
     """Return whether a value is a tensor on the simulated GPU; every DTensor counts as one."""
-    return isinstance(value, OnGpu) or is_dtensor(value)
+    return isinstance(value, OnGpu) or (type(value) is not Tensor and is_dtensor(value))
 
 
 def move(value: Any, kind: type[Tensor]) -> Any:
@@ -264,11 +264,15 @@ WITHOUT_KERNEL = {
 }
 """Operations that run on a CPU and not on CUDA in torch 2.4, the oldest that is allowed: by its
 native_functions.yaml, those with a dispatch key for the one and none for the other."""
+METADATA = {Tensor.numel, Tensor.dim, Tensor.size, Tensor.stride, Tensor.__len__, Tensor.data_ptr}
+METADATA |= {Tensor.element_size, Tensor.is_complex, Tensor.is_contiguous, Tensor.is_floating_point}
+"""Frequent calls to which no rule applies."""
 IN_PLACE_OPERATORS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
 IN_PLACE_OPERATORS |= {"__iand__", "__ior__", "__ixor__", "__ilshift__", "__irshift__"}
 WITHOUT_ACCESS = {"requires_grad_", "detach_", "squeeze_", "unsqueeze_", "set_", "record_stream"}
+WITHOUT_ACCESS |= {"view", "detach", "split", "unsqueeze", "squeeze", "expand", "as_strided"}
 WITHOUT_ACCESS |= {"empty", "empty_like", "new_empty", "empty_strided"}
-"""Functions that seem to write a tensor, and launch no kernel."""
+"""Functions that launch no kernel."""
 
 
 def find_accesses(
@@ -283,7 +287,8 @@ def find_accesses(
         part = move(args[0].detach()[args[1]], OnGpu if on_gpu(args[0]) else Tensor)
         return reads[1:], [part if find_memory(part) is find_memory(args[0]) else args[0]]
     if name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__")):
-        return reads, collect_tensors(args[:1])
+        writes = collect_tensors(args[:1])
+        return reads[len(writes) :], writes
     if kwargs.get("out") is not None:
         return reads, collect_tensors([kwargs["out"]])
     if func in SYNCHRONIZING or func in (Tensor.numpy, Tensor.__array__):
@@ -318,6 +323,8 @@ class FakeGpuMode(TorchFunctionMode):
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         kwargs = dict(kwargs or {})
+        if func in METADATA:
+            return func(*args, **kwargs)
         first = args[0] if args else None
         from_gpu = on_gpu(first)
         name = getattr(func, "__name__", "")
@@ -334,6 +341,10 @@ class FakeGpuMode(TorchFunctionMode):
             return func(first, self._wrap_hook(args[1], kind, func is not Tensor.register_hook))
         if func in (Tensor.numpy, Tensor.__array__) and from_gpu:
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
+        if func is Tensor.view_as and isinstance(first, OnGpu):
+            view = func(*args, **kwargs)
+            view.__class__ = OnGpu  # an alias would hide the parameter's node of the graph
+            return view
         if func is Tensor.is_pinned:
             return False
         if func is Tensor.pin_memory:
@@ -484,12 +495,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         groups = group(lists, with_indices)
         return {(lists[0][0].device, dtype): rest for (_, dtype), rest in groups.items()}
 
-    watch, from_dlpack = GradientReducer.register_grad_hooks, dlpack.from_dlpack
-
-    def watched(model, parameters):
-        """Graph nodes are looked up as they are, without the alias that every result here is."""
-        with torch._C.DisableTorchFunction():
-            watch(model, parameters)
+    from_dlpack = dlpack.from_dlpack
 
     def shared(tensor):
         """Return the same memory in a new storage, on the same simulated device."""
@@ -511,7 +517,6 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         patch.setattr(dlpack, "from_dlpack", shared)
         patch.setattr(threading.Thread, "run", run_simulated)
         patch.setattr(threading.Thread, "start", start_tracked)
-        patch.setattr(GradientReducer, "register_grad_hooks", watched)
         patch.setattr(
             GradientReducer,
             "_accumulate_grad_pre_hook",

@@ -40,10 +40,9 @@ class Memory:
 
 def find_memory(tensor: Tensor) -> Memory | None:
     """Return the history of a tensor's storage; None if it has no plain storage."""
-    with torch._C.DisableTorchFunction():
-        if not torch._C._has_storage(tensor) or hasattr(tensor, "__tensor_flatten__"):
-            return None
-        attributes = vars(tensor.untyped_storage())
+    if hasattr(tensor, "__tensor_flatten__") or not torch._C._has_storage(tensor):
+        return None
+    attributes = vars(tensor.untyped_storage())
     return attributes.get("memory") or attributes.setdefault("memory", Memory())
 
 
@@ -60,6 +59,13 @@ def advance(clock: Clock, other: Clock) -> None:
                 clock[stream] = time
 
 
+def _count_spanned_bytes(tensor: Tensor) -> int:
+    if tensor.is_contiguous():
+        return tensor.nbytes
+    last = sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True))
+    return (last + 1) * tensor.element_size()
+
+
 def check_accesses(
     name: str,
     reads: Iterable[Tensor],
@@ -73,11 +79,8 @@ def check_accesses(
             memory = find_memory(tensor)
             if memory is None or not tensor.numel():
                 continue
-            last = sum(
-                (n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)
-            )
             start = tensor.data_ptr()
-            stop = start + (last + 1) * tensor.element_size()
+            stop = start + _count_spanned_bytes(tensor)
             for other in memory.accesses.keys() - {stream}:
                 known = clock.get(other, 0)
                 for (low, high, wrote), (time, earlier) in memory.accesses[other].items():

@@ -83,7 +83,7 @@ def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, nam
     ("metric", "exchange"), [("euclidean", EXCHANGES["topk"]), ("optimizer", Auto())]
 )
 def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, exchange):
-    batch = NormTest(batch_max=16, measure="on")  # measures every update, whatever that costs
+    batch = NormTest(batch_max=16, measure="on", metric=metric)  # is not throttled
     methods = {"exchange": exchange, "diversity": metric, "batch": batch}
     script = replace(SCRIPT, methods=methods, epochs=2, sgd=False)
     script.run(world, folder / "cpu")
