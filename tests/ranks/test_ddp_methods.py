@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -26,6 +27,9 @@ from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quanti
 from hpctrain.sync import Average, Leader, Nesterov, Qsparse
 from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
+from hpctrain.transport.topology import Topology
+from tests.fake_gpu import GPU
+from tests.fake_gpu_ddp import one_gpu_with_ddp
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, dataset, step_lines, vector
 
@@ -204,6 +208,21 @@ def test_the_torch_reducer_runs_beside_the_scripts_process_group(world, training
     assert bucket.tolist() == [sum(ranks)] * 4
     dist.all_reduce(bucket)
     assert bucket.tolist() == [12.0] * 4
+
+
+def test_top_k_on_gpus_sums_within_each_node_as_on_cpus(world, folder):
+    def two_nodes():
+        comm = world.duplicate()
+        comm.topology = Topology.from_node_labels([0, 0, 1, 1])
+        return comm
+
+    exchange = Topk(density=0.1, dense_below=100, algorithm="owner")
+    script = Script(methods={"exchange": exchange}, epochs=1, sgd=True)
+    expected = script.run(two_nodes(), folder / "cpu")
+    with one_gpu_with_ddp():
+        found = vector(replace(script, device=GPU).run(two_nodes(), folder / "gpu")).cpu()
+    assert step_lines(world, folder / "gpu")[-1]["density"] < 0.2
+    torch.testing.assert_close(found, vector(expected))
 
 
 def test_objects_under_the_new_names_are_still_saved(world, folder):

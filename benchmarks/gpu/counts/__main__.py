@@ -16,6 +16,7 @@ from benchmarks.gpu.counts.job import Job
 
 PARTS = [
     "int4",
+    "topk",
 ]
 """Modules of this package. Each has `rows(job)`, which yields (quantity, value) as text."""
 

@@ -104,6 +104,7 @@ class OwnCollective(SparseReduceScatter):
 def test_the_dense_steps_of_auto_stay_on_the_gpu(collective, monkeypatch):
     """The seventh step is the first that tries the dense all-reduce."""
     monkeypatch.setitem(KINDS, "owner", collective)
+    monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
     monkeypatch.delattr(GpuErrorFeedback, "dense_accumulator")
 
     def program(comm, device):

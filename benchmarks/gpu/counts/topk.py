@@ -1,0 +1,66 @@
+"""The device operations, transfers and traffic of one top-k step under `track`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from benchmarks.gpu.counts.counter import DeviceCounter
+from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
+from hpctrain.compress.sparse_codec import seal_messages
+from hpctrain.exchange import Topk
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk import sparse_collectives_gpu
+from hpctrain.transport.nccl_reducer import NcclReducer
+
+
+def count_step(job: Job, **keys: Any) -> tuple[DeviceCounter, int]:
+    """Return the counts of a step of `Topk(**keys)`, and the number of parameters.
+
+    The copies from DDP's buckets and back are included.
+    """
+    config = Topk(gives="gradient", **keys)
+    flat = job.build_model(config.comes_last)
+    comm = job.build_communicator()
+    comm.any_thread = False  # the counter sees only this thread
+    gradients = {p: torch.empty_like(p).view(-1) for p in reversed(flat.parameters)}
+
+    def make_reducer(backend: str, wire: str, names: list[str]) -> NcclReducer:
+        return NcclReducer(comm, names=names, device=flat.device)
+
+    with (
+        count_on_meta_gpu(comm) as counter,
+        patch.object(sparse_collectives_gpu, "seal_messages", _seal_empty_messages),
+    ):
+        exchange = config.build(ExchangeContext(flat, comm, make_reducer))
+        for _ in range(2):  # the first step allocates
+            counter.reset()
+            exchange.arm()
+            for parameter, gradient_N in gradients.items():
+                flat.put_gradient(parameter, gradient_N, 1 / comm.size)
+            exchange.finish()
+            exchange.apply(keep=True)
+            for parameter, gradient_N in gradients.items():
+                gradient_N.copy_(flat.get_gradient(parameter))
+    return counter, flat.n_params
+
+
+def _seal_empty_messages(messages_MB: np.ndarray, *header: Any) -> None:
+    """Seal messages without elements, because what the host reads from a meta tensor is invalid."""
+    messages_MB.fill(0)
+    seal_messages(messages_MB, *header)
+
+
+def rows(job: Job) -> Iterator[tuple[str, str]]:
+    for nodes in (job.nodes, 4 * job.nodes):
+        counter, n_params = count_step(replace(job, nodes=nodes))
+        name = f"A top-k step on {nodes} nodes"
+        yield f"{name}: device operations", f"{counter.operations.total():,}"
+        traffic = counter.traffic_bytes / n_params
+        yield f"{name}: device traffic per parameter", f"{traffic:.0f} bytes"
+        yield f"{name}: bytes between a GPU and the host", f"{counter.transfer_bytes / 1e6:.0f} MB"
