@@ -19,6 +19,7 @@ import inspect
 import os
 import random
 import sys
+import sysconfig
 import threading
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -149,6 +150,12 @@ ACTIVE_RNG = _ThreadLocalSyncedRng()
 _PATCH_USERS: set[object] = set()
 _PATCH_LOCK = threading.Lock()
 _SAMPLERS = RandomSampler, WeightedRandomSampler
+_LIBRARY_FOLDERS = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+_UNAFFECTED_MODULES: dict[str, int] = {}
+"""The number of names in each installed module that holds none of the patched functions.
+
+There are thousands of them, and one is searched again only if that number has changed.
+"""
 
 
 def patch_rng_functions() -> Callable[[], None]:
@@ -181,12 +188,24 @@ def patch_rng_functions() -> Callable[[], None]:
 
 def _replace_everywhere(by_id: Mapping[int, Any]) -> None:
     """Replace the functions with these ids in all loaded modules and in the random samplers."""
-    for owner in (*sys.modules.values(), *_SAMPLERS):
-        members = getattr(owner, "__dict__", {})
-        if not by_id.keys().isdisjoint(map(id, members.values())):
-            for name, value in list(members.items()):
-                if id(value) in by_id:
-                    setattr(owner, name, by_id[id(value)])
+    for owner in (*_find_modules_with_rng_functions(), *_SAMPLERS):
+        for name, value in list(vars(owner).items()):
+            if id(value) in by_id:
+                setattr(owner, name, by_id[id(value)])
+
+
+def _find_modules_with_rng_functions() -> Iterator[Any]:
+    """Yield the loaded modules that hold a function to be patched, or its replacement."""
+    ids = {id(function) for pair in _build_replacements() for function in pair}
+    for name, module in sys.modules.copy().items():
+        members = getattr(module, "__dict__", {})
+        n_names = len(members)
+        if _UNAFFECTED_MODULES.get(name) == n_names:
+            continue
+        if not ids.isdisjoint(map(id, members.values())):
+            yield module
+        elif str(members.get("__file__")).startswith(_LIBRARY_FOLDERS):
+            _UNAFFECTED_MODULES[name] = n_names
 
 
 @functools.cache

@@ -14,6 +14,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, WeightedRandomSampler, random_split
 
 from hpctrain import attach, reconcile, share
+from hpctrain.data.shared_rng import patch_rng_functions
 from hpctrain.errors import UsageError
 from hpctrain.sync import Average
 from hpctrain.transport.threads import RankError, run_threads
@@ -324,3 +325,14 @@ def test_a_resumed_run_continues_its_random_sequences(tmp_path):
     for step in (2, 3):
         assert all(rank[step][0] == expected[0][step][0] for rank in resized)
         assert len({str(rank[step][1]) for rank in resized}) == 3
+
+
+def test_a_library_that_imports_a_shuffle_after_a_first_run_is_patched(monkeypatch):
+    original = random.shuffle
+    patch_rng_functions()()
+    monkeypatch.setattr(F, "mix", random.shuffle, raising=False)
+    unpatch = patch_rng_functions()
+    is_patched = F.mix is random.shuffle is not original
+    unpatch()
+    assert is_patched
+    assert F.mix is original
