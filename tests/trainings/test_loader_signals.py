@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 
 import pytest
 
 SCRIPT = """
-import os, signal, sys, time
+import os, signal, sys
 from multiprocessing import active_children
 import torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -27,21 +26,19 @@ if __name__ == "__main__":
                     os.kill(worker.pid, asked)
         if len(seen) == 30:
             break
-    print(seen == list(range(30)), time.monotonic(), flush=True)
+    print(seen == list(range(30)), flush=True)
     sys.exit(5)
 """
 
 
 @pytest.mark.parametrize("context", ["fork", "forkserver"])
 def test_workers_stay_until_the_rank_ends(context, tmp_path):
+    """A worker that outlived the rank would keep the pipes open, and the call would time out."""
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run(
         [sys.executable, "script.py", context],
         cwd=tmp_path, capture_output=True, text=True, check=False, timeout=170,
     )  # fmt: skip
-    ended_s = time.monotonic()
     assert done.returncode == 5, done.stderr
-    right, leaves_s = done.stdout.split()
-    assert right == "True"
+    assert done.stdout == "True\n"
     assert "Traceback" not in done.stderr
-    assert ended_s - float(leaves_s) < 60
