@@ -20,9 +20,9 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
-from hpctrain.transport import gpu_assignment, nccl_reducer
+from hpctrain.transport import gpu_assignment, nccl_reducer, tensor_collectives
 from tests.fake_gpu import FakeGpu, FakeGpuMode, OnGpu, collect_tensors, move, one_gpu
-from tests.fake_gpu_nccl import CollectiveStream
+from tests.fake_gpu_nccl import CollectiveStream, StandaloneGroup
 
 
 class GlooAsNccl:
@@ -124,6 +124,7 @@ def one_gpu_with_ddp() -> Iterator[FakeGpu]:
         patch.setattr(nccl_reducer, "dist", nccl)
         for name in ("_reduce_scatter", "_all_gather"):
             patch.setattr(nccl_reducer, name, nccl.simulate(getattr(nccl_reducer, name)))
+        patch.setattr(tensor_collectives, "_create_process_group", StandaloneGroup)
         patch.setattr(dist, "is_nccl_available", lambda: True)
         patch.setattr(dist, "get_backend_config", lambda _=None: "cuda:nccl")
         patch.setattr(gpu_assignment, "unique_gpu_id", lambda _: f"GPU-{os.getpid()}")

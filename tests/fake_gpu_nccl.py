@@ -19,7 +19,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from hpctrain.transport import nccl_reducer, threads
+from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from tests.fake_gpu import on_gpu
 from tests.fake_gpu_streams import GPU, FakeEvent, FakeStream
@@ -199,6 +199,19 @@ class FakeDistributed:
         return self._begin(work, group.stream.launch("broadcast", tensor, tensor), async_op)
 
 
+class StandaloneGroup(Group):
+    """Stand-in for a `ProcessGroupNCCL` outside of torch.distributed."""
+
+    def __init__(self, comm: Communicator) -> None:
+        super().__init__(comm.duplicate())
+
+    def allreduce(self, tensors: list[Tensor]) -> Work | None:
+        return FakeDistributed().all_reduce(*tensors, group=self, async_op=True)
+
+    def broadcast(self, tensor: Tensor, root: int) -> Work | None:
+        return FakeDistributed().broadcast(tensor, root, self, async_op=True)
+
+
 def with_nccl(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
     """Make thread ranks use `NcclReducer` on the simulation, and replace `dist` in `modules`."""
     distributed = FakeDistributed()
@@ -206,5 +219,7 @@ def with_nccl(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
         monkeypatch.setattr(module, "dist", distributed)
     monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter_tensor)
     monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather_into_tensor)
-    monkeypatch.setattr(nccl_reducer, "_create_tcp_store", lambda comm, timeout_s: comm)
+    monkeypatch.setattr(nccl_reducer, "create_tcp_store", lambda comm, timeout_s: comm)
     monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)
+    monkeypatch.setattr(tensor_collectives, "_create_process_group", StandaloneGroup)
+    monkeypatch.setattr(tensor_collectives, "_find_nccl_obstacle", lambda *_: "")

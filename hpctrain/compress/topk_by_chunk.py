@@ -1,4 +1,4 @@
-"""Top-k selection by magnitude within each chunk of a vector, on the CPU.
+"""Top-k selection by magnitude within each chunk of a vector.
 
 Selecting by chunk gives every layer its share of a sparse message, whatever the scale of its
 updates. Source: Sarfi et al. 2025 (SparseLoCo), arXiv 2508.15706, which uses tiles of 64 x 64
@@ -8,13 +8,18 @@ elements; the chunks here are consecutive elements of the flat vector.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Literal
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries
+
+_GPU_BLOCK_ELEMENTS = 1 << 25
 
 
 def count_chunked_topk(n: int, chunk: int, density: float) -> int:
@@ -33,17 +38,32 @@ def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseE
         chunk: Number of elements in a chunk; the last chunk holds the remaining ones.
         density: Fraction of each chunk to select, in (0, 1].
     """
-    last_chunk = len(x_N) - len(x_N) % chunk
-    block = max(BLOCK_ELEMENTS // chunk, 1) * chunk  # whole chunks that fit the CPU's cache
-    edges = sorted({*range(0, last_chunk, block), last_chunk, len(x_N)})
     indices = [np.empty(0, np.int64)]
-    for start, stop in pairwise(edges):
+    for start, stop in _split_into_whole_chunks(len(x_N), chunk, BLOCK_ELEMENTS):
         magnitudes_CL = np.abs(x_N[start:stop]).reshape(-1, min(chunk, stop - start))
         k = math.ceil(density * magnitudes_CL.shape[1])
         indices.append(start + _find_topk_of_rows(magnitudes_CL, k))
     indices_K = np.concatenate(indices)
     values_K = x_N[indices_K]
     return SparseEntries(indices_K.astype(np.uint32), values_K, bool(np.isfinite(values_K).all()))
+
+
+def select_topk_by_chunk_on_gpu(x_N: Tensor, chunk: int, density: float) -> Tensor:
+    """Return the ascending int64 indices that `select_topk_by_chunk` selects, ties aside. Local."""
+    indices = [x_N.new_empty(0, dtype=torch.int64)]
+    for start, stop in _split_into_whole_chunks(len(x_N), chunk, _GPU_BLOCK_ELEMENTS):
+        x_CL = x_N[start:stop].view(-1, min(chunk, stop - start))
+        places_CK = x_CL.abs().topk(math.ceil(density * x_CL.shape[1]), sorted=False).indices
+        starts_C = torch.arange(start, stop, chunk, device=x_N.device)
+        indices.append(places_CK.sort().values.add_(starts_C[:, None]).view(-1))
+    indices_K = torch.cat(indices)
+    return indices_K[x_N[indices_K] != 0.0]
+
+
+def _split_into_whole_chunks(n: int, chunk: int, block: int) -> Iterator[tuple[int, int]]:
+    """Yield ranges of about `block` elements with equally long chunks; a short one comes last."""
+    last_chunk = n - n % chunk
+    return pairwise(sorted({*range(0, last_chunk, max(block // chunk, 1) * chunk), last_chunk, n}))
 
 
 def add_change_and_select_by_chunk(

@@ -23,8 +23,6 @@ _WORD = 64
 """Elements that are compared at once, giving one bit each."""
 _TILE = 512
 """Elements that are accumulated before they are searched."""
-_WINDOW = 8192
-"""Consecutive indices whose occurrences are counted together."""
 _FLOATS, _INDICES = float32[::1], uint32[::1]
 _intrinsic: Any = intrinsic  # its annotations count the typing context among the arguments
 
@@ -248,40 +246,3 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         for i in range(first, count):
             residual_N[indices_K[i]] = values_K[i]
     return count
-
-
-@kernel(int64(_INDICES, int64[::1], int64, _FLOATS))
-def count_repeats(indices_T, edges, n, repeats_T):  # type: ignore[no-untyped-def]
-    """Write how often each index occurs to `repeats_T`; return the number of distinct indices.
-
-    The indices are below `n`, and ascend between any two consecutive `edges`. They are counted one
-    window of the vector at a time, so that the counters stay in the cache.
-    """
-    n_lists, total = len(edges) - 1, len(indices_T)
-    if n_lists < 0 or len(repeats_T) != total:
-        raise ValueError("the vectors differ in length")
-    firsts, lasts = np.empty(n_lists, np.uint64), np.empty(n_lists, np.uint64)
-    for m in range(n_lists):
-        if not 0 <= edges[m] <= edges[m + 1] <= total:
-            raise ValueError("the edges do not fit the indices")
-        lasts[m] = edges[m]
-    counts, n_distinct, n_counted = np.zeros(_WINDOW, np.int32), 0, 0
-    for window in range(0, n, _WINDOW):
-        start = uint64(window)
-        for m in range(n_lists):
-            i, end = lasts[m], uint64(edges[m + 1])
-            while i < end and indices_T[i] - start < uint64(_WINDOW):
-                n_distinct += counts[indices_T[i] - start] == 0
-                counts[indices_T[i] - start] += 1
-                i += uint64(1)
-            n_counted += int64(i - lasts[m])
-            firsts[m], lasts[m] = lasts[m], i
-        for m in range(n_lists):
-            for i in range(firsts[m], lasts[m]):
-                repeats_T[i] = counts[indices_T[i] - start]
-        for m in range(n_lists):
-            for i in range(firsts[m], lasts[m]):
-                counts[indices_T[i] - start] = 0
-    if n_counted != total:
-        raise ValueError("the indices do not ascend, or lie outside the vector")
-    return n_distinct

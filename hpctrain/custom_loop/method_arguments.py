@@ -132,6 +132,15 @@ class DdpMethods:
     rules: tuple[RuleTable, ...]
     groups: RankGroups
 
+    def check_scaler(self, scaler: object | None) -> None:
+        """Raise `UsageError` if a rule cannot run beside the script's `GradScaler`. Local."""
+        for rule in self.rules:
+            if scaler is not None and rule.reads_gradient_norm:
+                raise UsageError(
+                    f"{type(rule).__name__}(...) reads the gradient's norm, which a GradScaler "
+                    "changes. Train in bfloat16, which needs no scaler, or choose another rule"
+                )
+
     @classmethod
     def from_arguments(
         cls, exchange: Any = None, sync: Any = (), groups: Any = None

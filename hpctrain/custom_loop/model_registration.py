@@ -92,19 +92,20 @@ class CheckpointedModel:
         self._reducer = reducer
 
     def add_rules(
-        self, synchronizer: ReplicaSynchronizer, flat: FlatModel, shard: int | None = None
+        self, synchronizer: ReplicaSynchronizer, flat: FlatModel | None, shard: int | None = None
     ) -> None:
         """Include rules in checkpoints and metrics, and close them with the model.
 
         Args:
             synchronizer: Runs the rules.
-            flat: The parameters that they synchronize.
+            flat: The parameters that they synchronize, unless the model is sharded.
             shard: The index of this rank's shard, if the model is sharded.
         """
         self.synchronizer = synchronizer
         self._flat = flat
         self._shard = shard
         self.cleanup.callback(synchronizer.close)
+        self.collective_cleanup.callback(synchronizer.collectives.close)
 
     def watch_unapplied_gradients(self) -> None:
         """Let checkpoints look for unapplied gradients in `.grad`."""
@@ -149,7 +150,7 @@ class CheckpointedModel:
 
     def step_metrics(self) -> dict[str, Any]:
         """Return this model's communication statistics for a row of metrics.jsonl. Local."""
-        if self.flat is None:  # the script communicates by itself
+        if self.flat is None and self.synchronizer is None:  # the script communicates by itself
             return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
         metrics = self._reducer.step_metrics() if self._reducer else {}
         if self.synchronizer:

@@ -16,27 +16,25 @@ from torch.optim import Optimizer
 
 from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.base_loop_handle import finish_previous_training
-from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_optimizer_state
+from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule, build_fsdp_communicators
 from hpctrain.custom_loop.method_arguments import (
     RankGroups,
     check_groups,
     check_rules,
-    list_ineffective_rules,
 )
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.replica_handle import ReplicaHandle
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
-from hpctrain.errors import UsageError, warn_user
+from hpctrain.errors import UsageError
 from hpctrain.models import dtensor
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.sync import RuleTable, SyncConfig
-from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
 
@@ -102,6 +100,11 @@ def reconcile(
     return handle
 
 
+class _FlatParameters(FlatModel):
+    def _make_gradient_views(self) -> None:
+        """Leave `.grad` to the script, since rules need no gradient vector."""
+
+
 class LocalSgdHandle(ReplicaHandle):
     """The handle that `reconcile` returns for local SGD and related methods.
 
@@ -127,30 +130,15 @@ class LocalSgdHandle(ReplicaHandle):
         groups: RankGroups,
         comm: Communicator,
     ) -> None:
-        layout = build_fsdp_communicators(model, comm)
-        peers = layout.replica_comm
-        self._shard_comm = layout.shard_comm
-        shards = LocalShardModule(model)
-        self._is_sharded = bool(shards.sharded_params)
-        flat = FlatModel(shards.module)
+        self._is_sharded = any(map(dtensor.is_dtensor, model.parameters()))
+        flat = (
+            FsdpShards(model) if self._is_sharded else _FlatParameters(model, allows_bfloat16=True)
+        )
         for parameter in flat.parameters:
             parameter.grad = None
-        flat.broadcast(peers)
-        shards.copy_params_to_fsdp()
-        if not self._is_sharded:
-            broadcast_optimizer_state(comm, optimizer)
-        replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
-        scopes = make_scope_resolver(peers, groups)
         record = CheckpointedModel(model, optimizer)
         with record.closed_on_error():
-            synchronizer = ReplicaSynchronizer(
-                rules, model, optimizer, flat, peers, replicas, scopes, shards, self._shard_comm
-            )
-            record.add_rules(
-                synchronizer, flat, self._shard_comm.rank if self._is_sharded else None
-            )
-            of_rank = tuple(comm.allgather_json(peers.rank))
-            record.replicas = ReplicaLayout(of_rank, self._shard_comm, comm.rank)
+            self._shard_comm = add_rules_without_ddp(record, flat, rules, groups, comm)
             record.watch_unapplied_gradients()
             record.hooks.match_state_strides()
             record.hooks.subscribe(Stage.CHECKS, {Event.BEFORE_UPDATE: self._skip_empty_batch})
@@ -161,10 +149,6 @@ class LocalSgdHandle(ReplicaHandle):
         """The loss sum and the samples that `observe` has reported for the running update."""
         self._observes = False
         """True once the script has called `observe`; the losses of `record` are then ignored."""
-        if comm.rank == 0 and comm.size > 1:
-            by_rule = synchronizer.rules.sync_group_indices
-            for warning in list_ineffective_rules(rules, replicas.replica_of_rank, by_rule):
-                warn_user(f"warning: {warning}")
 
     def backward(self, loss: Tensor | None, samples: int) -> None:
         """Call `loss.backward()` on this replica, without averaging gradients over replicas.

@@ -6,7 +6,8 @@
     buffers of different shapes:  the largest
 
 Tensors are read and written through their present `.data`, which the script may have swapped, and
-are sent in chunks of bounded size. Sparse and quantized tensor types are left as they are.
+are sent in chunks of bounded size. Trained parameters stay on their device, where each rank of a
+replica averages one shard. Sparse and quantized tensor types are left as they are.
 """
 
 from __future__ import annotations
@@ -23,14 +24,17 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.custom_loop.replica_backup import ReplicaBackup
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.models import dtensor
 from hpctrain.models.complex_tensors import view_as_real_if_complex
+from hpctrain.models.memory_format import is_channels_last
 from hpctrain.models.state_serialization import serialize
 from hpctrain.state import strip_wrapper_prefixes
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 _MIN_CHUNK = 1 << 16
 _MAX_CHUNK = 1 << 22
@@ -47,6 +51,7 @@ class ModelAverager:
         trained: Its parameters that the rules synchronize, which are equal within a replica.
         comm: The ranks that hold the same parameters, or the same shard of them.
         replicas: The replicas among them.
+        pool: Provides NCCL between them.
         shard_comm: The ranks over which the model is sharded.
         own_buffers: Leave each rank its buffers.
     """
@@ -57,6 +62,7 @@ class ModelAverager:
         trained: Collection[Tensor],
         comm: Communicator,
         replicas: ReplicaLayout,
+        pool: CollectivesPool,
         shard_comm: Communicator | None,
         *,
         own_buffers: bool,
@@ -69,18 +75,27 @@ class ModelAverager:
         self._share = 1.0 / (replicas.n_replicas * replicas.replica_comm.size)
         largest = max((dtensor.local_shard(p).numel() for p in trained), default=0)
         self._chunk = min(max(largest, _MIN_CHUNK), _MAX_CHUNK)
-        self._everyone = ReplicaGroup(comm, replicas.replica_of_rank, (0,) * comm.size, self._chunk)
+        self._everyone = ReplicaGroup(
+            comm, replicas.replica_of_rank, (0,) * comm.size, self._chunk, pool
+        )
+        self._device = pool.device
+        self._stays_on_device = True
+        """False if any rank has moved trained parameters to another device, as for an export."""
+        self.backup = ReplicaBackup(self._everyone.inside_collectives)
 
     @torch.no_grad()
     def average(self, undo: ExitStack | None = None, *, take_first: bool = False) -> None:
         """Make the model equal on all ranks. Collective.
 
         Args:
-            undo: Receives the callbacks that restore this rank's model. They hold host copies of
-                the trained parameters, the buffers, and those frozen parameters that differed.
+            undo: Receives the callbacks that restore this rank's model. They hold a shard of the
+                trained parameters, and host copies of buffers and of other tensors that differed.
             take_first: Take rank 0's values in place of the mean.
         """
         self._reshard()
+        n_moved = np.array([sum(p.device != self._device for p in self._trained)], np.int64)
+        self._comm.allreduce(n_moved)
+        self._stays_on_device = not n_moved[0]
         ignored = set(map(strip_wrapper_prefixes, torch_compat.names_ignored_by_ddp(self._model)))
         parameters: list[Tensor] = [
             p
@@ -91,7 +106,8 @@ class ModelAverager:
         if undo is not None:
             for module, name in slots.values():
                 undo.callback(setattr, module, name, getattr(module, name))
-            for tensor in (*self._trained, *_buffers_in(slots).values()):
+            self._save_trained(undo)
+            for tensor in _buffers_in(slots).values():
                 _restore_later(tensor, undo)
         if self._own_buffers:
             slots = {}
@@ -106,6 +122,37 @@ class ModelAverager:
         """Return True if the parameters' shapes and dtypes are equal on all ranks. Collective."""
         kinds = [(p.shape, p.dtype) for p in self._model.parameters()]
         return equal_on_all_ranks(self._comm, hash_tensors([], str(kinds)))
+
+    def _save_trained(self, undo: ExitStack) -> None:
+        """Make `undo` restore the trained parameters. Collective over the replica."""
+        inside = self._everyone.inside
+        shared: dict[Tensor, Tensor] = {}
+        if inside.size > 1 and self._stays_on_device:
+            unequal = set(find_unequal(inside, list(self._trained)))
+            layouts = str([p.stride() for p in self._trained])
+            for p in self._trained if equal_on_all_ranks(inside, hash_tensors([], layouts)) else ():
+                values = p.data.movedim(1, -1) if is_channels_last(p) else p.data
+                if p not in unequal and values.is_contiguous():
+                    shared[p] = values.view(-1)
+        if shared:
+            undo.enter_context(self.backup.preserving(list(shared.values())))
+        for parameter in self._trained:
+            if parameter in shared:
+                undo.callback(setattr, parameter, "data", parameter.data)
+            else:
+                _restore_later(parameter, undo)
+
+    def _average_by_shards(self, chunk_N: Tensor) -> None:
+        """Average a vector that is equal within each replica, in place. Collective."""
+        group = self._everyone
+        shards = chunk_N.tensor_split(len(group.parts))
+        if group.across is not None:
+            own_K = shards[group.inside.rank]
+            mean_K = own_K.to(torch.promote_types(own_K.dtype, torch.float32))
+            group.mean_shard(mean_K)
+            own_K.copy_(mean_K)
+        for owner, shard in enumerate(shards):
+            group.inside_collectives.broadcast(shard, owner)
 
     def _reshard(self) -> None:
         if any(map(dtensor.is_dtensor, self._trained)):
@@ -135,15 +182,15 @@ class ModelAverager:
             dense = values.contiguous()
             by_replica = is_trained and comm is self._comm and share is not None
             for chunk in dense.view(-1).split(self._chunk if by_replica else _MAX_CHUNK):
-                host = chunk.cpu()
+                result = chunk if by_replica and self._stays_on_device else chunk.cpu()
                 if by_replica:
-                    self._everyone.mean(host.numpy())
-                elif host.is_floating_point() and share is not None:
-                    host = host.double() * share
-                    comm.allreduce(host.numpy())
+                    self._average_by_shards(result)
+                elif result.is_floating_point() and share is not None:
+                    result = result.double() * share
+                    comm.allreduce(result.numpy())
                 else:
-                    comm.broadcast(host.view(torch.uint8).numpy(), 0)
-                _write(chunk, host)
+                    comm.broadcast(result.view(torch.uint8).numpy(), 0)
+                _write(chunk, result)
             _write(values, dense)
         if not self._own_buffers:
             _broadcast_extra_state(comm, self._model, undo)

@@ -187,6 +187,7 @@ class ReplicaHandle(LoopHandle):
 
     def _run_postponed(self) -> None:
         """Run the rules for the update that a loop with a scaler has made, if any. Collective."""
+        self._sync.finish_restore()
         if self._is_postponed:
             self._is_postponed = False
             self._before_update()

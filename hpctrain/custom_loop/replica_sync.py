@@ -25,10 +25,10 @@ from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.models.dtensor import is_dtensor, local_shard
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.optimiser.base import NoOpOptimizer
 from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, Leader, RuleTable
-from hpctrain.sync.parameter_payload import ShardedParameterCopy
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.sync.rule import Phase, RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
@@ -36,6 +36,7 @@ from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
 def make_scope_resolver(comm: Communicator, groups: RankGroups) -> ScopeResolver:
@@ -58,8 +59,8 @@ class ReplicaSynchronizer:
         comm: The ranks that hold these parameters.
         replicas: The replicas among them.
         scopes: Maps a scope to the group of each rank of `comm`.
-        shards: Copies between `flat` and the model, if that may be sharded.
         shard_comm: The ranks over which the model is sharded.
+        allows_nccl: False if the script has chosen MPI.
     """
 
     def __init__(
@@ -67,12 +68,13 @@ class ReplicaSynchronizer:
         rules: Sequence[RuleTable],
         model: torch.nn.Module,
         optimizer: Optimizer,
-        flat: FlatModel,
+        flat: FlatModel | FsdpShards,
         comm: Communicator,
         replicas: ReplicaLayout,
         scopes: ScopeResolver,
-        shards: ShardedParameterCopy | None = None,
         shard_comm: Communicator | None = None,
+        *,
+        allows_nccl: bool = True,
     ) -> None:
         self._optimizer, self._shard_comm = optimizer, shard_comm
         self.parameters = {p for p in model.parameters() if p.requires_grad}
@@ -84,9 +86,19 @@ class ReplicaSynchronizer:
         self._positions: dict[torch.Tensor, int] = {by_name[n]: i for i, n in enumerate(flat.names)}
         self._rates = ReplicaLearningRates(optimizer, self._positions)
         context = partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=self._rates.base)
+        self.collectives = pool = CollectivesPool(comm, flat.device, allows_nccl=allows_nccl)
         with warn_on_numba_fallback(comm):
             self.rules = build_sync_rules(
-                rules, scopes, replicas, comm, flat, NoOpOptimizer(), context, shard_source=shards
+                rules,
+                scopes,
+                replicas,
+                comm,
+                pool,
+                flat,
+                NoOpOptimizer(),
+                context,
+                None,
+                shard_comm,
             )
         self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):
@@ -101,7 +113,7 @@ class ReplicaSynchronizer:
         """Host copies of the weights before the first step; empty if the script has set none."""
         own_buffers = bool(rules) and rules[-1].buffers == "own"
         self._averager = ModelAverager(
-            model, self._positions, comm, replicas, shard_comm, own_buffers=own_buffers
+            model, self._positions, comm, replicas, pool, shard_comm, own_buffers=own_buffers
         )
         periods = [r.every for r in rules if isinstance(r, Leader) and r.score == "train_loss"]
         self.election_period = min(periods, default=0)
@@ -186,8 +198,13 @@ class ReplicaSynchronizer:
             self._averager.average(undo)
             yield
 
+    def finish_restore(self) -> None:
+        """Restore the replica, if an exception has cut `temporarily_averaged` short. Collective."""
+        self._averager.backup.finish_restore()
+
     def state(self) -> State:
         """Return the rules' state, after completing rounds that are in flight. Collective."""
+        self.finish_restore()
         self.rules.finish_pending()
         state = self.rules.state()
         state.counters["own_loop.step"] = self.step

@@ -82,7 +82,8 @@ def track(
             Pass objects from `hpctrain.sync`, such as `[Average(every=8)]`. If you combine several
             synchronization methods, put the method that spans the fewest ranks first. With `sync`,
             gradients are by default summed only within each node. To sum gradients over a different
-            set of ranks, set the `scope` of the `exchange` argument.
+            set of ranks, set the `scope` of the `exchange` argument. A model that `fully_shard`
+            has sharded within each node takes `sync` too.
         groups: How to divide the ranks into groups, for methods that set `scope="group"`. You can
             pass the same values as for the configuration key `topology.groups`, such as "nodes:2",
             "switch", "size:4" or lists of ranks. By default, the ranks of each node form one group.
@@ -220,7 +221,9 @@ def open_loop_handle(
                 )
             yield handle
             return
-    if comm is None:
+    has_rules_alone = methods is not None and bool(methods.rules) and methods.exchange is None
+    has_sharded_replicas = has_rules_alone and bool(model_registration.fsdp2_modules(inner))
+    if comm is None and not has_sharded_replicas:
         _check_process_group(ranks)
     optimizers = multi_optimizer.unwrap_optimizers(optimizer)
     members = [_optimizer_wrapper_chain(member)[-1] for member in optimizers]
@@ -234,7 +237,15 @@ def open_loop_handle(
         record.checkpoint_blockers.append(is_accumulating)
         record.watch_unapplied_gradients()
         kind = LoopHandle
-        if methods and _can_use_methods(inner, ddp, ranks):
+        if methods and has_sharded_replicas:
+            from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
+            from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
+            from hpctrain.models.fsdp_shards import FsdpShards
+
+            methods.check_scaler(scaler)
+            add_rules_without_ddp(record, FsdpShards(inner), methods.rules, methods.groups, ranks)
+            kind = DdpReplicaHandle
+        elif methods and _can_use_methods(inner, ddp, ranks):
             from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
             from hpctrain.custom_loop.ddp.setup import add_ddp_methods
 
@@ -277,12 +288,11 @@ def _can_use_methods(model: nn.Module, ddp: nn.Module | None, comm: Communicator
     """
     if model_registration.is_sharded(model):
         raise UsageError(
-            "exchange= and sync= need DDP, and this model is sharded. Shard it within each node, "
-            "and let hpctrain connect the nodes:\n"
+            "this model is sharded: exchange= needs DDP, and sync= needs DDP or fully_shard. Shard "
+            "it within each node, and let hpctrain connect the nodes:\n"
             "    fully_shard(model, mesh=hpctrain.node_mesh())\n"
-            "    sync = hpctrain.attach(model, optimizer, exchange=...)  # or, for rules:\n"
-            "    sync = hpctrain.reconcile(model, optimizer, [...])\n"
-            "    sync.track(loader=loader)"
+            "    hpctrain.track(model, optimizer, sync=[...])  # or, to compress gradients:\n"
+            "    hpctrain.attach(model, optimizer, exchange=...).track(loader=loader)"
         )
     if comm.size == 1:
         warn_user("warning: exchange= and sync= do nothing on one rank")

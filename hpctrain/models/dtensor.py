@@ -101,7 +101,7 @@ def prefix_keys_with_shard_id(state: State, shard: int) -> State:
     """
     tensors = {}
     for name, placed in state.tensors.items():
-        if placed.pieces is None:
+        if placed.pieces is None or placed.resize == "keep":
             placed = Placed(placed.tensor, "per_rank", "reset")
         tensors[f"{shard}.{name}"] = placed
     return State(tensors, state.counters)

@@ -213,6 +213,14 @@ class FlatModel:
         self.adopt_parameters()
         return self._params_P
 
+    def tensors_in_vector_order(self) -> list[Tensor]:
+        """Return contiguous views of the parameters, whose concatenation is the vector. Local."""
+        if not self.has_bfloat16:
+            return [self.params_P.detach()]
+        self.adopt_parameters()
+        pairs = zip(self._param_views, self._channels_last, strict=True)
+        return [view.movedim(1, -1) if last else view for view, last in pairs]
+
     def train(self) -> None:
         """Set training mode, except for submodules that were originally in eval mode. Local."""
         self.module.train()

@@ -7,8 +7,11 @@ million normally distributed float32 elements the squared norm is 3 % too small,
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
+from itertools import combinations
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -41,6 +44,29 @@ def dot(a_N: Tensor, b_N: Tensor) -> Tensor:
     """Return the inner product of two vectors as a float64 scalar tensor."""
     pairs = zip(_split_into_blocks(a_N), _split_into_blocks(b_N), strict=True)
     return torch.stack([torch.dot(a, b) for a, b in pairs]).sum(dtype=torch.float64)
+
+
+def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Yield equally long vectors in blocks that fit a CPU's cache, or bound a GPU's temporaries."""
+    length = 1 << 17 if vectors[0].is_cpu else 1 << 25
+    return zip(*(vector.split(length) for vector in vectors), strict=True)
+
+
+def squared_distances(vectors: Sequence[Tensor]) -> Tensor:
+    """Return the squared distances of the pairs (0, 1), (0, 2), ... in float64, in one pass."""
+    squares = [
+        (a - b).square_().sum()
+        for blocks in iter_blocks(*vectors)
+        for a, b in combinations(blocks, 2)
+    ]
+    return torch.stack(squares).view(-1, math.comb(len(vectors), 2)).sum(0, dtype=torch.float64)
+
+
+def empty_vector(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate a temporary vector. NumPy requests huge pages, which fill 4 times as fast."""
+    if device.type == "cpu" and n:
+        return torch.from_numpy(np.empty(n * dtype.itemsize, np.uint8)).view(dtype)
+    return torch.empty(n, dtype=dtype, device=device)
 
 
 def _reduction_block_size(vector_N: Tensor) -> int:

@@ -12,7 +12,8 @@ The methods, one file per `kind`:
     downpour.py            DOWNPOUR; shares parameter_server.py with asynchronous EASGD
     gossip.py              decentralized SGD; gossip_mixing.py builds the mixing matrices
     fedaware.py            FedAWARE aggregation
-    qsparse.py             Qsparse-local-SGD and SparseLoCo (top-k of the parameter change)
+    qsparse.py             Qsparse-local-SGD and SparseLoCo (top-k of the parameter change);
+                           sparse_messages.py all-gathers and applies their messages
 
 Shared by all methods:
 
@@ -23,7 +24,9 @@ Shared by all methods:
     sync_schedule.py              decides when a synchronization round is due
     replica_layout.py             assigns ranks to replicas, and replicas to groups
     replica_group.py              collectives between the replicas of a group
-    parameter_payload.py          packs parameters, buffers and momentum into the vector to be sent
+    hierarchical_allreduce.py     sums the replicas of a node in shared memory
+    parameter_payload.py          presents parameters, buffers and momentum as one vector
+    payload_shard.py              gives a rule this rank's shard of it, or all of it on the host
     replica_average_for_eval.py   swaps in the averaged weights for evaluation
 """
 

@@ -7,12 +7,12 @@
 
 With pull = 1 the average replaces the parameters. A schedule for `every` gives post-local SGD,
 [sync.outer] gives SlowMo or DiLoCo, and inverse_gradient_norm with a pull below 1 gives GRAWA. Each
-round costs one all-reduce of the payload. An outer optimizer keeps two more vectors of the
-parameters' length, and also acts on a single replica's change over the round.
+round costs one all-reduce of the payload. An outer optimizer keeps two more copies of the
+parameters per replica, and also acts on a single replica's change over the round.
 
 `wire_dtype = "int4"` quantizes w_i (x_i - x_start) to 4 bits per element for the reduce-scatter,
-and the sum again for the all-gather. There is no error feedback. It keeps one more vector of the
-parameters' length.
+and the sum again for the all-gather. There is no error feedback. It keeps one more copy of the
+parameters per replica.
 
 `adapt = "diversity"` adapts the period to the gradient diversity between replicas, measured on
 their parameter changes delta_i since the last round:
@@ -40,19 +40,21 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.int4 import Int4Codec, make_int4_codec
+from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
 from hpctrain.compress.quantised_allreduce import quantized_allreduce
 from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
-from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
+from hpctrain.sync.payload_shard import PayloadShard
+from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
 
 _GRADIENT_NORM_DECAY = 0.9**8
 _MAX_PERIOD_FACTOR = 4
 
 
-class LocalSgdRule(PeriodicRule):
+class LocalSgdRule(ShardedRule):
     """Local SGD: model replicas train independently and average their parameters every few steps.
 
     An outer optimizer (SlowMo, DiLoCo) can treat the averaged parameter change as a gradient.
@@ -73,15 +75,15 @@ class LocalSgdRule(PeriodicRule):
         """That sum for each parameter, if an outer optimizer runs in a script."""
         self._grad_norm = torch.zeros(1, dtype=torch.float64, device="cpu")
         """Moving average over rounds of this replica's gradient norm; 0 before the first round."""
-        params_P = context.payload.pack()[: context.payload.n_params]
         self._codec: Int4Codec | None = None
         if config.wire_dtype == "int4":
-            check_param_dtype(config, params_P)
-            self._codec = make_int4_codec(len(params_P) if self.members.size > 1 else 0)
-        needs_start = config.outer or config.adapt == "diversity" or self._codec
-        self._start_P = params_P.clone() if needs_start else None
-        self.keeps_weights = self._start_P is not None
-        self._outer_momentum_P = torch.zeros_like(params_P) if config.outer else None
+            check_param_dtype(config, self._payload.dtype)
+            n = self._payload.n_params if self.members.size > 1 else 0
+            on_cpu = self._payload.device.type == "cpu"
+            self._codec = make_int4_codec(n) if on_cpu else GpuInt4Codec()
+        self.keeps_weights = bool(config.outer or config.adapt == "diversity" or self._codec)
+        self._start_K = self.params.read().clone() if self.keeps_weights else None
+        self._outer_momentum_K = self.params.new_zeros() if config.outer else None
 
     def observe(self, at: TrainingStepInfo) -> None:
         """Add this step's learning rate to a running sum. Local.
@@ -95,105 +97,118 @@ class LocalSgdRule(PeriodicRule):
             self._lr_sums_T = earlier + rates_T
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
 
-    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Average the replicas' parameters in place, then apply the outer optimizer, if any.
 
         Logs the consensus distance, sqrt(mean of |x_i - mean|^2). Collective over the group.
         """
-        n_params, members = self._context.payload.n_params, self.members
-        mean_N = self._average_over_replicas(vector_N)
-        local_P, mean_P = vector_N[:n_params], mean_N[:n_params]
-        local_stats = [float(vector_ops.distance(local_P, mean_P) ** 2)]
-        if self._start_P is not None:
-            lr = float(self._lr_sums[0] / self._lr_sums[1])
-            local_stats += [float(vector_ops.distance(local_P, self._start_P) ** 2), lr]
-        stats_MK = members.gather(local_stats)
-        squares = stats_MK.mean(0).tolist()
-        metrics = {"consensus_distance": math.sqrt(squares[0])}
-        if not math.isfinite(squares[0]):
-            raise NonFinite("the parameters of a replica are inf or NaN")
-        if self._start_P is not None:
-            mean_square = float(vector_ops.distance(mean_P, self._start_P) ** 2)
-            metrics["replica_diversity"] = squares[1] / mean_square if mean_square else 1.0
-            # The replicas' rates may differ with their samples, but all must take the same step.
-            lr = float(stats_MK[:, 2].max())
-            if squares[1]:
-                self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
-            if self._config.outer is not None:
-                self._outer_step(mean_P, lr)
-            else:
-                self._start_P.copy_(mean_P)
-            self._lr_sums.zero_()
-        if self._config.pull == 1.0:
-            vector_N.copy_(mean_N)
-        else:
-            vector_N.lerp_(mean_N, self._config.pull)
+        weight = self._replica_averaging_weight()
+        is_quantized = self._codec is not None and self.members.size > 1
+        shard = self.params if is_quantized else self.shard
+        local_K = shard.read()
+        if self._start_K is not None and self._config.pull == 1.0:
+            self._payload.undo_rounding(self.params.where, local_K, self._start_K)
+        mean_K = self._weighted_mean(local_K, weight, self._start_K if is_quantized else None)
+        metrics, lr = self._measure_round(local_K[: self.params.size], mean_K[: self.params.size])
+        if self._config.outer is not None:
+            self._outer_step(mean_K[: self.params.size], lr)
+        elif self._start_K is not None:
+            self._start_K.copy_(mean_K[: self.params.size])
+        self._lr_sums.zero_()
+        self._pull(shard, local_K, mean_K)
+        if is_quantized:
+            extras_K = self._extras.read()
+            self._pull(self._extras, extras_K, self._weighted_mean(extras_K, weight))
         self.record_sync_round(at, metrics)
 
-    def _outer_step(self, mean_P: Tensor, lr: float) -> None:
-        """Apply the outer optimizer to the (P,) average, in place. Collective over the group.
+    def _pull(self, shard: PayloadShard, local_K: Tensor, mean_K: Tensor) -> None:
+        """Move the model towards the average. Collective over the replica."""
+        pull = self._config.pull
+        shard.write(mean_K if pull == 1.0 else local_K.lerp_(mean_K, pull))
+
+    def _measure_round(self, local_K: Tensor, mean_K: Tensor) -> tuple[dict[str, float], float]:
+        """Return the round's metrics and its mean learning rate, and adapt the period. Collective.
+
+        Raises:
+            NonFinite: The parameters of a replica are inf or NaN.
+        """
+        vectors = [local_K, mean_K] if self._start_K is None else [local_K, mean_K, self._start_K]
+        own = self.members.sum_over_shards(vector_ops.squared_distances(vectors).cpu().numpy())
+        stats_MS = self.members.gather([float(self._lr_sums[0] / self._lr_sums[1]), *own])
+        # The replicas' rates may differ with their samples, but all must take the same step.
+        lr = float(stats_MS[:, 0].max())
+        consensus_sq, *changes_sq = stats_MS[:, 1:].mean(0).tolist()
+        if not math.isfinite(consensus_sq):
+            raise NonFinite("the parameters of a replica are inf or NaN")
+        metrics = {"consensus_distance": math.sqrt(consensus_sq)}
+        if changes_sq:
+            local_sq, mean_sq = changes_sq
+            metrics["replica_diversity"] = local_sq / mean_sq if mean_sq else 1.0
+            if local_sq:
+                self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
+        return metrics, lr
+
+    def _outer_step(self, mean_K: Tensor, lr: float) -> None:
+        """Apply the outer optimizer to the (K,) shard of the average, in place. Collective.
 
         `lr` is the round's mean learning rate, unless each parameter has its own.
         """
         assert self._config.outer is not None
-        assert self._start_P is not None
-        assert self._outer_momentum_P is not None
+        assert self._start_K is not None
+        assert self._outer_momentum_K is not None
         rates = None
         if self._lr_sums_T is not None:
             rates_T = (self._lr_sums_T / self._lr_sums[1]).numpy()
             self.members.max(rates_T)
             rates = rates_T.tolist()
             self._lr_sums_T = None
-        rounding = math.sqrt(self.members.size) * torch.finfo(mean_P.dtype).eps
-        for where, rate in self._context.payload.split_by_value(rates, lr):
-            start_K = self._start_P[where]
-            mean_K = mean_P[where]
+        rounding = math.sqrt(self.members.size) * torch.finfo(mean_K.dtype).eps
+        for where, rate in self._payload.split_by_value(rates, lr):
+            own = self.params.locate(where)
+            start = self._start_K[own]
+            mean = mean_K[own]
             if rate:
-                self._config.outer.step(start_K, mean_K, self._outer_momentum_P[where], rate)
-            elif vector_ops.distance(mean_K, start_K) > rounding * vector_ops.norm(start_K):
-                start_K.copy_(mean_K)  # they had moved before a resume
+                for x, average, u in vector_ops.iter_blocks(
+                    start, mean, self._outer_momentum_K[own]
+                ):
+                    self._config.outer.step(x, average, u, rate)
+            elif vector_ops.distance(mean, start) > rounding * vector_ops.norm(start):
+                start.copy_(mean)  # they had moved before a resume
             else:
-                mean_K.copy_(start_K)
+                mean.copy_(start)
 
-    def _average_over_replicas(self, vector_N: Tensor) -> Tensor:
-        """Return the weighted average over all model replicas of an (N,) flat parameter vector.
+    def _weighted_mean(
+        self, local_K: Tensor, weight: float, start_K: Tensor | None = None
+    ) -> Tensor:
+        """Return the replicas' weighted average of a (K,) shard. Collective over the group.
 
-        Buffers and momentum that are packed behind the parameters are averaged too. Collective over
-        the group.
+        With `start_K`, the change since then is sent in 4 bits.
         """
-        # NumPy requests huge pages, so it copies 124 million elements 4 times faster than torch.
-        mean_N = torch.from_numpy(vector_N.numpy().copy())
-        weight, codec = self._replica_averaging_weight(), self._codec
-        if codec is None or self._start_P is None or self.members.size == 1:
-            if weight != 1.0:
-                mean_N *= weight
-            self.members.mean(mean_N.numpy())
-            return mean_N
-        delta_P, extras = mean_N.split([len(self._start_P), len(mean_N) - len(self._start_P)])
-        delta_P -= self._start_P
+        mean_K = vector_ops.empty_vector(len(local_K), local_K.dtype, local_K.device)
+        if start_K is None:
+            self.members.mean_shard(torch.mul(local_K, weight, out=mean_K))
+            return mean_K
+        torch.sub(local_K, start_K, out=mean_K)
         if weight != 1.0:
-            mean_N *= weight
+            mean_K *= weight
+        self.members.mean_shard(mean_K, self._allreduce_int4)
+        return mean_K.add_(start_K)
 
-        def allreduce_int4(comm: Communicator, part_K: np.ndarray) -> None:
-            quantized_allreduce(comm, codec, torch.from_numpy(part_K))
-
-        self.members.mean(delta_P.numpy(), allreduce_int4)
-        delta_P += self._start_P
-        if len(extras):
-            self.members.mean(extras.numpy())
-        return mean_N
+    def _allreduce_int4(self, comm: Communicator, part_K: Tensor) -> None:
+        assert self._codec is not None
+        quantized_allreduce(comm, self._codec, part_K)
 
     def restart_round_from(self, params_P: Tensor) -> None:
-        """Take the (P,) parameters that an outer rule has set as the round's start. Local."""
-        assert self._start_P is not None
-        self._start_P.copy_(params_P)
+        """Take the shard that an outer rule has set as the round's start. Local."""
+        assert self._start_K is not None
+        self._start_K.copy_(params_P)
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Take `vector_N[where]` as the round's start, and zero its outer momentum. Local."""
-        assert self._start_P is not None
-        self._start_P[where] = vector_N[: len(self._start_P)][where]
-        if self._outer_momentum_P is not None:
-            self._outer_momentum_P[where] = 0.0
+        assert self._start_K is not None
+        self._start_K[where] = vector_N[: len(self._start_K)][where]
+        if self._outer_momentum_K is not None:
+            self._outer_momentum_K[where] = 0.0
 
     def state(self) -> State:
         """Return the local SGD state to save in a checkpoint. Local.
@@ -202,15 +217,15 @@ class LocalSgdRule(PeriodicRule):
         counters that decide when to average next.
         """
         tensors = {}
-        if self._start_P is not None:
-            tensors["start"] = Placed(self._start_P)
+        if self._start_K is not None:
+            tensors["start"] = self.params.for_checkpoint(self._start_K)
             tensors["round"] = Placed(self._lr_sums, "per_rank", "reset")
         if self._lr_sums_T is not None:
             tensors["round_by_parameter"] = Placed(self._lr_sums_T, "per_rank", "reset")
         if self._config.weights == "inverse_gradient_norm":
             tensors["gradient_norm"] = Placed(self._grad_norm)
-        if self._outer_momentum_P is not None:
-            tensors["slow"] = Placed(self._outer_momentum_P)
+        if self._outer_momentum_K is not None:
+            tensors["slow"] = self.params.for_checkpoint(self._outer_momentum_K)
         counters = self._trigger.checkpoint_counters() | {"factor": self._period_factor}
         if self._reference is not None:
             counters |= {"first_diversity": self._reference[0], "first_lr": self._reference[1]}
@@ -219,7 +234,9 @@ class LocalSgdRule(PeriodicRule):
     def load_state(self, state: State) -> None:
         """Restore the local SGD state, including the averaging period, from a checkpoint. Local."""
         for name, placed in self.state().tensors.items():
-            if name in state.tensors or placed.resize != "reset":
+            if placed.pieces:
+                placed.tensor.copy_(self.params.from_checkpoint(state.tensors[name]))
+            elif name in state.tensors or placed.resize != "reset":
                 placed.tensor.copy_(state.tensors[name].tensor)
         sums = state.tensors.get("round_by_parameter")
         self._lr_sums_T = None if sums is None else sums.tensor.clone()

@@ -94,6 +94,7 @@ class FedAwareRule(PeriodicRule):
     def __init__(self, config: FedAware, context: RuleContext) -> None:
         super().__init__(config, context)
         self._config = config
+        self._payload = context.payload
         params_P = context.payload.pack()[: context.payload.n_params]
         self._start_P = params_P.clone()
         self._delta_ema_P = torch.zeros_like(params_P)
@@ -108,6 +109,7 @@ class FedAwareRule(PeriodicRule):
         if members.size == 1:
             self.record_sync_round(at, {})
             return
+        self._payload.undo_rounding(slice(0, n_params), vector_N, self._start_P)
         delta_P = self._start_P - vector_N[:n_params]
         self._delta_ema_P.lerp_(delta_P, self._config.alpha)
         norm = float(vector_ops.norm(self._delta_ema_P))

@@ -9,8 +9,8 @@ The election is `LeaderSgdRule._elect_leader`; `leader_election_score.py` comput
 
 One rule with scope "world" is LSGD. A rule with scope "node" followed by one with scope "world" is
 multi-leader LSGD, with frequent local and rare global elections. Only the leader's vector is sent,
-once over each node's link, which is half the volume of an all-reduce. The rule keeps one extra
-vector, and the election sends one number per replica.
+once over each node's link, which is half the volume of an all-reduce. The election sends one number
+per replica. With `drip`, each replica keeps a copy of the leader's vector.
 
 A non-finite score counts as the worst, and a replica with non-finite parameters copies the
 leader's. Ties are broken by a hash of the seed and the time of the round.
@@ -34,6 +34,8 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
+from hpctrain.models import vector_ops
+from hpctrain.models.flat import all_finite
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Leader
 from hpctrain.sync.leader_election_score import (
@@ -41,7 +43,7 @@ from hpctrain.sync.leader_election_score import (
     LeaderElectionScore,
     TrainLossElectionScore,
 )
-from hpctrain.sync.rule import AsyncSyncRule, PeriodicRule, RuleContext, TrainingStepInfo
+from hpctrain.sync.rule import AsyncSyncRule, RuleContext, ShardedRule, TrainingStepInfo
 
 _WINDOW = 20
 """Number of recent elections over which a leader's share of wins is computed."""
@@ -58,7 +60,7 @@ def build_leader_sgd_rule(
     The rule elects its leader by the training loss or by the loss on a held-out batch, as
     `config.score` selects.
     """
-    inside = context.members.inside
+    inside = context.members.shards
     score: LeaderElectionScore = TrainLossElectionScore(inside, config.window)
     if config.score == "probe":
         assert context.probe is not None
@@ -68,7 +70,7 @@ def build_leader_sgd_rule(
     return LeaderSgdRule(config, score, context)
 
 
-class LeaderSgdRule(PeriodicRule):
+class LeaderSgdRule(ShardedRule):
     """Synchronous Leader SGD: elects the lowest-loss replica and pulls the others towards it."""
 
     recovers_non_finite_params = True
@@ -79,25 +81,24 @@ class LeaderSgdRule(PeriodicRule):
         self._config = config
         self._context = context
         self._score = score
-        payload = context.payload
-        self._leader_N = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
+        self._leader_K = self.shard.new_zeros() if config.drip else None
         self._pull_every_step = False
         self.keeps_weights = config.drip > 0.0
         self._leaders: deque[int] = deque(maxlen=_WINDOW)
 
     def observe(self, at: TrainingStepInfo) -> None:
-        """Record this step's training loss for the next leader election. Local.
+        """Record this step's training loss for the next election. Collective over the replica.
 
         If `drip` is set, also move the parameters slightly towards those of the last elected
         leader.
         """
         self._score.record_loss(at.loss_sum, at.samples)
-        if self._pull_every_step:
+        if self._pull_every_step and self._leader_K is not None:
             share = self._config.drip / self._config.period(at.epoch)
-            self._context.payload.pack().lerp_(self._leader_N, share)
-            self._context.payload.unpack(end_of_round=False)
+            self._payload.average_buffers()
+            self.shard.write(self.shard.read().lerp_(self._leader_K, share))
 
-    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Elect the lowest-loss replica as leader, and move the others towards its parameters.
 
         The leader broadcasts its parameters to the group.
@@ -105,7 +106,8 @@ class LeaderSgdRule(PeriodicRule):
         Collective over the group.
         """
         members = self.members
-        finite = bool(torch.isfinite(vector_N).all())
+        local_K = self.shard.read()
+        finite = not members.sum_over_shards(np.array([not all_finite(local_K)], np.int64))[0]
         scores_M = members.gather([self._score.compute_score() if finite else math.inf])[:, 0]
         if not np.isfinite(scores_M).any():
             raise NonFinite(
@@ -113,25 +115,35 @@ class LeaderSgdRule(PeriodicRule):
             )
         leader = self._elect_leader(scores_M, at.elapsed.progress_in_unit(self._config.unit))
         if members.rank == leader:
-            self._leader_N.copy_(vector_N)
-        members.broadcast(self._leader_N.numpy(), leader)
-        if members.rank != leader:
-            rates = at.lr_by_parameter if self._config.pull_follows_lr else None
-            for where, lr in self._context.payload.split_by_value(rates, at.lr):
-                pull = self._config.pull_at(lr, self._context.lr_base)
-                if finite and pull < 1.0:
-                    vector_N[where].lerp_(self._leader_N[where], pull)
-                else:
-                    vector_N[where] = self._leader_N[where]
+            members.broadcast_shard(local_K, leader)
+        else:
+            self._follow(leader, at, local_K, finite=finite)
         self._leaders.append(leader)
         self._pull_every_step = self._config.drip > 0.0 and members.rank != leader
         share = self._leaders.count(leader) / len(self._leaders)
         score = float(scores_M[leader])
         self.record_sync_round(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
+    def _follow(self, leader: int, at: TrainingStepInfo, local_K: Tensor, *, finite: bool) -> None:
+        """Receive the leader's shard, and pull the model towards it. Collective over the group."""
+        leader_K = self._leader_K
+        if leader_K is None:
+            leader_K = vector_ops.empty_vector(len(local_K), local_K.dtype, local_K.device)
+        self.members.broadcast_shard(leader_K, leader)
+        rates = at.lr_by_parameter if self._config.pull_follows_lr else None
+        for where, lr in self._payload.split_by_value(rates, at.lr):
+            own = self.shard.locate(where)
+            pull = self._config.pull_at(lr, self._context.lr_base)
+            if finite and pull < 1.0:
+                local_K[own].lerp_(leader_K[own], pull)
+            else:
+                local_K[own] = leader_K[own]
+        self.shard.write(local_K)
+
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Replace the last leader's outdated weights by `vector_N[where]`. Local."""
-        self._leader_N[where] = vector_N[where]
+        assert self._leader_K is not None
+        self._leader_K[where] = vector_N[where]
 
     def warning_to_log(self) -> str:
         """Return a warning if the same replica wins most leader elections, else "". Local."""
@@ -155,8 +167,8 @@ class LeaderSgdRule(PeriodicRule):
         padded = [*self._leaders] + [-1] * (_WINDOW - len(self._leaders))
         recent = torch.tensor(padded, dtype=torch.int64, device="cpu")
         tensors["recent"] = Placed(recent, "per_rank", "reset")
-        if self._config.drip:
-            tensors["leader"] = Placed(self._leader_N, "per_rank", "reset")
+        if self._leader_K is not None:
+            tensors["leader"] = Placed(self._leader_K, "per_rank", "reset")
         counters = {f"score.{name}": value for name, value in score.counters.items()}
         return State(tensors, counters | self._trigger.checkpoint_counters())
 
@@ -177,8 +189,8 @@ class LeaderSgdRule(PeriodicRule):
         if "recent" in state.tensors:
             recent = state.tensors["recent"].tensor.tolist()
             self._leaders.extend(leader for leader in recent if leader >= 0)
-        if "leader" in state.tensors:
-            self._leader_N.copy_(state.tensors["leader"].tensor)
+        if "leader" in state.tensors and self._leader_K is not None:
+            self._leader_K.copy_(self.shard.from_checkpoint(state.tensors["leader"]))
             self._pull_every_step = bool(self._leaders) and self._leaders[-1] != self.members.rank
 
     def _elect_leader(self, scores_M: np.ndarray, now: float) -> int:
@@ -287,7 +299,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
     def _elect_leader(self, at: TrainingStepInfo) -> None:
         """Send this replica's loss to all peers, and request the lowest-loss peer's parameters."""
         vector_N = self._payload.pack()
-        score = self._score.compute_score() if bool(torch.isfinite(vector_N).all()) else math.inf
+        score = self._score.compute_score() if all_finite(vector_N) else math.inf
         for other in range(self.members.size):
             if other != self.members.rank:
                 self._mailbox.post(other, np.array([score, at.step], np.float64))
@@ -333,9 +345,9 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         """Move towards the received leader parameters; copy them if ours are not finite."""
         vector_N = self._payload.pack()
         leader_N = torch.from_numpy(payload[_SCORE_BYTES:].view(vector_N.numpy().dtype))
-        if not bool(torch.isfinite(leader_N).all()):
+        if not all_finite(leader_N):
             return
-        if bool(torch.isfinite(vector_N).all()):
+        if all_finite(vector_N):
             vector_N.lerp_(leader_N, self._config.pull_at(at.lr, self._lr_base))
         else:
             vector_N.copy_(leader_N)

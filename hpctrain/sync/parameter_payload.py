@@ -12,10 +12,10 @@ DDP was told to ignore.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -23,36 +23,25 @@ from torch import Tensor
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
+from hpctrain.models import vector_ops
 from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
+from hpctrain.transport.tensor_collectives import TensorCollectives
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import BufferPolicy
 
 
-class ShardedParameterCopy(Protocol):
-    """Interface to a copy of this rank's shard of a sharded (FSDP) model's parameters."""
-
-    def copy_params_from_fsdp(self) -> None:
-        """Refresh the copy of this rank's FSDP parameter shards from the model. Local."""
-        ...
-
-    def copy_params_to_fsdp(self) -> None:
-        """Write the copy of this rank's FSDP parameter shards back into the model. Local."""
-        ...
-
-
 class FlatParameterPacker:
-    """Packs a model's parameters, buffers and momentum into one flat host vector to communicate.
+    """Presents a model's parameters, buffers and momentum, in that order, as one vector.
 
-    This vector, with its parts in that order, is the payload that a synchronization rule averages
-    between replicas.
-
-    For a CPU model with only parameters to send, the vector is the parameters' own memory.
-    Otherwise it is a host copy that `pack` fills and `unpack` writes back.
+    This vector is the payload that a rule synchronizes between replicas. `read` and `write` access
+    a range of it on the parameters' device, and `pack` and `unpack` all of it on the host. It is
+    float32 if the parameters are bfloat16.
 
     Args:
         flat: The model.
@@ -60,20 +49,17 @@ class FlatParameterPacker:
         replica: The communicator of this replica's ranks.
         buffers: "mix" to include floating-point buffers, "own" to leave them out.
         reset_optimizer: Called after each synchronization round to zero the optimizer state.
-        sharded: The sharded model that the parameters of `flat` are copies of; only `pack` and
-            `unpack` copy between them. None if `flat` holds the model's own parameters.
     """
 
     def __init__(
         self,
-        flat: FlatModel,
+        flat: FlatModel | FsdpShards,
         momentum_vectors: Mapping[str, Tensor],
         replica: Communicator,
         buffers: BufferPolicy = "mix",
         reset_optimizer: Callable[[], None] | None = None,
-        sharded: ShardedParameterCopy | None = None,
     ) -> None:
-        self._replica, self._sharded = replica, sharded
+        self._replica = replica
         self.n_params = flat.n_params
         self._flat, self._momentum = flat, list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
@@ -87,12 +73,13 @@ class FlatParameterPacker:
         """The size of each buffer in a payload of release 0.3.0, and whether this one has it."""
         self._shapes = {n: shape for n, shape in self._shapes.items() if n not in ignored}
         self._reset_optimizer = reset_optimizer
-        self.dtype = flat.params_P.dtype
+        dtypes = {parameter.dtype.to_real() for parameter in flat.parameters}
+        self.dtype = torch.float64 if torch.float64 in dtypes else torch.float32
+        self._is_rounded = dtypes != {self.dtype}
         extra = self._buffers_and_momentum()
         self.size = self.n_params + sum(part.numel() for part in extra)
         """Number of elements in the packed vector."""
-        self._device = flat.params_P.device
-        self._in_place = not extra and self._device.type == "cpu"
+        self.device = flat.device
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
 
     def drop_ignored_buffers(self, state: State) -> State:
@@ -153,43 +140,104 @@ class FlatParameterPacker:
             for buffer, part in zip(buffers, parts, strict=True):
                 buffer.copy_(part.view_as(buffer))
 
-    def pack(self) -> Tensor:
-        """Return the parameters, buffers and momentum to synchronize as one flat host vector.
-
-        It has shape (N,), where N is `size`, and is identical on all ranks of the replica.
-        Overwrites the result of an earlier call. Collective over the replica.
-        """
-        if self._sharded:
-            self._sharded.copy_params_from_fsdp()
-        self.average_buffers()
-        if self._in_place:
-            return self._flat.params_P.detach()
-        if not self._host.numel():
-            self._host = empty_host_buffer([self.size], self.dtype, self._device)
+    def read(self, where: slice, out: Tensor | None = None) -> Tensor:
+        """Return a range of the vector: in `out`, as a view of the model, or as a copy. Local."""
+        pieces = [tensor.contiguous().view(-1)[part] for tensor, part in self._locate(where)]
+        if out is None:
+            if [(piece.dtype, piece.device) for piece in pieces] == [(self.dtype, self.device)]:
+                return pieces[0]
+            out = vector_ops.empty_vector(where.stop - where.start, self.dtype, self.device)
         offset = 0
-        for part in (self._flat.params_P, *self._buffers_and_momentum()):
-            self._host[offset : offset + part.numel()].copy_(part.flatten(), non_blocking=True)
-            offset += part.numel()
-        if self._device.type == "cuda":
-            torch.cuda.current_stream(self._device).synchronize()
-        return self._host
+        for piece in pieces:
+            out[offset : offset + len(piece)].copy_(piece, non_blocking=piece.is_cuda)
+            offset += len(piece)
+        if out.is_cpu and self.device.type == "cuda":
+            torch.cuda.current_stream(self.device).synchronize()
+        return out
 
-    def unpack(self, *, end_of_round: bool = True) -> None:
-        """Copy the packed vector back into the parameters, buffers and momentum. Local.
+    def write(self, where: slice, values_K: Tensor) -> None:
+        """Copy (K,) values, on any device, into a range of the model's tensors. Local."""
+        offset = 0
+        for piece in self._iter_writable(where):
+            source = values_K[offset : offset + len(piece)]
+            if source.data_ptr() != piece.data_ptr():
+                piece.copy_(source, non_blocking=piece.is_cuda)
+            offset += len(piece)
+
+    def broadcast(self, where: slice, ranks: TensorCollectives, root: int) -> None:
+        """Give a range of the model's tensors the values that rank `root` has. Collective."""
+        for piece in self._iter_writable(slice(where.start, min(where.stop, self.n_params))):
+            ranks.broadcast(piece, root)
+        extras = slice(max(where.start, self.n_params), where.stop)
+        if extras.start < extras.stop:  # in one message, since buffers are many and small
+            values_K = self.read(extras)
+            ranks.broadcast(values_K, root)
+            self.write(extras, values_K)
+
+    def undo_rounding(self, where: slice, values_K: Tensor, center_K: Tensor) -> None:
+        """Add to the values of bfloat16 parameters what the center lost when they took it. Local.
+
+        Their distance from the center is then their change since they were set to it.
 
         Args:
-            end_of_round: Also reset the optimizer state, if the rule has momentum = "reset".
+            where: A range of the parameters.
+            values_K: The result of `read` for a range that starts there; changed in place.
+            center_K: The float32 values that were last written to that range.
         """
-        if not self._in_place:
-            offset = 0
-            for part in (self._flat.params_P, *self._buffers_and_momentum()):
-                packed = self._host[offset : offset + part.numel()]
-                part.copy_(packed.view(part.shape), non_blocking=True)
-                offset += part.numel()
-        if self._sharded:
-            self._sharded.copy_params_to_fsdp()
-        if end_of_round and self._reset_optimizer:
+        offset = 0
+        for tensor, part in self._locate(where) if self._is_rounded else ():
+            own = slice(offset, offset + part.stop - part.start)
+            for values, center in vector_ops.iter_blocks(values_K[own], center_K[own]):
+                values.add_(center - center.to(tensor.dtype))
+            offset = own.stop
+
+    def pack(self) -> Tensor:
+        """Return the whole (N,) vector on the host, identical on the replica's ranks.
+
+        It may be the parameters' own memory, or overwrite the result of an earlier call. Collective
+        over the replica.
+        """
+        self.average_buffers()
+        everything = slice(0, self.size)
+        if self.device.type == "cpu" and len(self._locate(everything)) == 1:
+            self._host = self.read(everything)
+            return self._host
+        if not self._host.numel():
+            self._host = empty_host_buffer([self.size], self.dtype, self.device)
+        return self.read(everything, out=self._host)
+
+    def unpack(self, *, end_of_round: bool = True) -> None:
+        """Copy the result of `pack` back into the model, and by default end the round. Local."""
+        self.write(slice(0, len(self._host)), self._host)
+        if end_of_round:
+            self.end_round()
+
+    def end_round(self) -> None:
+        """Reset the optimizer state, if the rule has momentum = "reset". Local."""
+        if self._reset_optimizer:
             self._reset_optimizer()
+
+    def _locate(self, where: slice) -> list[tuple[Tensor, slice]]:
+        """Return the tensors that a range of the vector touches, each with the range in it."""
+        tensors = self._flat.tensors_in_vector_order()
+        if where.stop > self.n_params:
+            tensors += self._buffers_and_momentum()
+        found = []
+        offset = 0
+        for tensor in tensors:
+            part = slice(max(where.start - offset, 0), min(where.stop - offset, tensor.numel()))
+            if part.start < part.stop:
+                found.append((tensor, part))
+            offset += tensor.numel()
+        return found
+
+    def _iter_writable(self, where: slice) -> Iterator[Tensor]:
+        """Yield a range of the vector in contiguous 1-D pieces, whose changes reach the model."""
+        for tensor, part in self._locate(where):
+            dense = tensor.contiguous()
+            yield dense.view(-1)[part]
+            if not tensor.is_contiguous():
+                tensor.copy_(dense)
 
     def _buffers_and_momentum(self) -> list[Tensor]:
         """Return the module buffers and optimizer momentum sent along with the parameters.

@@ -10,7 +10,7 @@ n is the number of replicas, or with mean_over = "senders", for each element, th
 that sent it. The error-feedback residual m_i holds the change that a replica has not sent yet. With
 the default keys, the center minus the mean of all m_i is what plain averaging would give, and with
 density = 1 in float32 this is local SGD. Each round costs one all-gather of density * P elements
-per rank (4 bytes each in float16). The rule keeps three extra vectors. A single replica is left
+per replica (4 bytes each in float16), which `sparse_messages.py` runs. A single replica is left
 unchanged. Buffers and momentum in the payload are averaged without compression.
 
 Sources: Basu et al. 2019, arXiv 1906.02367, algorithm 1, with Q the rounding to `value` and Comp_k
@@ -30,18 +30,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageBuffer, SparseMessageHeader
 from hpctrain.compress.topk_by_chunk import (
     add_change,
     add_change_and_select_by_chunk,
-    count_chunked_topk,
+    select_topk_by_chunk_on_gpu,
     unselected_norm_sq,
 )
-from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector
-from hpctrain.compress.topk_senders import count_senders
+from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.errors import NonFinite
-from hpctrain.state import Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo, check_param_dtype
+from hpctrain.models import vector_ops
+from hpctrain.models.flat import all_finite
+from hpctrain.state import State
+from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
+from hpctrain.sync.sparse_messages import SparseMessage, SparseRound
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
@@ -72,7 +73,7 @@ def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     return 1.0 / (math.sqrt(amplification) * delivered)
 
 
-class QsparseLocalSgdRule(PeriodicRule):
+class QsparseLocalSgdRule(ShardedRule):
     """Local SGD that all-gathers only the top-k of each parameter change, with error feedback."""
 
     keeps_weights = True
@@ -80,156 +81,128 @@ class QsparseLocalSgdRule(PeriodicRule):
 
     def __init__(self, config: Qsparse, context: RuleContext) -> None:
         super().__init__(config, context)
-        params_P = context.payload.pack()[: context.payload.n_params]
-        check_param_dtype(config, params_P)
-        self._center_P = params_P.clone()
-        self._residual_P = torch.zeros_like(params_P)
-        self._part = slice(*context.members.part.indices(context.payload.n_params)[:2])
-        n = max(self._part.stop - self._part.start, 0)
+        check_param_dtype(config, self._payload.dtype)
         self._config = config
-        self._k = count_chunked_topk(n, config.chunk or max(n, 1), config.density)
-        self._coding = SparseEncoding("block16", config.value)
-        self._topk = TopkSelector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
-        self._n_rounds = 0
-        self._residual_gathered = True
-        """True if every rank of the replica holds the full error-feedback residual."""
+        self._center_K = self.params.read().clone()
+        self._residual_K = self.params.new_zeros()
+        self._topk: TopkSelector | None = None
+        if self._center_K.is_cpu and self.members.size > 1:
+            self._topk = TopkSelector(max(self.params.size, 1))
 
-    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+    def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.
 
         The mean of these sparse changes is applied to the shared parameters (the center), which
         every replica then adopts. Logs the norm of the error-feedback residual, sqrt(mean of
         |m_i|^2). Collective over the group.
         """
-        members, n_params = self.members, len(self._center_P)
+        members = self.members
         if members.size == 1:
             self.record_sync_round(at, {})
             return
-        square = np.zeros(1)
-        messages: list[SparseEntries] = []
-        if members.across is not None:
-            messages, residual_sq = self._allgather_topk_updates(vector_N)
-            square[0] = residual_sq if all(m.finite for m in messages) else math.inf
-        members.sum_pieces(square)
-        if not math.isfinite(square[0]):
+        messages = SparseRound(members, *self._compress_change())
+        squares_M, residuals_sq_M = members.sum_over_shards(messages.squares_2M)
+        if not np.isfinite(residuals_sq_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
-        if self._config.clip_to_median:
-            self._clip_to_median_norm(messages)
-        outer_lr = self._apply_messages(messages)
-        members.spread(self._center_P.numpy())
-        vector_N[:n_params] = self._center_P
-        if vector_N.numel() > n_params:
-            members.mean(vector_N[n_params:].numpy())
-        self._residual_gathered = members.inside.size == 1
-        self._n_rounds += 1
-        metrics = {"memory_norm": math.sqrt(square[0] / members.size)}
+        weights_M = np.ones(members.size)
+        if self._config.clip_to_median and squares_M.any():
+            # One of two replicas cannot raise the lower median. Empty messages do not count.
+            median = statistics.median_low(squares_M[squares_M > 0.0])
+            weights_M = np.sqrt(median / np.maximum(squares_M, median))
+        outer_lr = self._config.outer_lr or self._choose_outer_lr(messages)
+        over_senders = self._config.mean_over == "senders"
+        messages.subtract_mean(self._center_K, weights_M, outer_lr, over_senders=over_senders)
+        self.params.write(self._center_K)
+        if self._payload.size > self._payload.n_params:
+            extras_K = self._extras.read()
+            members.mean_shard(extras_K)
+            self._extras.write(extras_K)
+        metrics = {"memory_norm": math.sqrt(residuals_sq_M.mean())}
         self.record_sync_round(at, metrics if outer_lr == 1.0 else metrics | {"outer_lr": outer_lr})
 
     def restart_round_from(self, params_P: Tensor) -> None:
-        """Take the (P,) parameters that an outer rule has set as the new center. Local."""
-        self._center_P.copy_(params_P)
+        """Take the shard that an outer rule has set as the new center. Local."""
+        self._center_K.copy_(params_P)
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
         """Take `vector_N[where]` as the center, and zero its residual. Local."""
-        self._center_P[where] = vector_N[: len(self._center_P)][where]
-        self._residual_P[where] = 0.0
-
-    def finish_pending(self) -> None:
-        """All-gather the parts of the error-feedback residual. Collective over the replica."""
-        if not self._residual_gathered:
-            self.members.spread(self._residual_P.numpy())
-            self._residual_gathered = True
+        self._center_K[where] = vector_N[: len(self._center_K)][where]
+        self._residual_K[where] = 0.0
 
     def state(self) -> State:
-        """Return the last synchronized parameters and the error-feedback residual to checkpoint.
-
-        Call it after `finish_pending`. Local.
-        """
-        tensors = {"centre": Placed(self._center_P), "memory": Placed(self._residual_P)}
-        return State(tensors, self._trigger.checkpoint_counters() | {"meetings": self._n_rounds})
+        """Return this rank's shards of the center and of the residual, to checkpoint. Local."""
+        tensors = {
+            "centre": self.params.for_checkpoint(self._center_K),
+            "memory": self.params.for_checkpoint(self._residual_K),
+        }
+        return State(tensors, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore the last synchronized parameters and the error-feedback residual. Local.
 
         If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
         """
-        self._center_P.copy_(state.tensors["centre"].tensor)
-        self._residual_P.copy_(state.tensors["memory"].tensor)
+        self._center_K.copy_(self.params.from_checkpoint(state.tensors["centre"]))
+        self._residual_K.copy_(self.params.from_checkpoint(state.tensors["memory"]))
         self._trigger.load_checkpoint_counters(state.counters)
-        self._n_rounds = int(state.counters["meetings"] or 0)
 
-    def _allgather_topk_updates(self, vector_N: Tensor) -> tuple[list[SparseEntries], float]:
-        """Add the parameter change to the residual, and all-gather the residual's top-k.
-
-        Collective over the corresponding ranks of all replicas.
+    def _compress_change(self) -> tuple[SparseMessage, float]:
+        """Add the parameter change to the residual, and take the residual's top-k out. Local.
 
         Returns:
-            Each replica's message, with indices into this rank's part of the vector, and the
-            squared norm of that part of the residual.
+            The message, and the squared norm of what remains, which is inf after an inf or NaN.
         """
-        config, part, coding = self._config, self._part, self._coding
-        residual_K, center_K = self._residual_P[part].numpy(), self._center_P[part].numpy()
-        change = residual_K, config.residual_decay, center_K, vector_N[part].numpy()
+        params_K = self.params.read()
+        self._payload.undo_rounding(self.params.where, params_K, self._center_K)
+        select = self._select_on_cpu if params_K.is_cpu else self._select_on_gpu
+        indices_E, values_E, unselected_sq = select(params_K)
+        if not all_finite(values_E):
+            indices_E, values_E, unselected_sq = indices_E[:0], values_E[:0], math.inf
+        message = SparseMessage(indices_E, values_E, len(params_K), self._config.value)
+        unsent_E = values_E - message.sent_E
+        self._residual_K.scatter_(0, indices_E, unsent_E)
+        return message, unselected_sq + float(unsent_E.double().square_().sum())
+
+    def _select_on_cpu(self, params_K: Tensor) -> tuple[Tensor, Tensor, float]:
+        """Update the residual; return its top-k indices and values, and the rest's squared norm."""
+        assert self._topk is not None
+        config = self._config
+        residual_K = self._residual_K.numpy()
+        change = residual_K, config.residual_decay, self._center_K.numpy(), params_K.numpy()
         if config.chunk is None:
             add_change(*change)
-            picked = self._topk.select_topk(residual_K, self._k)
+            picked = self._topk.select_topk(residual_K, math.ceil(config.density * len(residual_K)))
             unselected_sq = unselected_norm_sq(residual_K, picked)
         else:
             picked, unselected_sq = add_change_and_select_by_chunk(
                 *change, config.chunk, config.density, self._topk.kernel
             )
-        entries, n = picked if picked.finite else NO_ENTRIES, len(residual_K)
-        encoded = np.zeros(coding.message_nbytes(n, self._k), np.uint8)
-        slot = SparseMessageBuffer(encoded, n, self._k, coding)
-        sent_K = slot.encode(self._n_rounds, 0, entries, SparseMessageHeader(picked.finite))
-        unsent_K = entries.values_K - sent_K
-        residual_K[entries.indices_K] = unsent_K
-        messages = []
-        for row in self.members.gather_rows(encoded):
-            received = SparseMessageBuffer(row, n, self._k, coding)
-            header, indices, values = received.decode(self._n_rounds, 0)
-            messages.append(SparseEntries(indices, values, header.finite))
-        return messages, unselected_sq + float(np.square(unsent_K, dtype=np.float64).sum())
+        indices_E = torch.from_numpy(picked.indices_K.astype(np.int64))
+        return indices_E, torch.from_numpy(picked.values_K), unselected_sq
 
-    def _clip_to_median_norm(self, messages: list[SparseEntries]) -> None:
-        """Scale the messages in place to at most their median norm. Collective over the replica.
+    def _select_on_gpu(self, params_K: Tensor) -> tuple[Tensor, Tensor, float]:
+        """Do the same as `_select_on_cpu` in torch operations."""
+        config = self._config
+        residual_K = self._residual_K
+        for residual, center, params in vector_ops.iter_blocks(
+            residual_K, self._center_K, params_K
+        ):
+            residual.mul_(config.residual_decay).add_(center - params)
+        chunk = config.chunk or max(len(residual_K), 1)
+        indices_E = select_topk_by_chunk_on_gpu(residual_K, chunk, config.density)
+        values_E = residual_K[indices_E]
+        return (
+            indices_E,
+            values_E,
+            float(vector_ops.norm(residual_K.index_fill_(0, indices_E, 0.0)) ** 2),
+        )
 
-        With an even number of messages the lower median is used, so that one of two replicas
-        cannot raise it. Empty messages do not count.
-        """
-        squares_M = np.zeros(self.members.size)
-        for replica, message in enumerate(messages):
-            squares_M[replica] = np.square(message.values_K, dtype=np.float64).sum()
-        self._sum_over_replica(squares_M)
-        median = statistics.median_low(squares_M[squares_M > 0.0]) if squares_M.any() else 0.0
-        for message, square in zip(messages, squares_M, strict=False):  # a surplus rank has none
-            if square > median:
-                message.values_K[:] *= np.float32(math.sqrt(median / square))
-
-    def _apply_messages(self, messages: list[SparseEntries]) -> float:
-        """Subtract the mean of the messages, times the outer learning rate, from the center.
-
-        Only this rank's part of the center changes. Collective over the replica.
-
-        Returns:
-            The outer learning rate of this round.
-        """
-        config, center_K = self._config, self._center_P[self._part].numpy()
-        senders, amplification = None, 1.0
-        if config.mean_over == "senders":
-            indices = [message.indices_K for message in messages]
-            senders, n_distinct = count_senders(indices, len(center_K), self._topk.kernel)
-            counts = np.array([n_distinct, sum(map(len, indices))], np.float64)
-            self._sum_over_replica(counts)
-            if counts[1]:
-                amplification = self.members.size * float(counts[0] / counts[1])
-        lr = config.outer_lr or auto_outer_lr(amplification, config.density, config.residual_decay)
-        for replica, message in enumerate(messages):
-            count = np.float32(self.members.size) if senders is None else senders[replica]
-            np.subtract.at(center_K, message.indices_K, message.values_K / count * np.float32(lr))
-        return lr
-
-    def _sum_over_replica(self, numbers: np.ndarray) -> None:
-        """All-reduce in place what each rank counted in its part. Collective over the replica."""
-        if self.members.inside.size > 1:
-            self.members.inside.allreduce(numbers)
+    def _choose_outer_lr(self, messages: SparseRound) -> float:
+        """Return the outer learning rate for the overlap of these messages. Collective."""
+        amplification = 1.0
+        if self._config.mean_over == "senders":
+            counts = np.array([messages.count_distinct(), messages.n_entries], np.float64)
+            n_distinct, n_entries = self.members.sum_over_shards(counts).tolist()
+            if n_entries:
+                amplification = self.members.size * (n_distinct / n_entries)
+        return auto_outer_lr(amplification, self._config.density, self._config.residual_decay)

@@ -7,9 +7,11 @@ from contextlib import contextmanager
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
 class EvalWeightSwapper:
@@ -21,14 +23,17 @@ class EvalWeightSwapper:
         flat: The model.
         replicas: The assignment of ranks to replicas.
         comm: The communicator of all ranks.
+        pool: Provides NCCL between the replicas.
     """
 
-    def __init__(self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator) -> None:
+    def __init__(
+        self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator, pool: CollectivesPool
+    ) -> None:
         self._flat, self._replicas = flat, replicas
         self._comm = comm
         self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm)
         self._group = ReplicaGroup(
-            comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size
+            comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size, pool
         )
 
     @contextmanager
@@ -36,20 +41,23 @@ class EvalWeightSwapper:
         """Put the model in eval mode with the average of all replicas' weights. Collective.
 
         Float buffers, which differ from rank to rank, are averaged over all ranks. The model is
-        restored when the block ends.
+        restored when the block ends without an error, from one saved shard on each rank.
         """
         with self.use_local_weights():
             if self._replicas.n_replicas == 1:
                 yield
                 return
-            vector_N = self._payload.pack()
-            saved_P = self._flat.params_P.clone()
-            self._group.mean(vector_N.numpy())
-            self._payload.unpack()
-            try:
-                yield
-            finally:
-                self._flat.params_P.copy_(saved_P)
+            params = PayloadShard(self._payload, self._group, stop=self._payload.n_params)
+            saved_K = params.read().clone()
+            self._average()
+            yield
+            params.write(saved_K)
+
+    def _average(self) -> None:
+        shard = PayloadShard(self._payload, self._group)
+        mean_K = shard.read()
+        shard.mean(mean_K)
+        shard.write(mean_K)
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:

@@ -1,10 +1,9 @@
 """Collectives between the replicas that one synchronization rule covers.
 
 A replica is a set of ranks with identical parameters: a single rank, or the ranks within the scope
-of the gradient exchange. A vector is split into parts, and the p-th rank of each replica
-communicates part p with the p-th rank of the others. A vector thus leaves a replica once, however
-many ranks it has, and is then reassembled within each replica. If several replicas share a node,
-`HierarchicalAllreduce` reduces in shared memory first, so that only one copy crosses the network.
+of the gradient exchange. A vector is split into shards, and the p-th rank of each replica
+communicates shard p with the p-th rank of the others. A vector thus leaves a replica once, however
+many ranks it has. The methods that take a whole NumPy vector reassemble it within each replica.
 """
 
 from __future__ import annotations
@@ -14,63 +13,24 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from hpctrain.state import State, shard_bounds
+from hpctrain.sync.hierarchical_allreduce import AllReduce, HierarchicalAllreduce
 from hpctrain.transport.communicator import AsyncMailbox, Communicator
+from hpctrain.transport.tensor_collectives import (
+    CollectivesPool,
+    NcclCollectives,
+    TensorCollectives,
+    stage_on_host,
+)
 from hpctrain.transport.topology import labels_to_dense_ids, ranks_within_groups
 
 Messages = list[tuple[int, np.ndarray]]
 """Received messages as (source replica, payload) pairs."""
-AllReduce = Callable[[Communicator, np.ndarray], None]
-"""A collective function that sums a vector in place over a communicator's ranks."""
-
-
-class HierarchicalAllreduce:
-    """All-reduce that sums within each node in shared memory, then between the nodes.
-
-    Construction is collective.
-
-    Args:
-        across: The communicator of the participating ranks.
-        nbytes: Size of the longest vector, in bytes.
-    """
-
-    def __init__(self, across: Communicator, nbytes: int) -> None:
-        self._across = across
-        self._window = across.node().window(nbytes)
-        if across.topology.n_nodes > 1:
-            across.cross()
-
-    def __call__(self, part_K: np.ndarray, by: AllReduce) -> None:
-        """Sum a vector in place over all ranks; the result is identical on all. Collective.
-
-        Each of a node's ranks reduces one slice and all-reduces it with the other nodes.
-
-        Args:
-            part_K: The vector to sum.
-            by: The all-reduce to use between nodes.
-        """
-        across, window = self._across, self._window
-        node, topology = across.node(), across.topology
-        n_slices = min(len(topology.ranks_on_node(number)) for number in range(topology.n_nodes))
-        buffers = [piece[: part_K.nbytes].view(part_K.dtype) for piece in window.slices]
-        buffers[node.rank][:] = part_K
-        window.fence()
-        if node.rank < n_slices:
-            shard = slice(*shard_bounds(part_K.size, node.rank, n_slices))
-            total = buffers[0][shard].copy()
-            for buffer in buffers[1:]:
-                total += buffer[shard]
-            if topology.n_nodes > 1:
-                by(across.cross(), total)
-            buffers[0][shard] = total
-        window.fence()
-        part_K[:] = buffers[0]
-        window.fence()
-
-    def close(self) -> None:
-        """Free the shared-memory window. Collective."""
-        self._window.close()
+TensorAllReduce = Callable[[Communicator, Tensor], None]
+"""A collective function that sums a tensor of any device in place."""
 
 
 class ReplicaMailbox:
@@ -137,6 +97,8 @@ class ReplicaGroup:
         replica_of: The replica index of each rank.
         group_of: The group index of each rank; all ranks of a replica are in the same group.
         n: Number of elements in the vectors that will be communicated.
+        pool: Provides NCCL for tensors on GPUs; without it they pass through the host.
+        shards: The ranks over which FSDP shards the model. `comm` then has one rank per replica.
 
     Attributes:
         rank: Index of this rank's replica within the group.
@@ -147,12 +109,20 @@ class ReplicaGroup:
             in the group's smallest replica.
         everyone: True if the group contains all ranks.
         part: The slice of a vector that this rank communicates; empty on a surplus rank.
+        parts: The slices of all ranks of a replica, other than surplus ones.
+        shards: The ranks whose shards make up this replica's model.
         group_of: The group index of each rank.
         layout: Every rank's replica and group as a string, stored in checkpoints.
     """
 
     def __init__(
-        self, comm: Communicator, replica_of: Sequence[int], group_of: Sequence[int], n: int
+        self,
+        comm: Communicator,
+        replica_of: Sequence[int],
+        group_of: Sequence[int],
+        n: int,
+        pool: CollectivesPool | None = None,
+        shards: Communicator | None = None,
     ) -> None:
         me, self.group_of = comm.rank, tuple(group_of)
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
@@ -168,12 +138,16 @@ class ReplicaGroup:
         places_of = [group * comm.size + local_ranks[r] for r, group in enumerate(group_of)]
         across = comm.split_by(places_of, order=labels_to_dense_ids(replica_of))
         self.across = None if place is None else across
-        self._parts = [slice(*shard_bounds(n, p, places)) for p in range(places)]
-        self.part = self._parts[place] if place is not None else slice(0, 0)
+        self.parts = [slice(*shard_bounds(n, p, places)) for p in range(places)]
+        self.part = self.parts[place] if place is not None else slice(0, 0)
         self._node_allreduce: HierarchicalAllreduce | None = None
         if self.across is not None and self.across.topology.n_nodes < self.across.size:
-            longest = self._parts[0].stop - self._parts[0].start
-            self._node_allreduce = HierarchicalAllreduce(self.across, longest * 8)
+            longest = self.parts[0].stop - self.parts[0].start
+            self._node_allreduce = HierarchicalAllreduce(self.across, longest)
+        self.shards = shards or self.inside
+        self._connect = pool.connect if pool else TensorCollectives
+        self.inside_collectives = self._connect(self.inside)
+        self._across_collectives = self._connect(self.across) if self.across else None
 
     def adopt(self, state: State) -> State:
         """Adapt checkpointed synchronization state to a changed assignment of ranks to replicas.
@@ -186,8 +160,12 @@ class ReplicaGroup:
             return state
         tensors = {}
         for name, placed in sorted(state.tensors.items()):
-            if placed.placement != "per_rank":
-                tensors[name] = replace(placed, tensor=placed.tensor.clone())
+            if placed.placement == "per_rank":
+                continue
+            tensors[name] = replace(placed, tensor=placed.tensor.clone())
+            if placed.pieces:
+                self.mean_shard(tensors[name].tensor)
+            else:
                 self.mean(tensors[name].tensor.numpy())
         return State(tensors, state.counters)
 
@@ -206,7 +184,7 @@ class ReplicaGroup:
             self.inside.allreduce(numbers, "max")
         if self.across is not None:
             self.across.allreduce(numbers, "max")
-        if len(self._parts) < self.inside.size:
+        if len(self.parts) < self.inside.size:
             self.inside.broadcast(numbers, 0)
 
     def sum(self, vector_N: np.ndarray, by: AllReduce = _dense_allreduce) -> None:
@@ -220,11 +198,60 @@ class ReplicaGroup:
         """
         if self.size == 1:
             return
-        if self._node_allreduce is not None:
-            self._node_allreduce(vector_N[self.part], by)
-        elif self.across is not None:
-            by(self.across, vector_N[self.part])
+        self._sum_on_host(vector_N[self.part], by)
         self.spread(vector_N)
+
+    def mean_shard(self, shard_K: Tensor, by: TensorAllReduce | None = None) -> None:
+        """Average this rank's shard in place over the replicas. Collective over `across`.
+
+        Args:
+            shard_K: (K,) float32 or float64, on any device.
+            by: A compressing all-reduce to use between nodes.
+        """
+        if self.size == 1 or not len(shard_K):
+            return
+        if by is None and shard_K.is_cuda and isinstance(self._across_collectives, NcclCollectives):
+            self._across_collectives.allreduce(shard_K)
+        elif by is None:
+            for block in stage_on_host(shard_K):
+                self._sum_on_host(block.numpy(), _dense_allreduce)
+        elif shard_K.is_cpu:
+            self._sum_on_host(shard_K.numpy(), lambda comm, part: by(comm, torch.from_numpy(part)))
+        else:
+            self._sum_compressed_on_gpu(shard_K, by)
+        shard_K /= self.size
+
+    def broadcast_shard(self, shard_K: Tensor, root: int) -> None:
+        """Overwrite this rank's (K,) shard with replica `root`'s. Collective over `across`."""
+        if self._across_collectives is not None:
+            self._across_collectives.broadcast(shard_K, root)
+
+    def sum_over_shards(self, numbers: np.ndarray) -> np.ndarray:
+        """Sum in place, and return, what each rank counted in its shard. Collective over them."""
+        if self.shards.size > 1:
+            self.shards.allreduce(numbers)
+        return numbers
+
+    def _sum_on_host(self, part_K: np.ndarray, by: AllReduce) -> None:
+        if self._node_allreduce is not None:
+            self._node_allreduce(part_K, by)
+        elif self.across is not None:
+            by(self.across, part_K)
+
+    def _sum_compressed_on_gpu(self, shard_K: Tensor, by: TensorAllReduce) -> None:
+        """Sum exactly within each node, and then with `by`, on the same slices as a CPU."""
+        assert self.across is not None
+        if self._node_allreduce is None:
+            by(self.across, shard_K)
+            return
+        node = self._connect(self.across.node())
+        node.allreduce(shard_K)
+        if self.across.topology.n_nodes > 1:
+            slices = self._node_allreduce.slices(len(shard_K))
+            if node.comm.rank < len(slices):
+                by(self.across.cross(), shard_K[slices[node.comm.rank]])
+            for owner, where in enumerate(slices):
+                node.broadcast(shard_K[where], owner)
 
     def mean(self, vector_N: np.ndarray, by: AllReduce = _dense_allreduce) -> None:
         """Average a vector in place over the replicas. Collective over the group."""
@@ -253,7 +280,7 @@ class ReplicaGroup:
         if self.across is not None:
             local = np.asarray(numbers, np.float64).tobytes()
             gathered = b"".join(self.across.allgather_bytes(local))
-        if len(self._parts) < self.inside.size:
+        if len(self.parts) < self.inside.size:
             gathered = self.inside.broadcast_bytes(gathered if self.inside.rank == 0 else None, 0)
         return np.frombuffer(gathered, np.float64).reshape(self.size, len(numbers))
 
@@ -311,20 +338,24 @@ class ReplicaGroup:
         self.spread(vector_N)
 
     def gather_rows(self, row_K: np.ndarray) -> np.ndarray:
-        """All-gather one row per replica into a (size, K) array. Collective over `across`.
-
-        Rows pass around a ring, so each crosses a link between nodes once. Open MPI's non-blocking
-        all-gather would send it to every rank of the other node.
-        """
-        assert self.across is not None
+        """All-gather one row per replica into a (size, K) array. Collective over `across`."""
         rows_MK = np.empty((self.size, row_K.size), row_K.dtype)
         rows_MK[self.rank] = row_K
+        self.pass_around_ring(list(rows_MK))
+        return rows_MK
+
+    def pass_around_ring(self, parts: Sequence[np.ndarray]) -> None:
+        """All-gather in place: fill `parts[i]` from replica i. Collective over `across`.
+
+        In a ring, each part crosses a link between nodes once. Open MPI's non-blocking all-gather
+        would send it to every rank of the other node.
+        """
+        assert self.across is not None
         for turn in range(self.size - 1):
             leaving, arriving = ((self.rank - turn - late) % self.size for late in (0, 1))
-            handle = self.across.irecv(rows_MK[arriving], (self.rank - 1) % self.size)
-            self.across.isend(rows_MK[leaving], (self.rank + 1) % self.size).wait()
+            handle = self.across.irecv(parts[arriving], (self.rank - 1) % self.size)
+            self.across.isend(parts[leaving], (self.rank + 1) % self.size).wait()
             handle.wait()
-        return rows_MK
 
     def sum_pieces(self, numbers: np.ndarray) -> None:
         """All-reduce, in place, partial sums that each rank computed on its slice of a vector.
@@ -360,5 +391,5 @@ class ReplicaGroup:
         This is an all-gather within the replica. Collective over the replica.
         """
         if self.inside.size > 1:
-            for place, part in enumerate(self._parts):
+            for place, part in enumerate(self.parts):
                 self.inside.broadcast(vector_N[part], place)

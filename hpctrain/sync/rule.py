@@ -27,6 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
+import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError, NonFinite
@@ -34,6 +35,7 @@ from hpctrain.models import vector_ops
 from hpctrain.renamed_methods import AcceptsReleasedNames
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime, PeriodicSyncTimer
 
@@ -99,7 +101,7 @@ Ground = RuleContext
 """Alias of `RuleContext`, the name that release 0.1.0 documented."""
 
 
-def check_param_dtype(config: RuleTable, params_P: Tensor) -> None:
+def check_param_dtype(config: RuleTable, dtype: torch.dtype) -> None:
     """Check that the configured synchronization method supports the parameters' dtype. Local.
 
     A custom training loop has no [train] section, so the dtype is only known from the model.
@@ -108,7 +110,7 @@ def check_param_dtype(config: RuleTable, params_P: Tensor) -> None:
         ConfigError: the dtype is not supported; the message lists the allowed ones.
     """
     try:
-        config.require_dtype(str(params_P.dtype).removeprefix("torch."))
+        config.require_dtype(str(dtype).removeprefix("torch."))
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
@@ -275,6 +277,42 @@ class PeriodicRule(AcceptsReleasedNames):
     def load_state(self, state: State) -> None:
         """Restore from a checkpoint when the replicas last synchronized parameters. Local."""
         self._trigger.load_checkpoint_counters(state.counters)
+
+
+class ShardedRule(PeriodicRule):
+    """Base class of the rules that work on this rank's shard, on the parameters' device.
+
+    Their state exists once per replica, divided among its ranks. `restart_round_from` and
+    `restart_parameters` receive the shard in place of the whole vector, and ranges within it.
+
+    Attributes:
+        shard: This rank's shard of the payload.
+        params: The front of that shard, which holds parameters.
+    """
+
+    def __init__(
+        self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
+    ) -> None:
+        super().__init__(config, context, period)
+        self._payload = payload = context.payload
+        self.shard = PayloadShard(payload, self.members)
+        self.params = PayloadShard(payload, self.members, stop=payload.n_params)
+        self._extras = PayloadShard(payload, self.members, start=payload.n_params)
+
+    def run_sharded_round(self, at: TrainingStepInfo) -> None:
+        """Read the shard, synchronize it, and write it back. Collective over the group.
+
+        Raises:
+            NonFinite: the rule cannot continue with parameters that are inf or NaN.
+        """
+        raise NotImplementedError("a sharded rule must implement run_sharded_round")
+
+    def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
+        """Run a round on a whole host vector, for a user's rule that extends this. Collective."""
+        everything = slice(0, len(vector_N))
+        self._payload.write(everything, vector_N)
+        self.run_sharded_round(at)
+        self._payload.read(everything, out=vector_N)
 
 
 class AsyncSyncRule(AcceptsReleasedNames):

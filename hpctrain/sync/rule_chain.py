@@ -10,8 +10,9 @@ from hpctrain.errors import ConfigError
 from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.payload_shard import PayloadShard, WholePayload
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.sync.rule import PeriodicRule, Phase, Rule, TrainingStepInfo
+from hpctrain.sync.rule import PeriodicRule, Phase, Rule, ShardedRule, TrainingStepInfo
 from hpctrain.sync.weight_watcher import WeightWatcher
 
 _MAX_RESTARTS = 10
@@ -35,6 +36,34 @@ class NamedSyncRule:
 
     def __post_init__(self) -> None:
         alias_renamed_methods(self.rule)
+
+    @property
+    def view(self) -> PayloadShard | WholePayload:
+        """The payload in the form in which the rule keeps its state."""
+        if isinstance(self.rule, ShardedRule):
+            return self.rule.shard
+        return WholePayload(self.payload, self.rule.members)
+
+    def run_round(self, at: TrainingStepInfo) -> None:
+        """Run one synchronization round on the model. Collective over the rule's group."""
+        rule = self.rule
+        # A user's subclass that overrides `run_sync_round` expects the whole vector.
+        if (
+            isinstance(rule, ShardedRule)
+            and type(rule).run_sync_round is ShardedRule.run_sync_round
+        ):
+            self.payload.average_buffers()
+            rule.run_sharded_round(at)
+            self.payload.end_round()
+        else:
+            rule.run_sync_round(at, self.payload.pack())
+            self.payload.unpack()
+
+    def restart_round(self) -> None:
+        """Start the rule's next round from what an outer rule has set. Collective."""
+        if isinstance(self.rule, PeriodicRule):
+            view = self.view
+            self.rule.restart_round_from(view.read()[view.locate(slice(0, self.payload.n_params))])
 
 
 class RuleChain:
@@ -143,6 +172,8 @@ class RuleChain:
         for named in self._rules:
             parts[named.name] = part = named.rule.state()
             part.counters["layout"] = named.rule.members.layout
+            if named.rule.members.shards is not named.rule.members.inside:
+                part.counters["sums_over_shards"] = True
             part.counters["tally"] = json.dumps(named.rule.metrics_to_log())
         return State.nested(parts)
 
@@ -157,6 +188,8 @@ class RuleChain:
         for named in self._rules:
             rule = named.rule
             saved = state.below(named.name)
+            if saved.counters and not saved.counters.get("sums_over_shards"):
+                rule.members.shards = rule.members.inside  # as FSDP runs of release 0.3.0 did
             same_layout = saved.counters.get("layout") == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
                 rule.restore_round_metrics(json.loads(str(saved.counters.get("tally", "{}"))))
@@ -173,8 +206,8 @@ class RuleChain:
                 and rule.is_idle_alone
                 and rule.members.was_alone(saved)
             ):
-                mean_N = named.payload.pack().clone()
-                rule.members.mean(mean_N.numpy())
+                mean_N = named.view.read().clone()
+                named.view.mean(mean_N)
                 rule.restart_parameters(mean_N, slice(0, len(mean_N)))
 
     def _restart_set_parameters(self, position: int, *, in_round: bool) -> None:
@@ -197,13 +230,15 @@ class RuleChain:
             rule.members.inside.allreduce(flags_T, "max")
         if not flags_T.any():
             return
-        vector_N = payload.pack()
+        view = self._rules[position].view
+        payload.average_buffers()
+        vector_N = view.read()
         for where, was_set in payload.split_by_value((flags_T > 0.0).tolist(), rest=True):
             if was_set:
                 if in_round:
-                    rule.members.mean(vector_N[where].numpy())
-                rule.restart_parameters(vector_N, where)
-        payload.unpack(end_of_round=False)
+                    view.mean(vector_N[view.locate(where)])
+                rule.restart_parameters(vector_N, view.locate(where))
+        view.write(vector_N)
 
     def _run_rules_in_phase(self, phase: Phase, at: TrainingStepInfo) -> None:
         """Run the synchronization methods that act before, or after, the optimizer step.
@@ -211,7 +246,7 @@ class RuleChain:
         Each method whose `phase` matches is told about the step, and synchronizes the replicas'
         parameters if that is due.
         """
-        restarting: list[PeriodicRule] = []
+        restarting: list[NamedSyncRule] = []
         for position, named in enumerate(self._rules):
             rule = named.rule
             if rule.phase != phase:
@@ -223,12 +258,10 @@ class RuleChain:
             outer = self._rules[position + 1 :] if named.restarts_after_outer else []
             if rule.due(at) or any(other.rule.due(at) for other in outer):
                 self._restart_set_parameters(position, in_round=True)
-                vector_N = named.payload.pack()
-                rule.run_sync_round(at, vector_N)
+                named.run_round(at)
                 for inner in restarting:
-                    inner.restart_round_from(vector_N[: named.payload.n_params])
-                named.payload.unpack()
+                    inner.restart_round()
                 if self.after_outermost_round and named is self._rules[-1]:
                     self.after_outermost_round(rule.members, at.step)
-            if outer and isinstance(rule, PeriodicRule):
-                restarting.append(rule)
+            if outer:
+                restarting.append(named)

@@ -32,14 +32,15 @@ class WeightWatcher:
     """Remembers which parameters were set, until each rule has asked. All methods are local.
 
     Args:
-        parameters: The T parameters, of one dtype and device, in the order of the flat vector.
+        parameters: The T parameters, on one device, in the order of the flat vector.
         n_rules: R, the number of rules.
     """
 
     def __init__(self, parameters: Sequence[Tensor], n_rules: int) -> None:
         self._parameters = parameters
         self._everything = tuple(range(len(parameters)))
-        like = local_shard(parameters[0])
+        dtype = torch.promote_types(parameters[0].dtype, torch.float32)
+        like = local_shard(parameters[0]).new_empty(0, dtype=dtype)
         rows = max(local_shard(p).numel() for p in parameters) // _SKETCH_SIZE
         uniform = np.random.default_rng(0).uniform(-0.5, 0.5, rows)
         factors = torch.from_numpy(uniform + 0.75 * np.sign(uniform))
@@ -130,7 +131,7 @@ class WeightWatcher:
             sketch_K = sketches[position]
             if rows:
                 matrix = values_N[rest:].view(rows, _SKETCH_SIZE)
-                torch.mv(matrix.T, self._row_factors[:rows], out=sketch_K)
+                torch.mv(matrix.to(sketch_K.dtype).T, self._row_factors[:rows], out=sketch_K)
                 sketch_K[:rest].add_(values_N[:rest])
             else:
                 sketch_K[:rest].copy_(values_N)

@@ -20,13 +20,14 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
 from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
-from hpctrain.sync.parameter_payload import FlatParameterPacker, ShardedParameterCopy
+from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ranks_to_sync_groups
 from hpctrain.sync.rule import RuleContext
@@ -36,6 +37,7 @@ from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
@@ -102,11 +104,12 @@ def build_sync_rules(
     scopes: ScopeResolver,
     replicas: ReplicaLayout,
     comm: Communicator,
-    flat: FlatModel,
+    pool: CollectivesPool,
+    flat: FlatModel | FsdpShards,
     optimizer: Optimiser | NoOpOptimizer,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
-    shard_source: ShardedParameterCopy | None = None,
+    shard_comm: Communicator | None = None,
 ) -> RuleChain:
     """Build the algorithms that synchronize separately training copies of the model (replicas).
 
@@ -118,11 +121,12 @@ def build_sync_rules(
         scopes: Maps a scope to the group of each rank of `comm`.
         replicas: The replicas among these ranks.
         comm: The ranks.
+        pool: Provides NCCL between them.
         flat: The model.
         optimizer: Its state is mixed or reset if a rule's `momentum` says so.
         make_context: Creates a `RuleContext` from the replica group, the payload and the probe.
         make_probe: Creates the function that computes the loss on a number of probe samples.
-        shard_source: Provides the parameters of a sharded model; see `FlatParameterPacker`.
+        shard_comm: The ranks over which FSDP shards the model.
 
     Raises:
         ConfigError: A rule's scope splits a replica, or some replicas are never synchronized.
@@ -136,9 +140,11 @@ def build_sync_rules(
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
         reset_state = optimizer.reset if config.momentum == "reset" else None
         payload = FlatParameterPacker(
-            flat, mixed_state, replicas.replica_comm, config.buffers, reset_state, shard_source
+            flat, mixed_state, replicas.replica_comm, config.buffers, reset_state
         )
-        members = ReplicaGroup(comm, replicas.replica_of_rank, group_of, payload.size)
+        members = ReplicaGroup(
+            comm, replicas.replica_of_rank, group_of, payload.size, pool, shard_comm
+        )
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
         build = partial(config.build, make_context(members, payload, probe=probe))

@@ -144,6 +144,7 @@ def build_or_resume_trainer(
             ctx.logger.log_exit(ctx.clock, exit_code_for_exception(error))
             raise
         watchdog.close()
+        ctx.collectives.close()
         exchange.close()
         ctx.loader.close()
         data.close()

@@ -58,6 +58,7 @@ from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.failure_detection.watchdog import Watchdog
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
 class TrainingContext:
@@ -103,11 +104,16 @@ class TrainingContext:
             make_probe = (
                 partial(make_comparison_loss_fn, flat, data.spec, probe, inside) if probe else None
             )
+            allows_nccl = (
+                bool(config.sync) and getattr(config.exchange, "dense_backend", "") != "mpi"
+            )
+            self.collectives = CollectivesPool(comm, self.device, allows_nccl=allows_nccl)
             self.sync_rules = build_sync_rules(
                 config.sync,
                 scopes,
                 self.replicas,
                 comm,
+                self.collectives,
                 flat,
                 self.optimizer,
                 rule_context,
@@ -136,7 +142,7 @@ class TrainingContext:
         self.regularizers = RegularizerChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
         )
-        self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm)
+        self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm, self.collectives)
         self.eval_needs_two_samples = self._batchnorm_rejects_single_sample(
             data.test, training=False
         )

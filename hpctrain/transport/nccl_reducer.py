@@ -357,7 +357,7 @@ def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -
     Returns:
         The TCP store, which rank 0 serves for as long as it holds a reference to it.
     """
-    store = _create_tcp_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
+    store = create_tcp_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
     with nccl_network.detect_network_from_nccl_log() if detect else nullcontext():
         rank, size, timeout = comm.rank, comm.size, timedelta(seconds=timeout_s)
@@ -441,7 +441,7 @@ def _release_process_group(group: dist.ProcessGroup | None) -> None:
         dist.destroy_process_group(group)
 
 
-def _create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
+def create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
     size, timeout = comm.size, timedelta(seconds=timeout_s)
     host, problem = find_rank0_address(comm)

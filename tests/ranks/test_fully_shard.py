@@ -10,13 +10,13 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain import attach, reconcile, track
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
+from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.models.module_state import get_module_state
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
-from hpctrain.sync import Average, Leader, Qsparse
+from hpctrain.sync import Average, DiLoCo, Leader, Qsparse, SparseLoCo
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.fake_gpu import one_gpu
 
@@ -234,14 +234,13 @@ def test_pairs_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
         torch.testing.assert_close(rows.full_tensor(), expected, rtol=1e-10, atol=1e-12)
 
 
-def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
-    """Once to the rule and once back; the other steps touch nothing."""
+def test_shards_are_accessed_only_at_sync_steps(comm, mesh, monkeypatch):
+    """Once to read them and once to write them; the other steps touch nothing."""
     copies = []
-    for name in ("copy_params_from_fsdp", "copy_params_to_fsdp"):
-        copy = getattr(LocalShardModule, name)
-        monkeypatch.setattr(
-            LocalShardModule, name, lambda parts, copy=copy: copies.append(copy(parts))
-        )
+    access = FsdpShards.tensors_in_vector_order
+    monkeypatch.setattr(
+        FsdpShards, access.__name__, lambda shards: copies.append(1) or access(shards)
+    )
     model, counts = build(mesh), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = reconcile(model, optimizer, Average(every=3))
@@ -252,6 +251,50 @@ def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
         counts.append(len(copies))
     sync.join()
     assert counts == [0, 0, 2, 0, 0, 2]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        SparseLoCo(every=2, density=1.0, value="float32"),
+        DiLoCo(every=2, adapt="diversity"),
+        Leader(every=2, window=1, pull=0.5),
+    ],
+    ids=lambda rule: rule.kind,
+)
+def test_track_synchronizes_sharded_replicas_as_whole_ones(comm, mesh, rule, tmp_path_factory):
+    """Norms and losses count over all shards. The sharded run is stopped and resumed."""
+    folder = comm.broadcast_json(str(tmp_path_factory.mktemp("rules")))
+
+    def train(model, rows, connect, stop_at=None):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with connect(model, optimizer) as handle:
+            for step in handle.steps(20):
+                inputs, targets = batch(step, rows, torch.float32)
+                optimizer.zero_grad()
+                loss = (model(inputs) - targets).square().mean()
+                loss.backward()
+                handle.record(loss=loss)
+                optimizer.step()
+                if step == stop_at:
+                    handle._context.resume_manager._run_manager.stop._stop_file_seen = True
+        return list(model.parameters())
+
+    def whole(model, optimizer):
+        handle = reconcile(model, optimizer, rule, comm=comm.split_by([0, 1, 0, 1]))
+        handle.track(out=f"{folder}/{comm.rank % 2}")
+        return handle
+
+    def sharded(model, optimizer):
+        return track(model, optimizer, sync=rule, out=f"{folder}/shards", comm=comm.duplicate())
+
+    first = comm.rank // 2 * 6
+    expected = train(build(None, torch.float32), slice(first, first + 6), whole)
+    rows = slice(3 * comm.rank, 3 * comm.rank + 3)
+    with pytest.raises(SystemExit):
+        train(build(mesh, torch.float32), rows, sharded, stop_at=0)
+    actual = [p.full_tensor() for p in train(build(mesh, torch.float32), rows, sharded)]
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
 
 
 def test_a_pair_follows_a_leader_as_one(comm, mesh):

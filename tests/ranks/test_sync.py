@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import torch
+import torch.distributed as dist
 from contract import rules
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport import tensor_collectives
 from hpctrain.transport.communicator import Communicator
 from tests.golden_run import MLP
 
@@ -67,3 +70,15 @@ def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
     )
     assert outcome.complete
     assert outcome.results["accuracy"] > 0.5
+
+
+@pytest.mark.ranks(2, 3)
+def test_a_standalone_process_group_takes_the_calls_that_rounds_make(comm, monkeypatch):
+    """Gloo has the interface of NCCL."""
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", dist.ProcessGroupGloo, raising=False)
+    group = tensor_collectives._create_process_group(comm)
+    vector = torch.full((2,), 2.0**comm.rank)
+    group.allreduce([vector[:1]]).wait()
+    group.broadcast(vector[1:], 1).wait()
+    comm.barrier()
+    assert vector.tolist() == [2**comm.size - 1, 2]

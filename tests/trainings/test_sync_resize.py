@@ -45,7 +45,7 @@ class GrowingTable(Weights):
         return super().forward(x)
 
 
-def run_job(folder, rule, size, job, gain=1.0, model="Weights"):
+def run_job(folder, rule, size, job, gain=1.0, model="Weights", ranks=1):
     """Train with the gradients and losses of `contract.rules`; return the (size, N) weights."""
     tree = {
         "data": {"kind": "digits"},
@@ -54,7 +54,7 @@ def run_job(folder, rule, size, job, gain=1.0, model="Weights"):
         "lr": {"base": rules.LR, "schedule": "constant"},
         "batch": {"batch_global": 12},
         "train": {"steps": STEPS * (job + 1), "device": "cpu"},
-        "exchange": {"kind": "none"},
+        "exchange": {"kind": "none"} if ranks == 1 else {"scope": "node"},
         "sync": [rule.model_dump(exclude_none=True)],
     }
     loaded = load_config_from_dict(tree)
@@ -66,18 +66,20 @@ def run_job(folder, rule, size, job, gain=1.0, model="Weights"):
             before, after = chain.before_optimizer_step, chain.after_optimizer_step
 
             def set_gradient(at):
-                gradient = rules.gradient(comm.rank, at.step, flat.params_P.numpy())
+                gradient = rules.gradient(comm.rank // ranks, at.step, flat.params_P.numpy())
                 flat.grads_P.copy_(torch.from_numpy(gain * gradient))
                 before(at)
 
             chain.before_optimizer_step = set_gradient
             chain.after_optimizer_step = lambda at: after(
-                replace(at, loss_sum=rules.loss(comm.rank, at.step))
+                replace(at, loss_sum=rules.loss(comm.rank // ranks, at.step))
             )
             trainer.train()
             return flat.params_P.double().numpy()
 
-    return np.stack(run_threads(size, program, node_of=list(range(size))))
+    return np.stack(run_threads(size * ranks, program, node_of=sorted(ranks * [*range(size)])))[
+        ::ranks
+    ]
 
 
 def follow_leader(x_MN, step, memory):
@@ -100,7 +102,14 @@ CASES = {name: rules.CASES[name] for name in [*NAMES, "fedaware", "sparseloco"]}
 @each_resize
 @pytest.mark.parametrize("name", CASES)
 def test_rounds_after_a_resize_follow_the_textbook(name, sizes, tmp_path):
-    case = CASES[name]
+    check_against_textbook(CASES[name], sizes, [1] * len(sizes), tmp_path)
+
+
+def test_sharded_state_resumes_on_other_replicas_and_other_shards(tmp_path):
+    check_against_textbook(CASES["average, nesterov"], (2, 3, 1, 2), (3, 2, 2, 1), tmp_path)
+
+
+def check_against_textbook(case, sizes, ranks, tmp_path):
     saved_MN = rules.start_N()[None]
     memory = {}
     for job, size in enumerate(sizes):
@@ -116,7 +125,7 @@ def test_rounds_after_a_resize_follow_the_textbook(name, sizes, tmp_path):
             x_MN -= rules.LR * grads_MN
             if not case.before:
                 case.recursion(x_MN, step, memory)
-        saved_MN = run_job(tmp_path, case.rule, size, job)
+        saved_MN = run_job(tmp_path, case.rule, size, job, ranks=ranks[job])
         np.testing.assert_allclose(saved_MN, x_MN, rtol=0, atol=1e-5)
 
 

@@ -50,12 +50,7 @@ def check_ddp_wrapper(
             "DDP needs the gradients of a step in that step, and this exchange delivers them "
             "later. Leave DDP out and use hpctrain.attach(model, optimizer, exchange=...)"
         )
-    for rule in methods.rules:
-        if scaler is not None and rule.reads_gradient_norm:
-            raise UsageError(
-                f"{type(rule).__name__}(...) reads the gradient's norm, which a GradScaler "
-                "changes. Train in bfloat16, which needs no scaler, or choose another rule"
-            )
+    methods.check_scaler(scaler)
 
 
 def list_ineffective_methods(

@@ -1,4 +1,4 @@
-"""The handle of a DDP script whose replicas are synchronized by rules: `track(..., sync=...)`."""
+"""The handle of `track(..., sync=...)`, for a DDP or FSDP2 script with replicas."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hpctrain.transport.communicator import Communicator
 
 
 class DdpReplicaHandle(ReplicaHandle):
-    """A `ReplicaHandle` that watches DDP's forward passes, and averages when the loop ends."""
+    """A `ReplicaHandle` that watches the forward passes, and averages when the loop ends."""
 
     _name = "track"
     _loss_remedy = "call track.record(loss=loss) in every step, on every rank"
@@ -18,11 +18,12 @@ class DdpReplicaHandle(ReplicaHandle):
 
     def __init__(self, comm: Communicator, model: CheckpointedModel) -> None:
         super().__init__(comm, model)
-        assert model.ddp is not None
         self._awaits_loss = False
         """True from a training forward pass until the script records its loss."""
         on_forward = torch.compiler.disable(self._before_forward)
-        model.cleanup.enter_context(model.ddp.register_forward_pre_hook(on_forward))
+        called = model.user_model if model.ddp is None else model.ddp
+        # First, since a round must not run after FSDP2's hook has gathered the parameters.
+        model.cleanup.enter_context(called.register_forward_pre_hook(on_forward, prepend=True))
 
     def equalize_replicas(self) -> None:
         if self._is_postponed or not self._is_averaged:

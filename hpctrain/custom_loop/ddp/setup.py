@@ -54,8 +54,16 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     flat.agree_on_layout(comm)
     by_rule = []
     if methods.rules:
+        allows_nccl = getattr(config, "dense_backend", "") != "mpi"
         synchronizer = ReplicaSynchronizer(
-            methods.rules, model, record.optimizer, flat, comm, layout, scopes
+            methods.rules,
+            model,
+            record.optimizer,
+            flat,
+            comm,
+            layout,
+            scopes,
+            allows_nccl=allows_nccl,
         )
         record.add_rules(synchronizer, flat)
         by_rule = synchronizer.rules.sync_group_indices

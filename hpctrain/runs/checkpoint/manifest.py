@@ -46,6 +46,10 @@ VERSION_EXTENDED = 3
 """The version of state.json if a component has extra state or differs between ranks (`state.EXTRA`,
 `state.PER_RANK`). A reader of version 2 would drop that state.
 """
+VERSION_SHARDED_RULES = 4
+"""The version of state.json if a synchronization rule saves its state in shards. A reader of
+version 3 would not find that state.
+"""
 MANIFEST_FILE = "manifest.json"
 STATE_FILE = "state.json"
 REPLICATED_FILE = "replicated.safetensors"

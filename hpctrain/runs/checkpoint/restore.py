@@ -85,7 +85,9 @@ def load_checkpoint_states(
     else:
         tensors = _reshard_tensors(files, state["size"], rank, size)
     share = _count_replicas(new) / _count_replicas(old)
-    tensors |= _load_flat_vector_ranges(files, state["size"], rank, initial, share)
+    tensors |= _load_flat_vector_ranges(
+        files, state["size"], rank, initial, share, regrouped=new != old
+    )
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
@@ -259,7 +261,13 @@ def _count_replicas(replicas: Mapping[str, Counter]) -> int:
 
 
 def _load_flat_vector_ranges(
-    files: CheckpointReader, old_size: int, rank: int, initial: dict[str, State], share: float
+    files: CheckpointReader,
+    old_size: int,
+    rank: int,
+    initial: dict[str, State],
+    share: float,
+    *,
+    regrouped: bool,
 ) -> dict[str, Placed]:
     """Load this rank's ranges of checkpointed flat vectors, such as error-feedback residuals.
 
@@ -267,7 +275,8 @@ def _load_flat_vector_ranges(
     changed, the saved vectors of the old groups that map to this rank's group are combined.
 
     `share` is the ratio of new to old model replicas. A replica's residual is a pending update of
-    its own parameters, and these start from the mean of the old replicas.
+    its own parameters, and these start from the mean of the old replicas, if the ranks were
+    `regrouped` into other replicas.
     """
     result = {}
     for part, state in initial.items():
@@ -278,7 +287,9 @@ def _load_flat_vector_ranges(
                 if placed.resize == "keep" and parse_flat_vector_layout(entry) == placed.pieces:
                     result[key] = files.load_with_placement(rank, key, entry, placed.pieces)
                     continue
-                tensor = _reshard_flat_vector(files, key, old_size, rank, placed, share)
+                tensor = _reshard_flat_vector(
+                    files, key, old_size, rank, placed, share, regrouped=regrouped
+                )
                 if tensor is not None:
                     tensor = tensor.to(placed.tensor.dtype)
                     result[key] = Placed(tensor, "pieces", placed.resize, placed.pieces)
@@ -286,7 +297,14 @@ def _load_flat_vector_ranges(
 
 
 def _reshard_flat_vector(
-    files: CheckpointReader, key: str, old_size: int, rank: int, target: Placed, share: float
+    files: CheckpointReader,
+    key: str,
+    old_size: int,
+    rank: int,
+    target: Placed,
+    share: float,
+    *,
+    regrouped: bool = False,
 ) -> torch.Tensor | None:
     """Reassemble a flat vector from the ranges that ranks saved, and return this rank's ranges.
 
@@ -302,32 +320,46 @@ def _reshard_flat_vector(
         return parse_flat_vector_layout(files.tensor_metadata(writer).get(key, {}))
 
     # Open other ranks' files only if necessary: 500 ranks would open 250,000.
-    if share == 1.0 and rank < old_size and layout_of(rank) == pieces:
+    needs_others = share != 1.0 or (regrouped and target.resize == "mean")
+    if not needs_others and rank < old_size and layout_of(rank) == pieces:
         return files.read_tensor(rank, key)
     old = [layout_of(writer) for writer in range(old_size)]
     if not any(old):
         return None
-    length = max((s.stop for layout in (*old, pieces) if layout for s in layout.spans), default=0)
-    total = torch.zeros(length, dtype=torch.float64, device="cpu")
-    n_groups = next(layout.parties for layout in old if layout)
+    first = next(writer for writer, layout in enumerate(old) if layout)
+    entry = files.tensor_metadata(first)[key]
+    n_groups = entry["pieces"]["parties"]
+    resize = entry["resize"] if target.resize == "keep" else target.resize  # one replica is left
+    if resize == "mean" and n_groups == pieces.parties and not regrouped:
+        resize = "keep"
+    start = min((span.start for span in pieces.spans), default=0)
+    stop = max((span.stop for span in pieces.spans), default=0)
+    total = torch.zeros(max(stop - start, 0), dtype=torch.float64, device="cpu")
     for writer, layout in enumerate(old):
-        if layout is None:
+        if layout is None or not layout.locate(slice(start, stop)):
             continue
-        if target.resize == "sum" and layout.party % pieces.parties != pieces.party:
+        if resize == "sum" and layout.party % pieces.parties != pieces.party:
             continue
-        if target.resize == "keep" and layout.party != pieces.party % n_groups:
+        if resize == "keep" and layout.party != pieces.party % n_groups:
             continue
-        values = files.read_tensor(writer, key)
-        offset = 0
-        for span in layout.spans:
-            indices = span.indices()
-            total[indices] += values[offset : offset + len(indices)]
-            offset += len(indices)
-    total *= 1 / n_groups if target.resize == "mean" else share
-    n_restored = len(pieces.spans) - pieces.spare
-    parts = [total[span.indices()] for span in pieces.spans[:n_restored]]
-    parts += [torch.zeros(len(span.indices()), device="cpu") for span in pieces.spans[n_restored:]]
+        lengths = [span.count_below(span.stop) for span in layout.spans]
+        for span, values in zip(
+            layout.spans, files.read_tensor(writer, key).split(lengths), strict=True
+        ):
+            inside = slice(span.count_below(start), span.count_below(stop))
+            total[_positions(span, start, stop)] += values[inside]
+    total *= 1 / n_groups if resize == "mean" else share
+    parts = [total[_positions(span, start, stop)] for span in pieces.spans]
+    n_restored = len(parts) - pieces.spare
+    parts[n_restored:] = map(torch.zeros_like, parts[n_restored:])
     return torch.cat([torch.empty(0, device="cpu"), *parts])
+
+
+def _positions(span: StridedRange, start: int, stop: int) -> slice | torch.Tensor:
+    """Return the indices of a range that lie in [start, stop), counted from `start`."""
+    if span.block == span.stride:
+        return slice(max(span.start - start, 0), max(span.stop - start, 0))
+    return span.indices()[span.count_below(start) : span.count_below(stop)] - start
 
 
 def parse_flat_vector_layout(entry: dict[str, Any]) -> FlatVectorLayout | None:

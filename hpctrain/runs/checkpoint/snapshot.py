@@ -222,6 +222,8 @@ def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
     is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
     version = manifest.VERSION_CHANNELS_LAST if is_channels_last else VERSION
     version = manifest.VERSION_EXTENDED if names & {EXTRA, PER_RANK} else version
+    if any(e.pieces and key.startswith(("sync/", "sync.")) for key, e in snapshot.entries.items()):
+        version = manifest.VERSION_SHARDED_RULES
     content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 

@@ -117,6 +117,8 @@ def read_checkpoint_index(path: Path) -> dict[str, Any]:
         NewerFormatError: A newer hpctrain wrote it.
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
-    supported = manifest.VERSION_EXTENDED if path.name == manifest.STATE_FILE else manifest.VERSION
+    supported = (
+        manifest.VERSION_SHARDED_RULES if path.name == manifest.STATE_FILE else manifest.VERSION
+    )
     check_format_version(content.get("format"), supported, path)
     return content

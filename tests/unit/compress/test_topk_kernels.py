@@ -11,7 +11,6 @@ from hpctrain.compress import kernel_threads, topk_select, topk_select_numba
 from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk_by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk_select import TopkSelector
-from hpctrain.compress.topk_senders import count_senders
 from hpctrain.sync import Qsparse, qsparse
 from hpctrain.transport.threads import run_threads
 
@@ -133,18 +132,6 @@ def test_accumulating_and_selecting_by_chunk(kind, n, chunk):
         assert_same_by_chunk(x_3N, decay, chunk, density)
 
 
-@pytest.mark.parametrize("n", [0, 5, 8192, 30_001])
-@pytest.mark.parametrize("densities", [[], [0.0, 0.02, 0.5, 0.0], [1.0] * 3, [0.9] * 300])
-def test_counting_senders(n, densities):
-    rng = np.random.default_rng(n)
-    sent_MN = rng.random((len(densities), n), np.float32) < np.array(densities)[:, None]
-    messages, senders_N = [np.flatnonzero(row) for row in sent_MN], sent_MN.sum(0, np.float32)
-    for kernel in KERNELS:
-        counts, n_distinct = count_senders(messages, n, kernel)
-        assert n_distinct == np.count_nonzero(senders_N)
-        assert [x.tobytes() for x in counts] == [senders_N[x].tobytes() for x in messages]
-
-
 @pytest.mark.parametrize("chunk", [None, 4])
 def test_sparse_rounds(chunk, monkeypatch):
     rule = Qsparse(every=2, density=0.3, chunk=chunk, mean_over="senders", residual_decay=0.95)
@@ -170,6 +157,3 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
         results = indices_K, np.zeros(10, np.float32), np.zeros(n_chunks)
         with pytest.raises(ValueError, match=message):
             topk_select_numba.add_change_and_select(x_N, 1.0, x_N, params_N, 50, density, *results)
-    for indices in ([20_000, 1], [1, 90_000]):
-        with pytest.raises(ValueError, match="do not ascend, or lie outside"):
-            count_senders([np.array(indices)], 30_000, "numba")

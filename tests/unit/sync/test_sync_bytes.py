@@ -97,8 +97,9 @@ def build_rule(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel
 
 def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
     def body(comm: Communicator) -> int:
-        _, context = build_rule(config, comm, n)
+        flat, context = build_rule(config, comm, n)
         rule = config.build(context)  # type: ignore[attr-defined]
+        flat.params_P.add_(1.0)
         at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
         rule.observe(at)
         before = comm.ledger.bytes_sent_inter

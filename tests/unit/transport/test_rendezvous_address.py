@@ -41,7 +41,7 @@ def test_all_ranks_fail_immediately_if_no_address_works(network):
         *[("", problem)] * 2,
     ]
     with pytest.raises(RankError, match=f"{problem}.*{HOST_ENV}=ib0") as refused:
-        run_threads(3, lambda comm: nccl_reducer._create_tcp_store(comm, 1.0), node_of=NODES)
+        run_threads(3, lambda comm: nccl_reducer.create_tcp_store(comm, 1.0), node_of=NODES)
     assert isinstance(refused.value.__cause__, BackendError)
     watches = run_threads(3, lambda comm: NodeFailureDetector(comm, print), node_of=NODES)
     assert [watch.note for watch in watches] == [problem] * 3

@@ -1,0 +1,87 @@
+"""Measure the CPU time of a synchronization round and the peak memory, with two replicas.
+
+    mpirun -n 8 python benchmarks/speed/round_cost.py {dense,sparseloco,diloco,leader}
+
+An MLP of 17 million parameters trains with AdamW, with a round after each step. The CPU time is the
+mean over the ranks in the median round. The peak is the mean over the ranks, and includes the
+interpreter, the evaluation, the checkpoint and the export. The script also runs on release 0.3.0.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import resource
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+
+from hpctrain.config.loader import load_config_from_dict
+from hpctrain.sync.rule import TrainingStepInfo
+from hpctrain.sync.rule_chain import RuleChain
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport import mpi
+
+WIDTH = 4096
+N_PARAMS = (64 + 1) * WIDTH + (WIDTH + 1) * (WIDTH + 10)
+RULES: dict[str, dict[str, Any]] = {
+    "dense": {},
+    "sparseloco": {"kind": "qsparse", "density": 1 / 64, "chunk": 4096, "mean_over": "senders"}
+    | {"residual_decay": 0.95, "clip_to_median": True},
+    "diloco": {"kind": "average", "outer": {"kind": "nesterov"}},
+    "leader": {"kind": "leader"},
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("method", choices=RULES)
+    method = parser.parse_args().method
+    comm = mpi.start()
+    tree: dict[str, Any] = {
+        "data": {"kind": "digits"},
+        "model": {"kind": "mlp", "widths": [WIDTH, WIDTH]},
+        "optimizer": {"kind": "adamw"},
+        "lr": {"base": 1e-4},
+        "batch": {"batch_global": 16},
+        "train": {"steps": 9, "device": "cpu"},
+        "exchange": {"dense_backend": "mpi"},
+        "record": {"progress": "none"},
+    }
+    if RULES[method]:
+        tree["exchange"]["scope"] = f"size:{comm.size // 2}"
+        tree["sync"] = [RULES[method] | {"every": 1}]
+    seconds = []
+    run_rules = RuleChain.after_optimizer_step
+
+    def timed(chain: RuleChain, at: TrainingStepInfo) -> None:
+        comm.barrier()
+        began_s = time.process_time()
+        run_rules(chain, at)
+        seconds.append(time.process_time() - began_s)
+        comm.barrier()
+
+    with (
+        tempfile.TemporaryDirectory() as own,
+        patch.object(RuleChain, "after_optimizer_step", timed),
+    ):
+        options = TrainCommandOptions(out=Path(comm.broadcast_json(own), "run"))
+        run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
+        peaks_kib = comm.allgather_json(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+    round_s = np.median(np.mean(comm.allgather_json(seconds), 0))
+    if comm.rank == 0:
+        peak = np.mean(peaks_kib) * 1024 / N_PARAMS
+        result = {
+            "round_cpu_ms": round(1e3 * round_s, 1),
+            "peak_bytes_per_parameter": round(peak, 1),
+        }
+        print(json.dumps({method: result}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,62 @@
+"""Gives rules to a model without DDP: each rank is a replica, or each mesh of an FSDP2 model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from hpctrain.custom_loop.collectives import broadcast_optimizer_state
+from hpctrain.custom_loop.grad_sync.fsdp import build_fsdp_communicators
+from hpctrain.custom_loop.method_arguments import RankGroups, list_ineffective_rules
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.errors import warn_user
+from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
+from hpctrain.sync import RuleTable
+from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.transport.communicator import Communicator
+
+
+def add_rules_without_ddp(
+    record: CheckpointedModel,
+    flat: FlatModel | FsdpShards,
+    rules: Sequence[RuleTable],
+    groups: RankGroups,
+    comm: Communicator,
+) -> Communicator:
+    """Start all replicas from the first one's model, and add the rules. Collective.
+
+    Returns:
+        The ranks of this rank's replica.
+
+    Raises:
+        UsageError: The model is only partly sharded, or over a mesh of several dimensions.
+    """
+    model = record.user_model
+    layout = build_fsdp_communicators(model, comm)
+    peers = layout.replica_comm
+    shard_comm = layout.shard_comm if isinstance(flat, FsdpShards) else None
+    flat.broadcast(peers)
+    if shard_comm is None:
+        broadcast_optimizer_state(comm, record.optimizer)
+    replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
+    scopes = make_scope_resolver(peers, groups)
+    synchronizer = ReplicaSynchronizer(
+        rules, model, record.optimizer, flat, peers, replicas, scopes, shard_comm
+    )
+    if isinstance(flat, FsdpShards):
+        record.add_rules(synchronizer, None, layout.shard_comm.rank)
+    else:
+        record.add_rules(synchronizer, flat)
+    of_rank = tuple(comm.allgather_json(peers.rank))
+    record.replicas = ReplicaLayout(of_rank, layout.shard_comm, comm.rank)
+    by_rule = synchronizer.rules.sync_group_indices
+    warnings = list(list_ineffective_rules(rules, replicas.replica_of_rank, by_rule))
+    if warnings and peers.size == 1:
+        warnings = [
+            "the rules do nothing here: the model is sharded over all ranks, which form one "
+            "replica. Use several nodes, and give fully_shard the mesh of one node"
+        ]
+    for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
+        warn_user(f"warning: {warning}")
+    return layout.shard_comm

@@ -1,0 +1,98 @@
+"""The two ways in which a rule sees the payload: this rank's shard, or a whole host vector."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from hpctrain.state import FlatVectorLayout, Placed, StridedRange
+from hpctrain.sync.parameter_payload import FlatParameterPacker
+from hpctrain.sync.replica_group import ReplicaGroup
+
+
+class PayloadShard:
+    """This rank's shard of a range of the payload, as a (K,) tensor on the parameters' device.
+
+    Args:
+        payload: The model's tensors.
+        members: The rule's replicas, which divide the range as they divide any vector.
+        start: Where the range begins.
+        stop: Where it ends; by default at the end of the payload.
+
+    Attributes:
+        where: The shard's range in the payload.
+        size: K, which may be 0.
+    """
+
+    def __init__(
+        self,
+        payload: FlatParameterPacker,
+        members: ReplicaGroup,
+        start: int = 0,
+        stop: int | None = None,
+    ) -> None:
+        self._payload = payload
+        self._members = members
+        self._stop = stop = payload.size if stop is None else stop
+        self.where, *self._parts = (
+            slice(min(start + part.start, stop), min(start + part.stop, stop))
+            for part in (members.part, *members.parts)
+        )
+        self.size: int = self.where.stop - self.where.start
+
+    def read(self) -> Tensor:
+        """Return the shard: the model's own memory where possible, and else a copy. Local."""
+        return self._payload.read(self.where)
+
+    def write(self, shard_K: Tensor) -> None:
+        """Set the model from the shards of all its ranks (an all-gather). Collective over them."""
+        self._payload.write(self.where, shard_K)
+        if self._members.inside.size > 1:
+            for owner, part in enumerate(self._parts):
+                self._payload.broadcast(part, self._members.inside_collectives, owner)
+
+    def mean(self, values_L: Tensor) -> None:
+        """Average a range of the shard over the replicas, in place. Collective over the group."""
+        self._members.mean_shard(values_L)
+
+    def locate(self, where: slice) -> slice:
+        """Return the range of the shard that a range of the payload covers. Local."""
+        first = self.where.start
+        return slice(max(where.start - first, 0), max(where.stop - first, 0))
+
+    def new_zeros(self) -> Tensor:
+        """Return (K,) zeros for a rule's state. Local."""
+        return torch.zeros(self.size, dtype=self._payload.dtype, device=self._payload.device)
+
+    def for_checkpoint(self, state_K: Tensor) -> Placed:
+        """Label a shard of a rule's state with its range, so that others can resume it. Local."""
+        span = StridedRange.contiguous(self.where.start, self.where.stop)
+        return Placed(state_K, "pieces", "keep", FlatVectorLayout(0, 1, (span,)))
+
+    def from_checkpoint(self, saved: Placed) -> Tensor:
+        """Return the (K,) shard of a saved state, which is whole up to release 0.3.0. Local."""
+        return saved.tensor[self.where] if saved.shape == (self._stop,) else saved.tensor
+
+
+class WholePayload:
+    """The adapter for all other rules, which gives each rank the whole (N,) payload on the host."""
+
+    def __init__(self, payload: FlatParameterPacker, members: ReplicaGroup) -> None:
+        self._payload = payload
+        self._members = members
+
+    def read(self) -> Tensor:
+        """Return the host vector. Collective over the replica."""
+        return self._payload.pack()
+
+    def write(self, vector_N: Tensor) -> None:
+        """Set the model from the vector. Local."""
+        self._payload.write(slice(0, len(vector_N)), vector_N)
+
+    def mean(self, values_L: Tensor) -> None:
+        """Average a range of the vector over the replicas, in place. Collective over the group."""
+        self._members.mean(values_L.numpy())
+
+    def locate(self, where: slice) -> slice:
+        """Return a range of the payload unchanged. Local."""
+        return where

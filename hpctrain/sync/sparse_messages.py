@@ -1,0 +1,220 @@
+"""All-gathers and applies the sparse messages of a round, in slices of bounded size.
+
+A message has a header and entries. The header holds the message's norm and scale, and its number of
+entries in each block of 65,536 elements. An entry is a 16-bit offset in its block, and the value in
+its wire format. The headers travel first, and all replicas derive the same slices from them. Only
+encoded entries reach the host; they are encoded, decoded and applied on the shard's device.
+
+The automatic outer learning rate needs the number of distinct indices before anything is applied.
+If all messages together are small beside the shard, they are kept after that count. Otherwise each
+replica counts a share of the slices, at the cost of sending its message once more. So a rank's
+memory does not grow with the number of replicas, apart from their headers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import cached_property
+from itertools import pairwise
+from typing import Literal
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.sync.replica_group import ReplicaGroup
+
+ValueFormat = Literal["float32", "float16", "bfloat16"]
+
+BLOCK = 1 << 16
+_CPU_SLICE_LIMITS = 1 << 5, 1 << 18
+"""The most blocks and entries in a slice. A single block may have more entries."""
+_GPU_SLICE_LIMITS = 1 << 9, 1 << 22
+_KEPT_ENTRIES_PER_ELEMENT = 1 / 4
+
+
+class SparseMessage:
+    """This rank's message, encoded and copied to the host. Local.
+
+    Args:
+        indices_E: (E,) int64, ascending.
+        values_E: (E,) float32, finite.
+        n: The length of the shard.
+        value_format: float16 is scaled by a power of two, so that the values fill its range.
+
+    Attributes:
+        sent_E: (E,) the values as their receivers will decode them.
+    """
+
+    def __init__(
+        self, indices_E: Tensor, values_E: Tensor, n: int, value_format: ValueFormat
+    ) -> None:
+        self.dtype: torch.dtype = getattr(torch, value_format)
+        self.scale = 1.0
+        if value_format == "float16" and len(values_E):
+            exponent = math.frexp(float(values_E.abs().max()))[1] - 15
+            self.scale = 2.0 ** min(max(exponent, -120), 120)
+        width = self.dtype.itemsize // 2
+        wire_E = values_E.new_empty(len(values_E), dtype=self.dtype)
+        wire_E.copy_(values_E * (1.0 / self.scale))
+        self.sent_E = wire_E.float() * self.scale
+        entries_EW = values_E.new_empty(len(values_E), 1 + width, dtype=torch.int16)
+        entries_EW[:, 0] = (indices_E & (BLOCK - 1)) - BLOCK // 2
+        entries_EW[:, 1:] = wire_E.view(torch.int16).view(-1, width)
+        edges = torch.arange(0, n + BLOCK, BLOCK, device=indices_E.device)
+        self.counts_B = torch.searchsorted(indices_E, edges).diff().int().cpu().numpy()
+        self.entries_EW = entries_EW.cpu().numpy()
+
+
+class _ReceivedSlice:
+    """The entries of all M replicas in B consecutive blocks, in replica order. Local."""
+
+    def __init__(
+        self, blocks: slice, counts_MB: np.ndarray, entries_EW: np.ndarray, device: torch.device
+    ) -> None:
+        self.where = slice(blocks.start * BLOCK, blocks.stop * BLOCK)
+        self.lengths: list[int] = counts_MB.sum(1).tolist()
+        self._counts_MB = torch.from_numpy(counts_MB.astype(np.int64)).to(device)
+        self._entries_EW = torch.from_numpy(entries_EW).to(device)
+
+    def indices(self) -> Tensor:
+        """Return the (E,) int64 indices, counted from the start of the slice."""
+        replicas, blocks = self._counts_MB.shape
+        middles_B = torch.arange(BLOCK // 2, blocks * BLOCK, BLOCK, device=self._counts_MB.device)
+        middles_E = self._repeat(middles_B.repeat(replicas), self._counts_MB.reshape(-1))
+        return middles_E.add_(self._entries_EW[:, 0])
+
+    def values(self, dtype: torch.dtype, factors_FM: Tensor) -> Tensor:
+        """Return the (E,) float32 values, each multiplied by its replica's F factors in turn."""
+        words = self._entries_EW[:, 1:]
+        values_E = words.new_empty(words.shape).copy_(words).view(-1).view(dtype).float()
+        for factors_M in factors_FM:
+            values_E *= self._repeat(factors_M, self._counts_MB.sum(1))
+        return values_E
+
+    @cached_property
+    def senders_E(self) -> Tensor:
+        """(E,) int16: the number of replicas that have sent each entry's index."""
+        indices_E = self.indices()
+        counters = self._entries_EW.new_zeros(self.where.stop - self.where.start)
+        counters.scatter_add_(0, indices_E, counters.new_ones(len(indices_E)))
+        return counters.gather(0, indices_E)
+
+    def count_distinct(self) -> int:
+        """Return the number of distinct indices."""
+        return round(float(self.senders_E.double().reciprocal_().sum()))
+
+    def _repeat(self, values: Tensor, counts: Tensor) -> Tensor:
+        if values.is_cpu:  # NumPy needs no vector of indices for this
+            return torch.from_numpy(values.numpy().repeat(counts.numpy()))
+        return values.repeat_interleave(counts, output_size=len(self._entries_EW))
+
+
+class SparseRound:
+    """The messages of all M replicas for one shard. Every call is collective over the group.
+
+    Args:
+        members: The replicas.
+        message: This rank's message.
+        residual_sq: The squared norm of its residual, or inf if that is not finite.
+
+    Attributes:
+        squares_2M: The squared norms of this shard of each message, and of each residual.
+        n_entries: The number of entries in all messages.
+    """
+
+    def __init__(self, members: ReplicaGroup, message: SparseMessage, residual_sq: float) -> None:
+        self._members = members
+        self._message = message
+        self._device = message.sent_E.device
+        square = float(message.sent_E.double().square_().sum())
+        numbers = np.array([square, residual_sq, message.scale]).view(np.int32)
+        header = np.concatenate([numbers, message.counts_B])
+        headers = np.zeros((members.size, len(header)), np.int32)
+        if members.across is not None:
+            headers = members.gather_rows(header)
+        numbers_3M = headers[:, : len(numbers)].copy().view(np.float64).T
+        self.squares_2M = numbers_3M[:2].copy()
+        self._scales_M = numbers_3M[2]
+        self._counts_MB = headers[:, len(numbers) :]
+        self._offsets = np.concatenate([[0], message.counts_B.cumsum()])
+        self.n_entries = int(self._counts_MB.sum())
+        limits = _CPU_SLICE_LIMITS if message.sent_E.is_cpu else _GPU_SLICE_LIMITS
+        self._slices = list(_cut_slices(self._counts_MB.sum(0), *limits))
+        self._kept: list[_ReceivedSlice] = []
+
+    def count_distinct(self) -> int:
+        """Return the number of the shard's elements that any replica has sent."""
+        limit = _KEPT_ENTRIES_PER_ELEMENT * self._counts_MB.shape[1] * BLOCK
+        if len(self._slices) <= 1 or self.n_entries <= limit:
+            self._kept = list(map(self._all_gather, self._slices))
+            return sum(received.count_distinct() for received in self._kept)
+        across = self._members.across
+        assert across is not None
+        count = np.zeros(1, np.int64)
+        for first in range(0, len(self._slices), across.size):
+            count += self._count_own_slice(self._slices[first : first + across.size])
+        across.allreduce(count)
+        return int(count[0])
+
+    def subtract_mean(
+        self, center_K: Tensor, weights_M: np.ndarray, lr: float, *, over_senders: bool
+    ) -> None:
+        """Subtract `lr` times the mean of the weighted messages from a (K,) shard, in place.
+
+        The messages are applied one after the other, so that all replicas get the same bits.
+        """
+        factors = np.array([self._scales_M, weights_M], np.float32)
+        factors_FM = torch.from_numpy(factors).to(self._device)
+        for received in self._kept or map(self._all_gather, self._slices):
+            values_E = received.values(self._message.dtype, factors_FM)
+            values_E.div_(received.senders_E if over_senders else self._members.size).mul_(-lr)
+            target = center_K[received.where]
+            by_replica = (part.split(received.lengths) for part in (received.indices(), values_E))
+            for indices, values in zip(*by_replica, strict=True):
+                target.scatter_add_(0, indices, values)
+
+    def _own_entries(self, blocks: slice) -> np.ndarray:
+        return self._message.entries_EW[self._offsets[blocks.start] : self._offsets[blocks.stop]]
+
+    def _allocate(self, blocks: slice) -> tuple[np.ndarray, list[np.ndarray]]:
+        """Return a slice's buffer with this rank's entries in it, and each replica's part."""
+        edges = [0, *self._counts_MB[:, blocks].sum(1).cumsum()]
+        entries_EW = np.empty((edges[-1], self._message.entries_EW.shape[1]), np.int16)
+        parts = [entries_EW[start:stop] for start, stop in pairwise(edges)]
+        parts[self._members.rank][:] = self._own_entries(blocks)
+        return entries_EW, parts
+
+    def _all_gather(self, blocks: slice) -> _ReceivedSlice:
+        entries_EW, parts = self._allocate(blocks)
+        self._members.pass_around_ring(parts)
+        return _ReceivedSlice(blocks, self._counts_MB[:, blocks], entries_EW, self._device)
+
+    def _count_own_slice(self, slices: list[slice]) -> int:
+        """Gather the i-th of up to M slices at replica i, and count its distinct indices there."""
+        across = self._members.across
+        assert across is not None
+        peers = [peer for peer in range(across.size) if peer != across.rank]
+        sends = [across.isend(self._own_entries(slices[p]), p) for p in peers if p < len(slices)]
+        received = None
+        if across.rank < len(slices):
+            blocks = slices[across.rank]
+            entries_EW, parts = self._allocate(blocks)
+            for handle in [across.irecv(parts[peer], peer) for peer in peers]:
+                handle.wait()
+            received = _ReceivedSlice(blocks, self._counts_MB[:, blocks], entries_EW, self._device)
+        for handle in sends:
+            handle.wait()
+        return received.count_distinct() if received else 0
+
+
+def _cut_slices(counts_B: np.ndarray, max_blocks: int, max_entries: int) -> Iterator[slice]:
+    """Yield ranges of blocks within both limits, leaving out those without entries."""
+    start = 0
+    while start < len(counts_B):
+        totals = counts_B[start : start + max_blocks].cumsum()
+        length = max(int(totals.searchsorted(max_entries, "right")), 1)
+        if totals[length - 1]:
+            yield slice(start, start + length)
+        start += length
