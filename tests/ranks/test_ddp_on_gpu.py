@@ -35,7 +35,7 @@ METHODS = {name: {"exchange": exchange} for name, exchange in EXCHANGES.items()}
     "diloco": {"sync": DiLoCo(every=3), "diversity": True},
     "batch": {"batch": NormTest(batch_max=64, eta=0.1, measure="on", check_every=4)},
 }
-SCRIPT = Script(ddp={"bucket_cap_mb": 0.002}, epochs=1, batch=8, clip=1.0, sgd=True)
+SCRIPT = Script(ddp={"bucket_cap_mb": 0.002}, epochs=1, batch=16, clip=1.0, sgd=True)
 
 
 def relative_error(model, expected):
@@ -55,18 +55,18 @@ def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, m
         "__init__",
         lambda self, **options: create(self, **options | {"threaded": world.any_thread}),
     )
-    script = replace(SCRIPT, methods=METHODS[name], epochs=3 if name == "batch" else 1)
+    script = replace(SCRIPT, methods=METHODS[name], epochs=1 if name in EXCHANGES else 6)
     expected = script.run(world, folder / "cpu")
     with one_gpu_with_ddp(), torch.cuda.device(1):
         script = replace(script, device=GPU)
-        script.run(world, folder / "gpu", stop_at=4)
+        assert script.run(world, folder / "gpu", stop_at=2) is None
         model = script.run(world, folder / "gpu")
         assert vector(model).is_cuda
         # NCCL's slices for 4 bits differ from MPI's, and so does the rounding.
         assert relative_error(model, expected) < (0.05 if name == "int4" else 1e-3)
     if name == "batch":
         on_cpu, on_gpu = (step_lines(world, folder / device)[-1] for device in ("cpu", "gpu"))
-        assert on_gpu["batch_global"] == on_cpu["batch_global"] > 16
+        assert on_gpu["batch_global"] == on_cpu["batch_global"] > 32
         assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=1e-3)
 
 
@@ -74,7 +74,7 @@ def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, m
 def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, name):
     script = replace(SCRIPT, methods=METHODS[name])
     expected = script.run(world, folder / "float32")
-    model = replace(script, bfloat16=True).assert_resumes_exactly(world, folder, stop_at=4)
+    model = replace(script, bfloat16=True).assert_resumes_exactly(world, folder, stop_at=2)
     assert {p.dtype for p in model.parameters()} == {torch.bfloat16, torch.float32}
     assert relative_error(model, expected) < 0.2
 
@@ -85,7 +85,7 @@ def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, nam
 def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, exchange):
     batch = NormTest(batch_max=16, measure="on", metric=metric)  # is not throttled
     methods = {"exchange": exchange, "diversity": metric, "batch": batch}
-    script = replace(SCRIPT, methods=methods, epochs=2, sgd=False)
+    script = replace(SCRIPT, methods=methods, epochs=2, batch=8, sgd=False)
     script.run(world, folder / "cpu")
     with one_gpu_with_ddp():
         replace(script, device=GPU, bfloat16=True).run(world, folder / "gpu")

@@ -14,7 +14,6 @@ import signal
 import sys
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from unittest import mock
 
 import torch
 from torch import nn
@@ -159,21 +158,26 @@ def with_accelerate(net, out, case):
 
 
 @contextmanager
-def simulated_gpu(library):
+def simulated_gpu(library, net):
     """Make the library put the model and its batches on the simulated GPU."""
     sys.path.append(str(Path(__file__).parents[2]))
-    from tests.fake_gpu import GPU
+    import pytest
+
+    from tests.fake_gpu import GPU, OnGpu
     from tests.fake_gpu_ddp import one_gpu_with_ddp
 
-    choice = mock.patch.dict(os.environ, ACCELERATE_TORCH_DEVICE=str(GPU))
-    if library == "lightning":
-        choice = mock.patch("lightning.pytorch.strategies.DDPStrategy.root_device", GPU)
-    accepts = "lightning.pytorch.accelerators.CPUAccelerator.setup_device"
-    with (
-        one_gpu_with_ddp(),
-        choice,
-        mock.patch(accepts) if library == "lightning" else nullcontext(),
-    ):
+    torch.serialization.add_safe_globals([OnGpu])
+    with one_gpu_with_ddp(), pytest.MonkeyPatch.context() as patch:
+        if library == "lightning":
+            patch.setattr("lightning.pytorch.strategies.DDPStrategy.root_device", GPU)
+            check = "lightning.pytorch.accelerators.CPUAccelerator.setup_device"
+        else:
+            patch.setenv("ACCELERATE_TORCH_DEVICE", str(GPU))
+            check = "accelerate.state.AcceleratorState._check_initialized"
+        patch.setattr(check, lambda *_: None)  # it expects a CPU beside Gloo
+        net.to(GPU)
+        # The library moves the model again, which must not replace the optimizer's parameters.
+        torch.__future__.set_overwrite_module_params_on_conversion(False)
         yield
 
 
@@ -189,7 +193,7 @@ def main():
         SEEN.update(losses=[], lrs=[])
         if case == "bfloat16":
             net.bfloat16()
-        with simulated_gpu(library) if name.endswith("gpu") else nullcontext():
+        with simulated_gpu(library, net) if name.endswith("gpu") else nullcontext():
             saved = globals()[f"with_{library}"](net, out, case)
         SEEN.update(model=as_lists(net.state_dict()), saved=[as_lists(state) for state in saved])
         Path(f"{out}.{os.environ['RANK']}.json").write_text(json.dumps(SEEN))

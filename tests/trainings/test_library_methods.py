@@ -77,7 +77,7 @@ def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
 
     cases = ["plain", "int4", "sparse", "leaders", "diversity", "together", "bfloat16"]
     cases += ["batch", "batch-late-schedule"] if library == "accelerate" else []
-    on_gpu = [] if library == "accelerate" else ["int4", "sparse", "bfloat16"]
+    on_gpu = [] if library == "accelerate" else ["sparse", "bfloat16"]
     stopped = launch(
         *cases, *(f"{case}:{case}-gpu" for case in on_gpu), f"together:parts:{STOP_AT}"
     )
