@@ -3,10 +3,11 @@
 import pytest
 import torch
 
-from benchmarks.gpu.counts import int4
+from benchmarks.gpu.counts import int4, rounds
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job
 from hpctrain.exchange import Dense
+from hpctrain.sync import DiLoCo, Leader, SparseLoCo
 
 
 def test_the_counter_sees_operations_transfers_and_memory():
@@ -30,3 +31,14 @@ def test_a_4_bit_step(kernel, max_operations, max_traffic):
     operations, traffic = int4.count_step(job, Dense(wire_dtype="int4", gpu_kernel=kernel))
     assert max_operations / 3 < operations <= max_operations
     assert max_traffic / 3 < traffic <= max_traffic
+
+
+@pytest.mark.parametrize("rule", [SparseLoCo(), DiLoCo(), Leader()], ids=lambda rule: rule.kind)
+def test_a_round(rule):
+    counts = rounds.count_round(Job(layers=8), rule)
+    if rule.kind == "sparseloco":
+        assert 0.05 < counts.transfer_bytes / counts.n_params < 0.15
+    else:
+        assert counts.transfer_bytes < 1000
+    assert counts.host <= 0.5
+    assert 1 <= counts.device <= 4

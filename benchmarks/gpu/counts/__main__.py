@@ -17,6 +17,7 @@ from benchmarks.gpu.counts.job import Job
 PARTS = [
     "int4",
     "topk",
+    "rounds",
 ]
 """Modules of this package. Each has `rows(job)`, which yields (quantity, value) as text."""
 
