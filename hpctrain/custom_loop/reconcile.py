@@ -55,7 +55,8 @@ def reconcile(
     parameters of all replicas. After `join`, every rank holds the same averaged model.
 
     Args:
-        model: Any module whose trainable parameters share one dtype and device.
+        model: Any module whose trainable parameters share one dtype and device. A float32 model
+            may also have bfloat16 parameters, or only those.
         optimizer: The PyTorch optimizer that updates the model. Each rank keeps its own optimizer
             state. You can also pass a list of optimizers, which may step at different times. One
             update then consists of at most one step of each optimizer.

@@ -54,8 +54,9 @@ def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 def squared_distances(vectors: Sequence[Tensor]) -> Tensor:
     """Return the squared distances of the pairs (0, 1), (0, 2), ... in float64, in one pass."""
+    scratch = torch.empty_like(next(iter_blocks(vectors[0]))[0])
     squares = [
-        (a - b).square_().sum()
+        torch.sub(a, b, out=scratch[: len(a)]).square_().sum()
         for blocks in iter_blocks(*vectors)
         for a, b in combinations(blocks, 2)
     ]

@@ -203,6 +203,6 @@ class QsparseLocalSgdRule(ShardedRule):
         if self._config.mean_over == "senders":
             counts = np.array([messages.count_distinct(), messages.n_entries], np.float64)
             n_distinct, n_entries = self.members.sum_over_shards(counts).tolist()
-            if n_entries:
+            if n_distinct:
                 amplification = self.members.size * (n_distinct / n_entries)
         return auto_outer_lr(amplification, self._config.density, self._config.residual_decay)

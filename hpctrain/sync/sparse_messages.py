@@ -28,7 +28,7 @@ from hpctrain.sync.replica_group import ReplicaGroup
 ValueFormat = Literal["float32", "float16", "bfloat16"]
 
 BLOCK = 1 << 16
-_CPU_SLICE_LIMITS = 1 << 5, 1 << 18
+_CPU_SLICE_LIMITS = 1 << 4, 1 << 18
 """The most blocks and entries in a slice. A single block may have more entries."""
 _GPU_SLICE_LIMITS = 1 << 9, 1 << 22
 _KEPT_ENTRIES_PER_ELEMENT = 1 / 4
@@ -95,9 +95,10 @@ class _ReceivedSlice:
 
     @cached_property
     def senders_E(self) -> Tensor:
-        """(E,) int16: the number of replicas that have sent each entry's index."""
+        """(E,) the number of replicas that have sent each entry's index."""
         indices_E = self.indices()
-        counters = self._entries_EW.new_zeros(self.where.stop - self.where.start)
+        dtype = torch.uint8 if len(self.lengths) < 256 else torch.int32
+        counters = indices_E.new_zeros(self.where.stop - self.where.start, dtype=dtype)
         counters.scatter_add_(0, indices_E, counters.new_ones(len(indices_E)))
         return counters.gather(0, indices_E)
 

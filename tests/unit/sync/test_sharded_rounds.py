@@ -247,7 +247,7 @@ def test_the_memory_for_sparse_messages_does_not_grow_with_the_replicas(monkeypa
     monkeypatch.setattr(CommunicationTrace, "record_call_wait", lambda *_: None)
     monkeypatch.setattr(sparse_messages, "_CPU_SLICE_LIMITS", (32, 1 << 17))
     x_N = torch.zeros(16 * BLOCK)
-    x_N[::80] = 1.0
+    x_N[::160] = 1.0
 
     def peak(replicas):
         comm = FakeCommunicator.for_simulated_cluster(replicas, 1, CommunicationTrace())
@@ -258,7 +258,7 @@ def test_the_memory_for_sparse_messages_does_not_grow_with_the_replicas(monkeypa
         torch.testing.assert_close(mean_N, x_N)
         return nbytes
 
-    assert peak(150) < 1.5 * peak(30)
+    assert peak(260) < 1.5 * peak(60)
 
 
 @pytest.mark.parametrize("node_of", [[0, 0, 0], [0, 0, 1, 1, 1]], ids=str)
