@@ -1,4 +1,4 @@
-"""numba kernels of top-k selection (`topk_select.py`, `topk_by_chunk.py`, `topk_senders.py`).
+"""numba kernels of top-k selection (`topk_select.py`, `topk_by_chunk.py`) and of sparse rounds.
 
 A cache-sized part of a vector is accumulated and then searched at once, so the vector passes
 through memory only once. Magnitudes are compared as integers: the bits of non-negative floats sort
@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 from llvmlite import ir
-from numba import float32, float64, int32, int64, njit, types, uint32, uint64
+from numba import float32, float64, int16, int32, int64, njit, types, uint32, uint64, void
 from numba.extending import intrinsic
 
 from hpctrain.compress.kernel_cache import inlined, kernel
@@ -246,3 +246,53 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         for i in range(first, count):
             residual_N[indices_K[i]] = values_K[i]
     return count
+
+
+@inlined
+def _find_message_starts(counts_MB, n_entries, n_values):  # type: ignore[no-untyped-def]
+    """Return where each message's entries begin, after checking that the lengths agree."""
+    starts_M = np.empty(len(counts_MB), np.int64)
+    start = 0
+    for m in range(len(counts_MB)):
+        starts_M[m] = start
+        for count in counts_MB[m]:
+            start += count
+    if not start == n_entries == n_values:
+        raise ValueError("the counts do not fit the entries")
+    return starts_M
+
+
+@kernel(int64(int64[:, ::1], int16[:, ::1], int16[::1]))
+def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-def]
+    """Write how many of M messages have each entry's index; return the distinct indices' number.
+
+    `sync/sparse_messages.py` describes the entries, of which `counts_MB` lie in each block.
+    """
+    starts_M = _find_message_starts(counts_MB, len(entries_EW), len(senders_E))
+    counters = np.empty(1 << 16, np.int16)
+    n_distinct = 0
+    for block in range(counts_MB.shape[1]):
+        counters[:] = 0
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                n_distinct += counters[entries_EW[i, 0] & 0xFFFF] == 0
+                counters[entries_EW[i, 0] & 0xFFFF] += 1
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                senders_E[i] = counters[entries_EW[i, 0] & 0xFFFF]
+            starts_M[m] += counts_MB[m, block]
+    return n_distinct
+
+
+@kernel(void(int64[:, ::1], int16[:, ::1], _FLOATS, _FLOATS))
+def add_entries(counts_MB, entries_EW, values_E, x_N):  # type: ignore[no-untyped-def]
+    """Add values to a vector at the indices of such entries, one message after the other."""
+    starts_M = _find_message_starts(counts_MB, len(entries_EW), len(values_E))
+    for block in range(counts_MB.shape[1]):
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                index = uint64((block << 16) + (1 << 15) + entries_EW[i, 0])
+                if index >= uint64(len(x_N)):
+                    raise ValueError("an index lies outside the vector")
+                x_N[index] += values_E[i]
+            starts_M[m] += counts_MB[m, block]

@@ -100,7 +100,8 @@ class QsparseLocalSgdRule(ShardedRule):
         if members.size == 1:
             self.record_sync_round(at, {})
             return
-        messages = SparseRound(members, *self._compress_change())
+        numba = self._topk is not None and self._topk.kernel == "numba"
+        messages = SparseRound(members, *self._compress_change(), numba=numba)
         squares_M, residuals_sq_M = members.sum_over_shards(messages.squares_2M)
         if not np.isfinite(residuals_sq_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")

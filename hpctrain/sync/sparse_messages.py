@@ -28,7 +28,7 @@ from hpctrain.sync.replica_group import ReplicaGroup
 ValueFormat = Literal["float32", "float16", "bfloat16"]
 
 BLOCK = 1 << 16
-_CPU_SLICE_LIMITS = 1 << 4, 1 << 18
+_CPU_SLICE_LIMITS = 1 << 6, 1 << 19
 """The most blocks and entries in a slice. A single block may have more entries."""
 _GPU_SLICE_LIMITS = 1 << 9, 1 << 22
 _KEPT_ENTRIES_PER_ELEMENT = 1 / 4
@@ -94,22 +94,43 @@ class _ReceivedSlice:
         return values_E
 
     @cached_property
-    def senders_E(self) -> Tensor:
-        """(E,) the number of replicas that have sent each entry's index."""
+    def senders(self) -> tuple[Tensor, int]:
+        """The (E,) numbers of replicas that sent each entry's index, and the distinct indices."""
         indices_E = self.indices()
-        dtype = torch.uint8 if len(self.lengths) < 256 else torch.int32
-        counters = indices_E.new_zeros(self.where.stop - self.where.start, dtype=dtype)
+        counters = self._entries_EW.new_zeros(self.where.stop - self.where.start)
         counters.scatter_add_(0, indices_E, counters.new_ones(len(indices_E)))
-        return counters.gather(0, indices_E)
+        senders_E = counters.gather(0, indices_E)
+        return senders_E, round(float(senders_E.double().reciprocal_().sum()))
 
-    def count_distinct(self) -> int:
-        """Return the number of distinct indices."""
-        return round(float(self.senders_E.double().reciprocal_().sum()))
+    def add(self, values_E: Tensor, shard_K: Tensor) -> None:
+        """Add the values at their indices, in replica order, so that all get the same bits."""
+        target = shard_K[self.where]
+        by_replica = (part.split(self.lengths) for part in (self.indices(), values_E))
+        for indices, values in zip(*by_replica, strict=True):
+            target.scatter_add_(0, indices, values)
 
     def _repeat(self, values: Tensor, counts: Tensor) -> Tensor:
         if values.is_cpu:  # NumPy needs no vector of indices for this
             return torch.from_numpy(values.numpy().repeat(counts.numpy()))
         return values.repeat_interleave(counts, output_size=len(self._entries_EW))
+
+
+class _NumbaSlice(_ReceivedSlice):
+    """The same on a CPU, with kernels that need no vector of indices."""
+
+    @cached_property
+    def senders(self) -> tuple[Tensor, int]:
+        from hpctrain.compress.topk_select_numba import count_senders
+
+        senders_E = np.empty(len(self._entries_EW), np.int16)
+        n_distinct = count_senders(self._counts_MB.numpy(), self._entries_EW.numpy(), senders_E)
+        return torch.from_numpy(senders_E), n_distinct
+
+    def add(self, values_E: Tensor, shard_K: Tensor) -> None:
+        from hpctrain.compress.topk_select_numba import add_entries
+
+        arguments = self._counts_MB, self._entries_EW, values_E, shard_K[self.where]
+        add_entries(*(tensor.numpy() for tensor in arguments))
 
 
 class SparseRound:
@@ -119,13 +140,17 @@ class SparseRound:
         members: The replicas.
         message: This rank's message.
         residual_sq: The squared norm of its residual, or inf if that is not finite.
+        numba: Use the CPU kernels, which give the same bits as torch's operations.
 
     Attributes:
         squares_2M: The squared norms of this shard of each message, and of each residual.
         n_entries: The number of entries in all messages.
     """
 
-    def __init__(self, members: ReplicaGroup, message: SparseMessage, residual_sq: float) -> None:
+    def __init__(
+        self, members: ReplicaGroup, message: SparseMessage, residual_sq: float, *, numba: bool
+    ) -> None:
+        self._slice_type = _NumbaSlice if numba else _ReceivedSlice
         self._members = members
         self._message = message
         self._device = message.sent_E.device
@@ -150,7 +175,7 @@ class SparseRound:
         limit = _KEPT_ENTRIES_PER_ELEMENT * self._counts_MB.shape[1] * BLOCK
         if len(self._slices) <= 1 or self.n_entries <= limit:
             self._kept = list(map(self._all_gather, self._slices))
-            return sum(received.count_distinct() for received in self._kept)
+            return sum(received.senders[1] for received in self._kept)
         across = self._members.across
         assert across is not None
         count = np.zeros(1, np.int64)
@@ -162,19 +187,13 @@ class SparseRound:
     def subtract_mean(
         self, center_K: Tensor, weights_M: np.ndarray, lr: float, *, over_senders: bool
     ) -> None:
-        """Subtract `lr` times the mean of the weighted messages from a (K,) shard, in place.
-
-        The messages are applied one after the other, so that all replicas get the same bits.
-        """
+        """Subtract `lr` times the mean of the weighted messages from a (K,) shard, in place."""
         factors = np.array([self._scales_M, weights_M], np.float32)
         factors_FM = torch.from_numpy(factors).to(self._device)
         for received in self._kept or map(self._all_gather, self._slices):
             values_E = received.values(self._message.dtype, factors_FM)
-            values_E.div_(received.senders_E if over_senders else self._members.size).mul_(-lr)
-            target = center_K[received.where]
-            by_replica = (part.split(received.lengths) for part in (received.indices(), values_E))
-            for indices, values in zip(*by_replica, strict=True):
-                target.scatter_add_(0, indices, values)
+            values_E.div_(received.senders[0] if over_senders else self._members.size).mul_(-lr)
+            received.add(values_E, center_K)
 
     def _own_entries(self, blocks: slice) -> np.ndarray:
         return self._message.entries_EW[self._offsets[blocks.start] : self._offsets[blocks.stop]]
@@ -190,7 +209,7 @@ class SparseRound:
     def _all_gather(self, blocks: slice) -> _ReceivedSlice:
         entries_EW, parts = self._allocate(blocks)
         self._members.pass_around_ring(parts)
-        return _ReceivedSlice(blocks, self._counts_MB[:, blocks], entries_EW, self._device)
+        return self._slice_type(blocks, self._counts_MB[:, blocks], entries_EW, self._device)
 
     def _count_own_slice(self, slices: list[slice]) -> int:
         """Gather the i-th of up to M slices at replica i, and count its distinct indices there."""
@@ -204,10 +223,12 @@ class SparseRound:
             entries_EW, parts = self._allocate(blocks)
             for handle in [across.irecv(parts[peer], peer) for peer in peers]:
                 handle.wait()
-            received = _ReceivedSlice(blocks, self._counts_MB[:, blocks], entries_EW, self._device)
+            received = self._slice_type(
+                blocks, self._counts_MB[:, blocks], entries_EW, self._device
+            )
         for handle in sends:
             handle.wait()
-        return received.count_distinct() if received else 0
+        return received.senders[1] if received else 0
 
 
 def _cut_slices(counts_B: np.ndarray, max_blocks: int, max_entries: int) -> Iterator[slice]:

@@ -157,3 +157,8 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
         results = indices_K, np.zeros(10, np.float32), np.zeros(n_chunks)
         with pytest.raises(ValueError, match=message):
             topk_select_numba.add_change_and_select(x_N, 1.0, x_N, params_N, 50, density, *results)
+    for count, message in [(101, "do not fit the entries"), (100, "outside the vector")]:
+        with pytest.raises(ValueError, match=message):
+            topk_select_numba.add_entries(
+                np.array([[count]]), np.zeros((100, 2), np.int16), x_N, x_N
+            )

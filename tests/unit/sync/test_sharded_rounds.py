@@ -213,12 +213,12 @@ def test_weights_that_one_rank_has_changed_come_back_after_an_average():
     run_threads(4, program)
 
 
-def apply_messages(comm, x_N):
+def apply_messages(comm, x_N, numba=False):
     """Return the mean over the senders of the non-zero elements, and their distinct indices."""
     members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, len(x_N))
     indices_E = x_N.nonzero()[:, 0]
     messages = SparseRound(
-        members, SparseMessage(indices_E, x_N[indices_E], len(x_N), "float16"), 0.0
+        members, SparseMessage(indices_E, x_N[indices_E], len(x_N), "float16"), 0.0, numba=numba
     )
     n_distinct = messages.count_distinct()
     mean_N = torch.zeros_like(x_N)
@@ -229,13 +229,14 @@ def apply_messages(comm, x_N):
 @pytest.mark.parametrize("n", [0, 5, BLOCK, 5 * BLOCK + 7])
 @pytest.mark.parametrize("densities", [[0.0, 0.0], [0.0, 0.02, 0.1], [1.0, 0.0, 0.3, 0.2]], ids=str)
 def test_sparse_messages_give_the_mean_over_their_senders(n, densities, monkeypatch):
+    """Every other rank uses the numba kernels."""
     monkeypatch.setattr(sparse_messages, "_CPU_SLICE_LIMITS", (2, 50_000))
     random = np.random.default_rng(n)
     sent_MN = random.random((len(densities), n)) < np.array(densities)[:, None]
     sent_MN[:, BLOCK : 2 * BLOCK] = False
     x_MN = (sent_MN * 6 * random.integers(1, 100, sent_MN.shape)).astype(np.float32)
     results = run_threads(
-        len(x_MN), lambda comm: apply_messages(comm, torch.tensor(x_MN[comm.rank]))
+        len(x_MN), lambda comm: apply_messages(comm, torch.tensor(x_MN[comm.rank]), comm.rank % 2)
     )
     for mean_N, n_distinct in results:
         assert n_distinct == sent_MN.any(0).sum()
