@@ -295,6 +295,27 @@ class GpuReducer(DenseReducer, Protocol):
         The groups must be equally large and contain every rank once. Collective.
         """
 
+    def make_group_collectives(
+        self, groups: Sequence[Sequence[int]] | None = None
+    ) -> GpuGroupCollectives:
+        """Return the collectives within this rank's group, by default of all ranks. Collective."""
+
+
+class GpuGroupCollectives(Protocol):
+    """Enqueues in-place collectives of a group of ranks after the current stream's work."""
+
+    rank: int
+    size: int
+
+    def start_all_reduce(self, vector: torch.Tensor) -> torch.distributed.Work:
+        """Start to sum a vector over the group. Collective."""
+
+    def start_reduce_scatter(self, vector: torch.Tensor) -> torch.distributed.Work:
+        """Start to sum this rank's part of a vector that divides evenly. Collective."""
+
+    def all_gather(self, vector: torch.Tensor) -> None:
+        """Fill in the other ranks' parts of a vector that divides evenly. Collective."""
+
 
 class TwoLevelGpuCollectives(Protocol):
     """GPU collectives for a hierarchical reduction over equally large groups of ranks.

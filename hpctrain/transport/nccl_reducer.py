@@ -180,7 +180,6 @@ class NcclReducer:
         return NcclTwoLevelCollectives(intra, inter, groups, self._device)
 
     def make_group_collectives(self, groups: _RankGroups | None = None) -> NcclGroupCollectives:
-        """Return the collectives within this rank's group, by default of all ranks. Collective."""
         if groups is None or len(groups) == 1:
             return NcclGroupCollectives(self._group, self._comm.size)
         size = next(len(ranks) for ranks in groups if self._comm.rank in ranks)
@@ -254,7 +253,7 @@ class NcclReducer:
 
 
 class NcclGroupCollectives:
-    """Enqueues in-place collectives of a group of `size` ranks after the current stream's work."""
+    """Implements `GpuGroupCollectives` for a process group of `size` ranks."""
 
     def __init__(self, group: dist.ProcessGroup | None, size: int) -> None:
         self._group = group
@@ -262,20 +261,17 @@ class NcclGroupCollectives:
         self.size = size
 
     def start_all_reduce(self, vector: torch.Tensor) -> dist.Work:
-        """Start to sum a vector over the group. Collective."""
         work: dist.Work | None = dist.all_reduce(vector, group=self._group, async_op=True)
         assert work is not None
         return work
 
     def start_reduce_scatter(self, vector: torch.Tensor) -> dist.Work:
-        """Start to sum this rank's part of a vector that divides evenly. Collective."""
         part = vector.view(self.size, -1)[self.rank]
         work: dist.Work | None = _reduce_scatter(part, vector, group=self._group, async_op=True)
         assert work is not None
         return work
 
     def all_gather(self, vector: torch.Tensor) -> None:
-        """Fill in the other ranks' parts of a vector that divides evenly. Collective."""
         _all_gather(vector, vector.view(self.size, -1)[self.rank], group=self._group)
 
 

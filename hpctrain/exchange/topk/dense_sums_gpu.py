@@ -18,11 +18,10 @@ from torch import Tensor
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.communicator import Communicator, GpuReducer
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
-    from hpctrain.transport.nccl_reducer import NcclReducer
 
 
 def find_summing_groups(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
@@ -42,7 +41,7 @@ def make_gpu_dense_sums(
     reducer = context.make_reducer("auto", "native", [bucket.name for bucket in buckets])
     if reducer and reducer.name == "nccl":
         nodes = find_summing_groups(config, context.comm)
-        return GpuDenseSums(cast("NcclReducer", reducer), nodes, context, buckets)
+        return GpuDenseSums(cast("GpuReducer", reducer), nodes, context, buckets)
     if reducer:
         reducer.close()
     return None
@@ -62,7 +61,7 @@ class GpuDenseSums:
 
     def __init__(
         self,
-        reducer: NcclReducer,
+        reducer: GpuReducer,
         nodes: Sequence[Sequence[int]],
         context: ExchangeContext,
         buckets: Sequence[GradientBucket],
