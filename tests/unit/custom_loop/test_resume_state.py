@@ -467,7 +467,8 @@ def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
         real = torch.cuda.get_rng_state
         patch.setattr(torch.cuda, "is_initialized", lambda: True)
         patch.setattr(torch.cuda, "get_rng_state", lambda d: devices.append(d) or real())
-        patch.setattr(torch.cuda, "synchronize", devices.append)
+        wait = torch.cuda.synchronize
+        patch.setattr(torch.cuda, "synchronize", lambda d: devices.append(d) or wait(d))
         run_threads(1, program)
     assert set(devices) == {GPU}
 

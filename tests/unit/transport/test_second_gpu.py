@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -66,7 +67,8 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
     """The watchdog's thread does."""
     monkeypatch.setattr(nccl_reducer, "_acquire_process_group", lambda *_: None)
     monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
-    monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND.index)
+    monkeypatch.setattr(torch.cuda, "device", nullcontext)
     (reducer,) = run_threads(1, lambda comm: NcclReducer(comm, names=["a"]))
     assert in_a_new_thread(lambda: reducer.awaited_bucket_index) == [("stream of", SECOND)]
 
