@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader
 from hpctrain.sync import Average, Downpour, Elastic, Leader
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
@@ -107,6 +108,17 @@ def test_rounds_after_a_resize_follow_the_textbook(name, sizes, tmp_path):
 
 def test_sharded_state_resumes_on_other_replicas_and_other_shards(tmp_path):
     check_against_textbook(CASES["average, nesterov"], (2, 3, 1, 2), (3, 2, 2, 1), tmp_path)
+
+
+def test_a_single_replica_gets_the_mean_of_sharded_state(tmp_path):
+    residuals = []
+    for job, (size, ranks) in enumerate([(2, 2), (1, 3)]):
+        run_job(tmp_path, CASES["sparseloco"].rule, size, job, ranks=ranks)
+        files = CheckpointReader(max((tmp_path / "run/checkpoints").glob("step-*")))
+        shards = [files.read_tensor(rank, "sync/0_qsparse.memory") for rank in range(size * ranks)]
+        residuals.append(torch.cat(shards).view(size, -1))
+    assert not residuals[0][0].equal(residuals[0][1])
+    torch.testing.assert_close(residuals[1][0], residuals[0].mean(0))
 
 
 def check_against_textbook(case, sizes, ranks, tmp_path):
