@@ -199,7 +199,7 @@ class NcclReducer:
             subgroup = self._script_groups.find(members[own])
         assert isinstance(subgroup, dist.ProcessGroup)
         with use_device(self._device):
-            _warm_up_process_group(subgroup)
+            _warm_up_process_group(subgroup, self._device)
         return subgroup
 
     def close(self) -> None:
@@ -284,7 +284,7 @@ class NcclTwoLevelCollectives:
         intra: The process group of this rank's group.
         inter: The process group of the ranks that have this rank's position in their groups.
         groups: Equally large groups of ranks that contain every rank once.
-        device: The GPU of the tensors; by default the current one.
+        device: The device of the tensors.
     """
 
     def __init__(
@@ -292,12 +292,12 @@ class NcclTwoLevelCollectives:
         intra: dist.ProcessGroup,
         inter: dist.ProcessGroup,
         groups: _RankGroups,
-        device: torch.device | None = None,
+        device: torch.device,
     ) -> None:
         self._intra_group, self._inter_group = intra, inter
         self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
         self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
-        self._stream = torch.cuda.Stream(device) if dist.get_backend(intra) == "nccl" else None
+        self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
 
     def use_comm_stream(self) -> AbstractContextManager[object]:
         if self._stream is None:
@@ -362,13 +362,17 @@ def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -
     return store
 
 
-def _warm_up_process_group(group: dist.ProcessGroup | None) -> None:
+def _warm_up_process_group(
+    group: dist.ProcessGroup | None, device: torch.device | None = None
+) -> None:
     """Run a group's first all-reduce, which blocks until all its ranks call it. Collective.
 
     Left to the backward pass, it could deadlock: one rank would block in it, while another, whose
     loss reaches no bucket, waits for that rank in MPI.
+
+    A script's group needs `device`, because it may have several backends or an unnamed one.
     """
-    device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
+    device = device or torch.device("cuda" if dist.get_backend(group) == "nccl" else "cpu")
     dist.all_reduce(torch.zeros(1, device=device), group=group)
 
 

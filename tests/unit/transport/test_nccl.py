@@ -132,6 +132,19 @@ def test_uneven_shards_are_gathered_in_one_collective(gpu, monkeypatch):
     assert len(messages) == 3
 
 
+def test_4_bit_sums_have_a_side_stream_whatever_the_backend_is_called(gpu, monkeypatch):
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"])
+        comm.barrier()
+        monkeypatch.setattr(nccl_reducer.dist, "get_backend", lambda _: "cpu:gloo,cuda:nccl")
+        outside = torch.cuda.current_stream()
+        with reducer.make_two_level_collectives([[0], [1]]).use_comm_stream():
+            assert torch.cuda.current_stream() != outside
+        reducer.close()
+
+    run_threads(2, rank_program)
+
+
 def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
     timeouts, new_group = [], nccl_reducer.dist.new_group
 
