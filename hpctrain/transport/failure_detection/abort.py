@@ -7,6 +7,7 @@ collective. This module does not import MPI: it is given a function that aborts 
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import sys
 import threading
@@ -186,6 +187,9 @@ class AbortAllRanksGuard:
     def _main_thread_excepthook(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
+        if isinstance(sys.stderr, io.StringIO):
+            # A later init_process_group buffers this hook's output until it returns; it never does.
+            sys.stderr = sys.__stderr__
         if self.is_clean_exit(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
             message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"

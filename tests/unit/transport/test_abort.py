@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 import threading
 
@@ -136,6 +137,15 @@ def test_hooks_catch_uncaught_exceptions(
     with pytest.raises(SystemExit):
         sys.excepthook(DataError, DataError("bad"), None)
     assert other.codes == [65]
+
+
+def test_the_traceback_passes_the_buffer_of_torchs_excepthook(monkeypatch) -> None:
+    monkeypatch.setattr(sys, "stderr", io.StringIO())
+    monkeypatch.setattr(sys, "__stderr__", terminal := io.StringIO())
+    Fake().guard.install_excepthooks()
+    with pytest.raises(SystemExit):
+        sys.excepthook(OSError, OSError("gone"), None)
+    assert "OSError: gone" in terminal.getvalue()
 
 
 def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch) -> None:
