@@ -10,12 +10,12 @@ reported and the next one runs; a part for which no time is left is skipped.
 |---|---|
 | right: 2 ranks on the GPU against the CPU, some stopped and resumed | the same loss |
 | loops: custom training loops with `attach` and with DDP, stopped and resumed | the same loss |
+| methods: each of them in a DDP script, beside DDP's hooks | "ok"; faster on a slow network |
+| together: all GPUs, their all-reduce and a sharded model | equal speeds; as one process |
 | limits: copy, matrix product | near the data sheet |
 | kernels: the 4-bit codec in torch and in Triton | equal results; Triton near the copy's rate |
-| methods: each of them in a DDP script, beside DDP's hooks | "ok"; faster on a slow network |
 | a step of a GPT of 124 M and of ResNet-50 | 1.03 of plain compiled torch, 1.05 of its memory |
 | select: 1 % and 0.1 % of a gradient | near the time of reading it once |
-| together: all GPUs, their all-reduce and a sharded model | equal speeds; as one process |
 
 It ends with the headline figures and a row for docs/reference/support-matrix.md. With a single
 GPU, `methods` and `together` are skipped, because they measure communication between GPUs.
@@ -72,18 +72,38 @@ def compare_methods(bench: GpuBenchmark) -> None:
     bench.failures += wrong
 
 
-PARTS: dict[str, tuple[float, Callable[[GpuBenchmark], None]]] = {
+Parts = dict[str, tuple[float, Callable[[GpuBenchmark], None]]]
+"""The minimum time in seconds and the function of each part, by name."""
+
+ON_RANKS: Parts = {
     "right": (120, check_configured_runs),
     "loops": (60, check_custom_loops),
+    "methods": (180, compare_methods),
+    "together": (40, benchmark_all_gpus),
+}
+IN_THIS_PROCESS: Parts = {
     "limits": (10, speed.measure_hardware_limits),
     "kernels": (20, speed.benchmark_int4_kernels),
-    "methods": (180, compare_methods),
     "a step of a GPT": (120, partial(speed.benchmark_step, speed.gpt_workload)),
     "a step of ResNet-50": (120, partial(speed.benchmark_step, speed.resnet_workload)),
     "select": (10, speed.benchmark_topk_selection),
-    "together": (40, benchmark_all_gpus),
 }
-"""The minimum time in seconds and the function of each part, by name."""
+
+
+def run_parts(bench: GpuBenchmark, parts: Parts) -> None:
+    """Run the parts for which there is time, and record their failures."""
+    for name, (min_s, part) in parts.items():
+        if bench.left_s < min_s:
+            reason = f"{bench.left_s:.0f} s left, it needs {min_s:.0f}"
+            bench.record_result(f"left out: {name}", reason)
+            continue
+        try:
+            part(bench)
+        except Exception as error:  # the next part may still work
+            bench.failures.append(name)
+            bench.record_result(f"FAILED: {name}", f"{type(error).__name__}: {error}")
+            traceback.print_exc(limit=-3)
+            bench.end_job()
 
 
 def main() -> None:
@@ -97,17 +117,9 @@ def main() -> None:
     gpu = "none, a dry run" if bench.tiny else torch.cuda.get_device_name()
     machine = describe_machine()
     bench.record_result("machine", machine | {"gpu": gpu}, gpu)
-    for name, (min_s, part) in PARTS.items():
-        if bench.left_s < min_s:
-            reason = f"{bench.left_s:.0f} s left, it needs {min_s:.0f}"
-            bench.record_result(f"left out: {name}", reason)
-            continue
-        try:
-            part(bench)
-        except Exception as error:  # the next part may still work
-            bench.failures.append(name)
-            bench.record_result(f"FAILED: {name}", f"{type(error).__name__}: {error}")
-            traceback.print_exc(limit=-3)
+    run_parts(bench, ON_RANKS)
+    bench.end_job()
+    run_parts(bench, IN_THIS_PROCESS)
     for name, value in bench.headlines.items():
         bench.record_result(name, value, f"{value:.3g}")
     if not bench.tiny:

@@ -92,6 +92,9 @@ def main() -> None:
         losses = []
         variants = [("cpu", 12), (device, 12), (device, 6, 12)]
         for number, (target, *lengths) in enumerate(variants[: 3 if name in RESUMED else 2]):
+            if args.tiny and number == 1:  # it would repeat the run on the CPU
+                losses.append(losses[0])
+                continue
             for steps in lengths:
                 length = {"steps": steps, "device": target, "share_gpus": True}
                 tree = BASE | change | {"train": length}

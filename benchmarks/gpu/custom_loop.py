@@ -28,7 +28,7 @@ from hpctrain.batch import NormTest
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import SparseLoCo
-from hpctrain.trainer import stop_request
+from hpctrain.trainer import control_plane, stop_request
 from hpctrain.transport import mpi
 
 EPOCHS = 2
@@ -47,7 +47,7 @@ def train(kind: str, *, ddp: bool = True, stops: bool = False, **options: Any) -
     """Train on a kind of device with these arguments of `track`, and return the final loss."""
     device = hpctrain.device() if kind == "cuda" else torch.device("cpu")
     torch.manual_seed(0)
-    inputs = torch.randn(512, 32)
+    inputs = torch.randn(256, 32)
     data = TensorDataset(inputs, (inputs @ torch.randn(32, 10)).argmax(1))
     module = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 10)).to(device)
     model: nn.Module = module
@@ -99,8 +99,12 @@ def main() -> None:
         out = args.folder / f"{number}-stopped"
         with redirect_stdout(sys.stderr):
             expected = train("cpu", out=args.folder / f"{number}-straight", **options)
-            # A signal would also stop all later trainings of this process.
-            with patch.object(stop_request, "_early_signal", stop_request.NONE):
+            with (
+                # A signal would also stop all later trainings of this process.
+                patch.object(stop_request, "_early_signal", stop_request.NONE),
+                # Replicas look for a signal every few seconds, and this training is shorter.
+                patch.object(control_plane, "POLL_INTERVAL_S", 0.0),
+            ):
                 train(kind, stops=True, out=out, **options)
             moved = args.folder / f"{number}-resumed"  # a process uses each folder only once
             comm.barrier()
