@@ -94,7 +94,7 @@ class GpuBenchmark:
         if job is None:
             return
         try:
-            job.communicate(timeout=60.0)
+            job.communicate("\n", timeout=60.0)
         except subprocess.TimeoutExpired:
             job.terminate()
         if job.wait():

@@ -8,6 +8,7 @@ from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job
 from hpctrain.exchange import Dense
 from hpctrain.sync import DiLoCo, Leader, SparseLoCo
+from hpctrain.transport import nccl_reducer
 
 
 def test_the_counter_sees_operations_transfers_and_memory():
@@ -42,3 +43,12 @@ def test_a_round(rule):
         assert counts.transfer_bytes < 1000
     assert counts.host <= 0.5
     assert 1 <= counts.device <= 4
+
+
+def test_4_bit_kernels_run_during_the_transfers_of_a_neighboring_bucket(monkeypatch):
+    events = []
+    monkeypatch.setattr(DeviceCounter, "record", lambda _, name, *__: events.append(name))
+    monkeypatch.setattr(nccl_reducer, "_wait_for_result", lambda _, x: events.append("wait") or x)
+    config = Dense(wire_dtype="int4", gpu_kernel="triton", bucket_mib=0.2)
+    int4.count_step(Job(layers=1, width=64, vocabulary=64), config)
+    assert "all-gather encode wait all-gather all-to-all decode wait encode_sum" in " ".join(events)
