@@ -145,6 +145,11 @@ def is_dynamo_imported() -> bool:
     return "torch._dynamo" in sys.modules
 
 
+def import_dynamo() -> None:
+    """Load torch's compiler, as the first optimizer of a process does."""
+    import torch._dynamo  # noqa: F401
+
+
 def increase_recompile_limit(limit: int) -> None:
     """Let `torch.compile` keep at least `limit` specializations of one function."""
     import torch._dynamo

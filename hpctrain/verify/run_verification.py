@@ -22,6 +22,7 @@ from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError
 from hpctrain.launch.local_launch import local_mpirun_command
 
 _EXIT_TIMEOUT_S = 60.0
+_START = ("-m", "hpctrain.verify.start_process")
 
 
 @dataclass(frozen=True)
@@ -79,7 +80,7 @@ def verify_script(
         launch, launcher_env = local_mpirun_command(ranks)
 
         def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
-            command = [*launch, *python, "-m", f"hpctrain.verify.{module}", str(where)]
+            command = [*launch, *python, *_START, module, str(where)]
             command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
             # The user's environment wins, as for the hash seed, except for the run directory.
@@ -101,7 +102,7 @@ def verify_script(
         if ranks > 1:
             if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
                 record("again", 2, 2, *again)
-            replay = [*python, "-m", "hpctrain.verify.single_process_baseline", name]
+            replay = [*python, *_START, "single_process_baseline", name]
             replay += [str(ranks), str(limit_s), *script]
             written = [folder / "found.json"]
             replay_output = _run_and_capture_output(replay, environment, folder, written)

@@ -113,3 +113,4 @@ def _replay_script_and_exit(
 
 if __name__ == "__main__":
     main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:])
+    run_user_script.exit_immediately()
