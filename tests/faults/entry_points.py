@@ -7,7 +7,6 @@ provides the model and the data. An epoch has 4 steps, and scripts stop early af
 """
 
 import contextlib
-import gc
 import glob
 import importlib.util
 import json
@@ -24,6 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import hpctrain
+from tests.framework_imports import import_frameworks
 
 FAULT, HOME = os.environ["FAULT"], Path(os.environ["GUARDS_HOME"])
 RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
@@ -214,19 +214,8 @@ def collate(items):
     return dict(zip("xy", torch.utils.data.default_collate(items), strict=True))
 
 
-def import_libraries(entry_point):
-    """Import the large libraries unseen by the garbage collector, which saves a second per rank."""
-    modules = {"lightning": "lightning", "transformers": "transformers.trainer"}
-    gc.disable()
-    importlib.import_module("torch._dynamo")  # as the first optimizer would
-    if entry_point in modules:
-        importlib.import_module(modules[entry_point])
-    gc.freeze()
-    gc.enable()
-
-
 def main(entry_point):
-    import_libraries(entry_point)
+    import_frameworks(entry_point)
     if FAULT == "late":
         change_directory()
         if importlib.util.find_spec("hpctrain.custom_loop.watchdog"):

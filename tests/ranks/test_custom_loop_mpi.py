@@ -7,10 +7,14 @@ import torch
 from contract.custom_loops import LOOPS, assert_matches_single_process
 
 from benchmarks.correctness.example_scripts import SCRIPTS, relative_weight_distance
+from hpctrain import torch_compat
 from hpctrain.exchange import Dense
 from tests.needs import needs_horovod
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
+
+# Each training starts with a garbage collection, which skips what was imported before the tests.
+torch_compat.import_dynamo()
 
 
 def check_all(comm, backend):

@@ -6,8 +6,6 @@ RUN names the run folder, and STOP_AT is the batch at which the script sends its
 that ends with "gpu" uses the simulated GPU.
 """
 
-import gc
-import importlib
 import json
 import os
 import signal
@@ -23,6 +21,7 @@ import hpctrain
 from hpctrain.batch import NormTest
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import Leader, Qsparse
+from tests.framework_imports import import_frameworks
 
 BATCH, SAMPLES = 4, 104
 """An epoch has 13 batches on each rank."""
@@ -160,7 +159,6 @@ def with_accelerate(net, out, case):
 @contextmanager
 def simulated_gpu(library, net):
     """Make the library put the model and its batches on the simulated GPU."""
-    sys.path.append(str(Path(__file__).parents[2]))
     import pytest
 
     from tests.fake_gpu import GPU, OnGpu
@@ -183,10 +181,7 @@ def simulated_gpu(library, net):
 
 def main():
     library, folder, *cases = sys.argv[1:]
-    gc.disable()  # collecting among the library's objects would cost each rank a second
-    importlib.import_module("transformers.trainer" if library == "transformers" else library)
-    gc.freeze()
-    gc.enable()
+    import_frameworks(library)
     for entry in cases:
         case, name, stop_at = [*entry.split(":"), "", ""][:3]
         out, net = Path(folder, name or case), Net(int(stop_at or 0))

@@ -20,6 +20,7 @@ from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
+from tests.framework_imports import SCRIPT_ENV
 from tests.needs import framework_params
 
 # The libraries warn of their own code, and of settings that only a small test has.
@@ -205,6 +206,8 @@ def test_a_library_that_is_not_installed():
 
 
 HEAD = """
+from tests.framework_imports import import_frameworks
+import_frameworks("LIBRARY")
 import os, random, signal, sys
 import torch
 from torch import nn
@@ -309,13 +312,13 @@ END = "\nnote([p.tolist() for p in net.parameters()])\n"
 
 @pytest.mark.parametrize("name", framework_params(*SCRIPTS))
 def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
-    (tmp_path / "train.py").write_text(HEAD + SCRIPTS[name] + END)
+    (tmp_path / "train.py").write_text(HEAD.replace("LIBRARY", name) + SCRIPTS[name] + END)
     stop_at = random.randrange(1, 8)
 
     def start(folder, stop_at=0):
         out = tmp_path / folder
         command = ("run", "--ddp", "--out", out, tmp_path / "train.py", f"{out}-seen", stop_at)
-        return run_ranks(2, "-m", "hpctrain", *command, env={"ACCELERATE_USE_CPU": "true"})
+        return run_ranks(2, "-m", "hpctrain", *command, env=SCRIPT_ENV)
 
     reference = start("whole")
     assert reference.returncode == 0, reference.stderr

@@ -14,6 +14,7 @@ import pytest
 from hpctrain.batch import NormTest
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.sync import Qsparse
+from tests.framework_imports import SCRIPT_ENV
 from tests.needs import framework_params
 
 SCRIPT = Path(__file__).with_name("library_methods_script.py")
@@ -73,7 +74,7 @@ def check_growing_batch(folder):
 def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
     def launch(*cases):
         command = ("-m", "hpctrain", "run", "--ddp", SCRIPT, library, tmp_path, *cases)
-        return run_ranks(2, *command, env={"ACCELERATE_USE_CPU": "true"})
+        return run_ranks(2, *command, env=SCRIPT_ENV)
 
     cases = ["plain", "int4", "sparse", "leaders", "diversity", "together", "bfloat16"]
     cases += ["batch", "batch-late-schedule"] if library == "accelerate" else []
