@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.vector_ops import iter_blocks
 from hpctrain.runs.checkpoint.manifest import STATE_FILE
 from hpctrain.runs.checkpoint.snapshot import scalar_from_json
 from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, read_checkpoint_index
@@ -448,5 +449,8 @@ def _sum_or_mean_saved_ranks(
         return files.read_tensor(sources[0], key)
     total = torch.zeros(entry["shape"], dtype=total_dtype, device="cpu")
     for old in sources:
-        total += files.read_tensor(old, key)
-    return (total / len(sources) if mean else total).to(dtype)
+        for block, values in iter_blocks(total.view(-1), files.read_tensor(old, key).view(-1)):
+            block += values  # by blocks, since torch makes a float64 copy of the values
+    for (block,) in iter_blocks(total.view(-1)) if mean else ():
+        block.copy_(block / len(sources))
+    return total.to(dtype)
