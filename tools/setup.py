@@ -76,8 +76,9 @@ assert (hvd.size(), MPI.COMM_WORLD.size, total.item()) == (2, 2, 3.0), (
 hvd.shutdown()
 """
 COMPILE_BYTECODE = """
-import compileall, sysconfig
-compileall.compile_dir(sysconfig.get_path("purelib"), quiet=2, workers=0)
+import compileall, re, sysconfig
+unused = re.compile("site-packages/(mypyc?|.*/tests|torch/testing/_internal)/")
+compileall.compile_dir(sysconfig.get_path("purelib"), rx=unused, quiet=2, workers=0)
 """
 
 

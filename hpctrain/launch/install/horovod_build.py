@@ -37,7 +37,7 @@ from hpctrain.launch.install.command_runner import (
 VERSION = "0.28.1"
 ARCHIVE_SHA256 = "92a43f5a94c43907a56805bad15f19700c62ffc83b7ca483f9e104e229f67ef0"
 BUILD_REQUIREMENTS = Path(__file__).with_name("horovod-build.txt")
-BUILD_REVISION = 1
+BUILD_REVISION = 2
 """Increase this when the build procedure changes, so that older cached wheels are not reused."""
 
 BUILD_ENV = {
@@ -58,6 +58,10 @@ CMAKE_RPATH_PATCH = """
 set(CMAKE_BUILD_WITH_INSTALL_RPATH ON)
 set(CMAKE_INSTALL_RPATH "$ORIGIN/../../torch/lib{own_mpi}")
 set(CMAKE_INSTALL_RPATH_USE_LINK_PATH {link_path})
+"""
+CMAKE_NO_DEBUG_INFO_PATCH = """
+# Debug information slows the build down and is most of the library's size.
+string(APPEND CMAKE_CXX_FLAGS_RELWITHDEBINFO " -g0")
 """
 CMAKE_NO_CUDA_PATCH = """
 # Do not search for a CUDA toolkit: an incomplete one would be accepted.
@@ -127,6 +131,7 @@ def patch_horovod_source(source: Path, venv_mpi: bool, gpus: bool, standard: int
     """Patch Horovod's CMake files: a newer C++, a relative run path, and no CUDA unless `gpus`.
 
     `standard` is the C++ standard of the part that includes torch's headers; the rest uses 17.
+    Debug information is left out.
     """
     for folder, year in ((source, 17), (source / "horovod" / "torch", standard)):
         replace_once(folder / "CMakeLists.txt", CXX_STANDARD.format(14), CXX_STANDARD.format(year))
@@ -136,7 +141,7 @@ def patch_horovod_source(source: Path, venv_mpi: bool, gpus: bool, standard: int
         link_path="OFF" if venv_mpi else "ON",
     )
     no_cuda = "" if gpus else CMAKE_NO_CUDA_PATCH
-    patched = CMAKE_PROJECT_LINE + run_path + no_cuda
+    patched = CMAKE_PROJECT_LINE + run_path + CMAKE_NO_DEBUG_INFO_PATCH + no_cuda
     replace_once(source / "CMakeLists.txt", CMAKE_PROJECT_LINE, patched)
     if not gpus:
         find_torch = source / "cmake" / "Modules" / "FindPytorch.cmake"
