@@ -117,6 +117,7 @@ def test_batch_normalisation():
 
 
 def test_the_compiler():
+    compat.import_dynamo()
     layer = nn.Linear(1, 1)
     compiled = torch.compile(layer, backend="eager")
     assert compat.child_dict(compiled) == {compat.COMPILE_WRAPPER_CHILD: layer}
