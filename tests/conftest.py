@@ -106,11 +106,11 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True)
 def check_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
-    """End the scripts of simulated ranks, and fail a unit test that still leaves something behind.
+    """End the scripts of simulated ranks, and fail a test that still leaves something behind.
 
     Its name sorts first, so pytest ends it after all other fixtures of the test.
     """
-    is_checked = request.path.is_relative_to(ROOT / "tests" / "unit")
+    is_checked = any(request.path.is_relative_to(ROOT / "tests" / s) for s in ("unit", "trainings"))
     with leaks.forbidden() if is_checked else contextlib.nullcontext(), leaks.closing_handles():
         yield
 

@@ -342,7 +342,8 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
     silenced, logged, trainers = [], [], []
-    monkeypatch.setattr(Watchdog, "stop_without_waiting", lambda self: silenced.append(self))
+    stop = Watchdog.stop_without_waiting
+    monkeypatch.setattr(Watchdog, "stop_without_waiting", lambda w: (silenced.append(w), stop(w)))
 
     def rank_main(comm):
         world = ProcessGroupInfo(comm, before_abort=logged.append)
