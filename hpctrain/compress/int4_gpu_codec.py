@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import Int4Codec, dequantize_chunks, quantize_chunks
+from hpctrain.compress.int4 import THRESHOLDS_T, Int4Codec, dequantize_chunks, quantize_chunks
 from hpctrain.compress.int4_quantization_levels import CHUNK
 
 _BLOCK_CHUNKS = 1 << 15
@@ -24,7 +24,7 @@ class GpuInt4Codec(Int4Codec):
         for block, scales_C, codes_CB in self._iter_blocks(x_N, message):
             padded = block.new_zeros(len(scales_C) * CHUNK)
             padded[: len(block)] = block
-            scales, codes = quantize_chunks(padded.view(-1, CHUNK))
+            scales, codes = quantize_chunks(padded.view(-1, CHUNK), THRESHOLDS_T.to(block.device))
             block.copy_(padded[: len(block)])
             scales_C.copy_(scales)
             codes_CB.copy_(codes)

@@ -112,6 +112,7 @@ def test_replicas_of_several_ranks_end_as_those_of_one(name, replica_of):
     np.testing.assert_allclose(train(RULES[name], replica_of), expected[replica_of], atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nccl", [True, False], ids=["nccl", "mpi"])
 @pytest.mark.parametrize("name", ["diloco", "leader", "whole vector", *BY_SHARD])
 def test_a_gpu_ends_as_a_cpu(name, nccl, monkeypatch):
