@@ -164,15 +164,20 @@ class FlatParameterPacker:
                 piece.copy_(source, non_blocking=piece.is_cuda)
             offset += len(piece)
 
-    def broadcast(self, where: slice, ranks: TensorCollectives, root: int) -> None:
-        """Give a range of the model's tensors the values that rank `root` has. Collective."""
-        for piece in self._iter_writable(slice(where.start, min(where.stop, self.n_params))):
-            ranks.broadcast(piece, root)
-        extras = slice(max(where.start, self.n_params), where.stop)
-        if extras.start < extras.stop:  # in one message, since buffers are many and small
-            values_K = self.read(extras)
-            ranks.broadcast(values_K, root)
-            self.write(extras, values_K)
+    def all_gather(self, parts: Sequence[slice], ranks: TensorCollectives) -> None:
+        """Give each range `parts[r]` of the model the values that rank r has. Collective."""
+        pieces = [
+            (owner, tensor.view(-1)[inner])
+            for owner, part in enumerate(parts)
+            for tensor, inner in self._locate(slice(part.start, min(part.stop, self.n_params)))
+        ]
+        ranks.all_gather(pieces)
+        for owner, part in enumerate(parts):
+            extras = slice(max(part.start, self.n_params), part.stop)
+            if extras.start < extras.stop:  # in one message, since buffers are many and small
+                values_K = self.read(extras)
+                ranks.broadcast(values_K, owner)
+                self.write(extras, values_K)
 
     def undo_rounding(self, where: slice, values_K: Tensor, center_K: Tensor) -> None:
         """Add to the values of bfloat16 parameters what the center lost when they took it. Local.

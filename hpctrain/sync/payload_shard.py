@@ -48,8 +48,7 @@ class PayloadShard:
         """Set the model from the shards of all its ranks (an all-gather). Collective over them."""
         self._payload.write(self.where, shard_K)
         if self._members.inside.size > 1:
-            for owner, part in enumerate(self._parts):
-                self._payload.broadcast(part, self._members.inside_collectives, owner)
+            self._payload.all_gather(self._parts, self._members.inside_collectives)
 
     def mean(self, values_L: Tensor) -> None:
         """Average a range of the shard over the replicas, in place. Collective over the group."""

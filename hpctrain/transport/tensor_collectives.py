@@ -7,7 +7,7 @@ group, which holds only one replica in a configured run, and only one node after
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -57,6 +57,25 @@ class TensorCollectives:
         """Overwrite a vector with that of rank `root`. Collective."""
         for block in stage_on_host(vector_N) if self.comm.size > 1 and len(vector_N) else ():
             self.comm.broadcast(tensor_as_uint8(block), root)
+
+    def all_gather(self, pieces: Sequence[tuple[int, Tensor]]) -> None:
+        """Overwrite the vector of each (owner, vector) pair with that rank's. Collective."""
+        comm = self.comm
+        handles = []
+        for owner, vector_N in pieces:
+            if not vector_N.is_cpu or comm.topology.n_nodes > 1:
+                self.broadcast(vector_N, owner)
+                continue
+            # Within a node, all ranks copy at the same time instead of waiting in a chain.
+            for block in map(tensor_as_uint8, vector_N.split(_STAGED_ELEMENTS)):
+                if owner == comm.rank:
+                    handles += [
+                        comm.isend(block, peer) for peer in range(comm.size) if peer != owner
+                    ]
+                else:
+                    handles.append(comm.irecv(block, owner))
+        for handle in handles:
+            handle.wait()
 
 
 class NcclCollectives(TensorCollectives):
