@@ -253,7 +253,7 @@ def sharded():
     ("build", "methods", "message"),
     [
         (Net, {"exchange": INT4}, "Give track the wrapper"),
-        (sharded, {"sync": [SPARSE]}, r"fully_shard\(model, mesh=hpctrain.node_mesh"),
+        (sharded, {"exchange": INT4}, r"fully_shard\(model, mesh=hpctrain.node_mesh"),
         (hooked_ddp, {"exchange": INT4}, "has one already"),
         (
             lambda: DistributedDataParallel(nn.Embedding(4, 4, sparse=True)),
@@ -272,8 +272,21 @@ def sharded():
 )
 def test_what_cannot_be_combined_is_refused(world, folder, build, methods, message):
     model = build() if build else DistributedDataParallel(Net())
-    with pytest.raises(UsageError, match=message):
-        hpctrain.track(model, torch.optim.SGD(model.parameters(), lr=0.1), out=folder, **methods)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    # If the call were accepted, an open handle would make all later tests fail as well.
+    with (
+        pytest.raises(UsageError, match=message),
+        hpctrain.track(model, optimizer, out=folder, **methods),
+    ):
+        pass
+
+
+def test_rules_on_a_model_that_is_sharded_over_all_ranks_get_a_warning(world, folder, capfd):
+    model = sharded()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with hpctrain.track(model, optimizer, out=folder, sync=[SPARSE], comm=world.duplicate()):
+        warned = "give fully_shard the mesh of one node" in capfd.readouterr().err
+    assert warned == (world.rank == 0)
 
 
 @pytest.mark.parametrize(
