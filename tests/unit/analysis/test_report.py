@@ -101,8 +101,9 @@ def test_corrupt_and_sparse_metrics_files_are_read(tmp_path):
     text = "".join(json.dumps(line) + "\n" for line in custom)
     (tmp_path / "own/metrics.jsonl").write_text(text)
     assert load_run_history(tmp_path / "own").steps["seconds"].tolist() == [0.0, 30.0, 60.0]
+    (tmp_path / "empty").mkdir()
     with pytest.raises(UsageError, match="no run with a metrics.jsonl; no runs are nearby"):
-        load_run_history(tmp_path)
+        load_run_history(tmp_path / "empty")
 
 
 @pytest.mark.slow

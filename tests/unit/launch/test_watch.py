@@ -298,7 +298,9 @@ def test_fields_of_other_types_are_named_or_left_out(run):
 CLEARS = "\x1b[2J\x1b]0;owned\x07\x9b2J\u202etxt.exe\x7f\r"
 
 
-def test_run_files_cannot_inject_terminal_escape_sequences(run, capsys, monkeypatch):
+def test_run_files_cannot_inject_terminal_escape_sequences(
+    run, capsys, monkeypatch, tmp_path_factory
+):
     """Another person's run folder could clear the screen, set its title or turn text around."""
     folder = run(state=f"stopped{CLEARS}", host=CLEARS, job_id=f"7{CLEARS}", exit_code=75)
     scheduler(folder, "squeue", "printf '7 7 PENDING, start \\033[2J, x\\n'")
@@ -309,7 +311,7 @@ def test_run_files_cannot_inject_terminal_escape_sequences(run, capsys, monkeypa
     (folder / "logs").mkdir()
     (folder / "logs/rank-00000.log").write_text(f"{CLEARS} \x1b[31mred\x1b[0m\n\tfine\n")
     (folder / "config.toml").write_text(f'name = "{CLEARS}')
-    named = folder.rename(folder.with_name(f"run{CLEARS}"))
+    named = folder.rename(tmp_path_factory.mktemp("renamed") / f"run{CLEARS}")
     for argv in (["status"], ["watch", "--once"], ["logs"], ["report", "--no-page"], ["stop"]):
         monkeypatch.setattr(main, "_original_streams", (sys.stdout, sys.stderr))
         code = run_command_line([*argv, str(named)])
