@@ -121,7 +121,7 @@ def equal_draws(request: pytest.FixtureRequest) -> None:
     if request.path.is_relative_to(ROOT / "tests" / "unit"):
         import torch
 
-        torch.manual_seed(0)
+        torch.default_generator.manual_seed(0)  # torch.manual_seed formats three tracebacks
 
 
 @pytest.fixture(autouse=True)

@@ -29,6 +29,7 @@ REMOVED_PREFIXES = (
 """Of the environment variables that a test does not inherit."""
 KEPT_PREFIXES = ("HPCTRAIN_DATA", "HPCTRAIN_MISTAKES", "HPCTRAIN_REQUIRE_")
 """Of those among them that configure the tests themselves."""
+_UNUSED: list[Path] = []
 
 
 @functools.cache
@@ -41,6 +42,7 @@ def clean_up() -> None:
     """Remove all folders that this module has created."""
     _scratch().cleanup()
     _scratch.cache_clear()
+    _UNUSED.clear()
     _hide_schedulers.cache_clear()
 
 
@@ -68,16 +70,26 @@ def system_path() -> str:
 
 
 @contextlib.contextmanager
+def _empty_folder() -> Iterator[str]:
+    """Yield an empty folder that is alone in its parent, and use it again if it stays so.
+
+    Most tests write nothing here, and some file systems take milliseconds to remove a folder.
+    """
+    folder = _UNUSED.pop() if _UNUSED else Path(tempfile.mkdtemp(dir=_scratch().name), "folder")
+    folder.mkdir(exist_ok=True)
+    yield str(folder)
+    if os.listdir(folder.parent) == [folder.name] and not os.listdir(folder):
+        _UNUSED.append(folder)
+
+
+@contextlib.contextmanager
 def isolated(*, keep_directory: bool = False) -> Iterator[None]:
     """Run a block in an empty working directory, with an empty home folder and no scheduler.
 
     Args:
         keep_directory: Whether to stay in the current working directory.
     """
-    folder = Path(tempfile.mkdtemp(dir=_scratch().name))
-    (folder / "home").mkdir()
-    (folder / "work").mkdir()
-    with pytest.MonkeyPatch.context() as patch:
+    with _empty_folder() as home, _empty_folder() as work, pytest.MonkeyPatch.context() as patch:
         # These must mean the same after the working directory and HOME have changed.
         patch.setenv("PYTHONUSERBASE", site.getuserbase())
         for name in ("HPCTRAIN_DATA", "PYTHONPATH"):
@@ -88,12 +100,12 @@ def isolated(*, keep_directory: bool = False) -> Iterator[None]:
             if name.startswith(REMOVED_PREFIXES) and not name.startswith(KEPT_PREFIXES):
                 patch.delenv(name)
         patch.setenv("PATH", without_schedulers(os.environ.get("PATH", os.defpath)))
-        patch.setenv("HOME", str(folder / "home"))
+        patch.setenv("HOME", home)
         # Shared by the tests of a process: Matplotlib would list all fonts again for each.
         patch.setenv("XDG_CACHE_HOME", os.path.join(_scratch().name, "cache"))
         # A script's run folder is relative to where hpctrain was imported, which is the checkout.
         patch.setattr(env_vars, "_AT_IMPORT", os.curdir)
         if not keep_directory:
-            patch.chdir(folder / "work")
-            patch.setenv("PWD", str(folder / "work"))
+            patch.chdir(work)
+            patch.setenv("PWD", work)
         yield
