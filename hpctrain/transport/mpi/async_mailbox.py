@@ -17,6 +17,7 @@ from hpctrain.transport.communicator_base import (
     check_contiguous_array,
     time_communication,
 )
+from hpctrain.transport.mpi import large_counts
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 
@@ -61,12 +62,15 @@ class _PendingMpiMessages:
         self._comm = comm
         self._sends: list[tuple[MPI.Request, np.ndarray]] = []
         self._receives: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
+        self._segments: dict[int, list[np.ndarray]] = {}
+        """For each source, the segments that have arrived of a message too large for MPI."""
         self._n_posted = np.zeros(comm.Get_size(), np.int64)
         self._n_arrived = np.zeros(comm.Get_size(), np.int64)
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         self._sends = [send for send in self._sends if not send[0].Test()]
-        self._sends.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
+        for part in large_counts.split_into_segments(payload):
+            self._sends.append((self._comm.Isend((part, MPI.BYTE), dest), part))
         self._n_posted[dest] += 1
 
     def poll(self) -> list[_Message]:
@@ -101,11 +105,15 @@ class _PendingMpiMessages:
         waiting: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
         blocked: set[int] = set()
         for request, source, payload in self._receives:
-            if source not in blocked and request.Test():
-                arrived.append((source, payload))
-                self._n_arrived[source] += 1
-            else:
+            if source in blocked or not request.Test():
                 blocked.add(source)
                 waiting.append((request, source, payload))
+            elif len(payload) == large_counts.MAX_COUNT:
+                self._segments.setdefault(source, []).append(payload)
+            else:
+                earlier = self._segments.pop(source, None)
+                whole = np.concatenate([*earlier, payload]) if earlier else payload
+                arrived.append((source, whole))
+                self._n_arrived[source] += 1
         self._receives = waiting
         return arrived

@@ -3,11 +3,14 @@
 Bytes of point-to-point messages, broadcasts and mailboxes are counted at each send. Bytes of the
 library's collectives are computed with the formulas of the ring all-reduce, the ring all-gather and
 the pairwise all-to-all (see `Topology`), whichever algorithm the library ran.
+
+Every call accepts buffers of any size; `large_counts.py` divides those that are too large for MPI.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -23,6 +26,12 @@ from hpctrain.transport.communicator_base import (
     check_send_recv_buffers,
     time_communication,
 )
+from hpctrain.transport.mpi import large_counts
+from hpctrain.transport.mpi.large_counts import (
+    iter_segments_with_counts,
+    join_handles,
+    split_into_segments,
+)
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES, RING_FROM_BYTES
@@ -34,7 +43,7 @@ if TYPE_CHECKING:
     from hpctrain.transport.mpi.async_mailbox import MpiMailbox
     from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow
 
-_RELAY_TAG, _FIRST_USER_TAG = 0, 1
+_RELAY_TAG, _COLLECTIVE_TAG, _FIRST_USER_TAG = 0, 1, 2
 _PACED_FROM_BYTES = 1 << 16
 """Messages between nodes of at least this size are waited for with a `TransferPacer`."""
 _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
@@ -149,7 +158,7 @@ class MpiCommunicator(CommunicatorBase):
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         check_reduce_op_and_dtype(buffer, op)
-        chunk_size = self.size * EAGER_BYTES // buffer.itemsize
+        chunk_size = min(self.size * EAGER_BYTES // buffer.itemsize, large_counts.MAX_COUNT)
         with time_communication(self.ledger):
             # Use chunks whose ring steps are sent eagerly. After a rendezvous handshake, two ranks
             # may send in turn, although the link between them is full duplex.
@@ -182,70 +191,93 @@ class MpiCommunicator(CommunicatorBase):
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         check_reduce_op_and_dtype(buffer, op)
         with time_communication(self.ledger):
-            request = self._comm.Iallreduce(MPI.IN_PLACE, buffer, _OPS[op])
+            handles = [
+                self._wrap_collective(self._comm.Iallreduce(MPI.IN_PLACE, part, _OPS[op]), part)
+                for part in split_into_segments(buffer.reshape(-1))
+            ]
         self._count_collective_bytes(self.topology.ring_allreduce_bytes(self.rank, buffer.nbytes))
-        return MpiRequestHandle(request, self.ledger, buffer, rounds=self._rounds)
+        return join_handles(handles)
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="iallgather")
-        with time_communication(self.ledger):
-            request = self._comm.Iallgather(_as_mpi_buffer(send), _as_mpi_buffer(recv))
         self._count_allgather_bytes([send.nbytes] * self.size)
-        return MpiRequestHandle(request, self.ledger, send, recv, rounds=self._rounds)
+        with time_communication(self.ledger):
+            if recv.nbytes > large_counts.MAX_COUNT:
+                return self._start_pairwise([as_uint8_view(send)] * self.size, recv)
+            request = self._comm.Iallgather(_as_mpi_buffer(send), _as_mpi_buffer(recv))
+        return self._wrap_collective(request, send, recv)
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
-        with time_communication(self.ledger):
-            request = self._comm.Ialltoall(_as_mpi_buffer(send), _as_mpi_buffer(recv))
         self._count_alltoall_bytes(send.nbytes)
-        return MpiRequestHandle(request, self.ledger, send, recv, rounds=self._rounds)
+        with time_communication(self.ledger):
+            if recv.nbytes > large_counts.MAX_COUNT:
+                return self._start_pairwise(np.split(as_uint8_view(send), self.size), recv)
+            request = self._comm.Ialltoall(_as_mpi_buffer(send), _as_mpi_buffer(recv))
+        return self._wrap_collective(request, send, recv)
+
+    def _wrap_collective(self, request: MPI.Request, *buffers: np.ndarray) -> AsyncOpHandle:
+        return MpiRequestHandle(request, self.ledger, *buffers, rounds=self._rounds)
+
+    def _start_pairwise(self, sent: Sequence[np.ndarray], recv: np.ndarray) -> AsyncOpHandle:
+        """Send `sent[r]` to every rank r, and receive its r-th of `recv`; count no bytes."""
+        parts = np.split(as_uint8_view(recv), self.size)
+        peers = [(self.rank + shift) % self.size for shift in range(self.size)]
+        handles = [self._start_recv(parts[r], r, _COLLECTIVE_TAG, self.ledger) for r in peers]
+        handles += [self._start_send(sent[r], r, _COLLECTIVE_TAG, self.ledger) for r in peers]
+        return join_handles(handles)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduce_op_and_dtype(buffer, "sum")
-        flat, counts, start = self._shard_counts_and_offset(buffer)
+        lengths = self._shard_lengths(buffer)
         with time_communication(self.ledger):
-            shard = np.empty(counts[self.rank], buffer.dtype)
-            self._comm.Reduce_scatter(flat, shard, counts, MPI.SUM)
-            flat[start : start + len(shard)] = shard
-        nbytes = [count * buffer.itemsize for count in counts]
-        self._count_allgather_bytes(nbytes)
+            for segment, counts, starts in iter_segments_with_counts(buffer.reshape(-1), lengths):
+                shard = np.empty(counts[self.rank], buffer.dtype)
+                self._comm.Reduce_scatter(segment, shard, counts, MPI.SUM)
+                segment[starts[self.rank] :][: len(shard)] = shard
+        self._count_allgather_bytes([length * buffer.itemsize for length in lengths])
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_contiguous_array(buffer)
-        flat, counts, _ = self._shard_counts_and_offset(buffer)
-        nbytes = [count * buffer.itemsize for count in counts]
-        starts = [0, *accumulate(nbytes)][:-1]
-        with time_communication(self.ledger):
-            self._comm.Allgatherv(MPI.IN_PLACE, [as_uint8_view(flat), (nbytes, starts), MPI.BYTE])
-        self._count_allgather_bytes(nbytes)
+        nbytes = [length * buffer.itemsize for length in self._shard_lengths(buffer)]
+        self._allgather_in_place(as_uint8_view(buffer), nbytes)
 
-    def _shard_counts_and_offset(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
-        """Return the flattened buffer, every rank's shard length, and this rank's shard offset."""
+    def _shard_lengths(self, buffer: np.ndarray) -> list[int]:
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
-        counts = [stop - start for start, stop in bounds]
-        return buffer.reshape(-1), counts, bounds[self.rank][0]
+        return [stop - start for start, stop in bounds]
+
+    def _allgather_in_place(self, bytes_N: np.ndarray, nbytes: Sequence[int]) -> None:
+        """Complete a uint8 vector of which rank r has the r-th part, of `nbytes[r]` bytes."""
+        with time_communication(self.ledger):
+            for segment, counts, starts in iter_segments_with_counts(bytes_N, nbytes):
+                self._comm.Allgatherv(MPI.IN_PLACE, [segment, (counts, starts), MPI.BYTE])
+        self._count_allgather_bytes(nbytes)
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         lengths = np.empty(self.size, np.int64)
         with time_communication(self.ledger):
             self._comm.Allgather(np.array([len(payload)], np.int64), lengths)
-            counts = [int(length) for length in lengths]
-            starts = [0, *accumulate(counts)]
-            gathered = bytearray(starts[-1])
-            self._comm.Allgatherv([payload, MPI.BYTE], [gathered, (counts, starts[:-1]), MPI.BYTE])
         self._count_allgather_bytes([8] * self.size)
-        self._count_allgather_bytes(counts)
-        return [bytes(gathered[start:stop]) for start, stop in pairwise(starts)]
+        counts = lengths.tolist()
+        edges = [0, *accumulate(counts)]
+        gathered = np.empty(edges[-1], np.uint8)
+        gathered[edges[self.rank] : edges[self.rank + 1]] = np.frombuffer(payload, np.uint8)
+        self._allgather_in_place(gathered, counts)
+        return [gathered[start:stop].tobytes() for start, stop in pairwise(edges)]
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
+        check_contiguous_array(buffer)
+        self.count_p2p_bytes_sent(dest, buffer.nbytes)
         with time_communication(self.ledger):
-            return self._start_send(buffer, dest, tag + _FIRST_USER_TAG)
+            return self._start_send(buffer, dest, tag + _FIRST_USER_TAG, self.ledger)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
+        check_contiguous_array(buffer)
         with time_communication(self.ledger):
-            return self._start_recv(buffer, source, tag + _FIRST_USER_TAG)
+            return self._start_recv(buffer, source, tag + _FIRST_USER_TAG, self.ledger)
 
     def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
+        self.count_p2p_bytes_sent(dest, buffer.nbytes)
         return self._start_send(buffer, dest, _RELAY_TAG, self._untimed)
 
     def irecv_broadcast_chunk(self, buffer: np.ndarray, source: int) -> AsyncOpHandle:
@@ -280,23 +312,28 @@ class MpiCommunicator(CommunicatorBase):
         return MpiMailbox(self, self._comm.Dup())
 
     def _start_send(
-        self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> MpiRequestHandle:
-        check_contiguous_array(buffer)
-        self.count_p2p_bytes_sent(dest, buffer.nbytes)
-        request = self._comm.Isend(_as_mpi_buffer(buffer), dest, tag)
-        self._resource.unmatched += 1
-        pacer = self._pacer_for(buffer, dest)
-        return MpiRequestHandle(request, ledger or self.ledger, buffer, pacer=pacer)
+        self, buffer: np.ndarray, dest: int, tag: int, ledger: TrafficCounter
+    ) -> AsyncOpHandle:
+        handles = []
+        for part in split_into_segments(as_uint8_view(buffer)):
+            request = self._comm.Isend((part, MPI.BYTE), dest, tag)
+            self._resource.unmatched += 1
+            pacer = self._pacer_for(part, dest)
+            handles.append(MpiRequestHandle(request, ledger, part, pacer=pacer))
+        return join_handles(handles)
 
     def _start_recv(
-        self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None
-    ) -> MpiRequestHandle:
-        check_contiguous_array(buffer)
-        request = self._comm.Irecv(_as_mpi_buffer(buffer), source, tag)
-        self._resource.unmatched -= 1
-        ledger, pacer = ledger or self.ledger, self._pacer_for(buffer, source)
-        return MpiRequestHandle(request, ledger, buffer, expected_bytes=buffer.nbytes, pacer=pacer)
+        self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter
+    ) -> AsyncOpHandle:
+        handles = []
+        for part in split_into_segments(as_uint8_view(buffer)):
+            request = self._comm.Irecv((part, MPI.BYTE), source, tag)
+            self._resource.unmatched -= 1
+            pacer = self._pacer_for(part, source)
+            handles.append(
+                MpiRequestHandle(request, ledger, part, expected_bytes=len(part), pacer=pacer)
+            )
+        return join_handles(handles)
 
     def _pacer_for(self, buffer: np.ndarray, peer: int) -> TransferPacer | None:
         """Return the pacer if this is a large message between nodes."""
