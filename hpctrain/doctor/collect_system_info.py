@@ -24,6 +24,7 @@ from hpctrain.doctor.system_info import ContainerInfo, Facts, GpuInfo, MpiInfo
 from hpctrain.runs import environment_info as recorded
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.launcher_env import LauncherInfo
+from hpctrain.transport.open_files import raise_open_file_limit
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 from hpctrain.transport.worker_sockets import tmpdir_path_length
 
@@ -82,7 +83,7 @@ def collect_rank_system_info(
         "gpus": lambda: _collect_gpu_info(environment),
         "fabric": _list_interconnect_devices,
         "memlock_bytes": lambda: resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
-        "open_files": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "open_files": raise_open_file_limit,
         "temporary": lambda: get_filesystem_info(Path(tempfile.gettempdir())),
         "tmpdir_letters": tmpdir_path_length,
         "shared_memory": lambda: get_filesystem_info(Path("/dev/shm")),

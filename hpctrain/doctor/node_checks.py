@@ -8,6 +8,7 @@ from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
 from hpctrain.doctor.system_info import Facts, FilesystemInfo
 from hpctrain.transport import gpu_assignment
+from hpctrain.transport.open_files import estimate_open_files
 from hpctrain.transport.topology import Topology, format_int_ranges, format_ranks
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
@@ -221,11 +222,13 @@ def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
         fix = "ulimit -l unlimited in the job script, and with PALS mpiexec --rlimits "
         fix += "CORE,CPU,MEMLOCK; where that is refused, the site must allow it"
         yield Finding("limits", "warning", text, fix, {"memlock_bytes": least})
-    few = [r for r in ranks if r.open_files is not None and 0 <= r.open_files < _MIN_OPEN_FILES]
+    needed = max(_MIN_OPEN_FILES, estimate_open_files(len(ranks), len({r.host for r in ranks})))
+    few = [r for r in ranks if r.open_files is not None and 0 <= r.open_files < needed]
     if few:
         least = min(rank.open_files or 0 for rank in few)
         text = f"{format_ranks([r.rank for r in few])}: at most {least} open files"
-        yield Finding("limits", "warning", text, f"ulimit -n {_MIN_OPEN_FILES} in the job script")
+        fix = f"ask the site for a hard limit of at least {needed} (ulimit -Hn shows it)"
+        yield Finding("limits", "warning", text, fix)
     if not tight and not few and ranks[0].memlock_bytes is not None:
         locked = ranks[0].memlock_bytes
         shown = "unlimited" if locked == -1 else format_memory(locked)

@@ -33,6 +33,7 @@ from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
+from hpctrain.transport.open_files import estimate_open_files, raise_open_file_limit
 from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
 
 log = logging.getLogger(__name__)
@@ -44,7 +45,8 @@ _UNREACHABLE_TIMEOUT_S = 60.0
 _CONNECT_TIMEOUT_S = 5.0
 _HANDSHAKE_TIMEOUT_S = 1.0
 """Timeout for a new connection to identify itself, which a real rank does at once."""
-_POLL_INTERVAL_S = 0.2
+_POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S = 0.2, 3.0
+"""Polls become rarer with the time waited, since every rank lists a folder of a shared disk."""
 _TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
     # No agent restarts ranks: a job script starts all of them anew, like a new call of torchrun.
@@ -74,7 +76,8 @@ def rendezvous_torchrun_env(
     """Rendezvous with all ranks and return this rank's torchrun environment variables. Collective.
 
     These are RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR, MASTER_PORT and others. The port is on rank
-    0's node, and stays reserved until the script listens on it.
+    0's node, and stays reserved until the script listens on it. The limit on open files is raised,
+    because both the rendezvous and torch's store hold a socket for each rank.
 
     Args:
         launch: Rank and world size, as the MPI launcher reports them.
@@ -84,7 +87,8 @@ def rendezvous_torchrun_env(
         host: Name of this node; None: its host name.
 
     Raises:
-        BackendError: The launcher gives no world size, or two processes have the same rank.
+        BackendError: The launcher gives no world size, two processes have the same rank, or rank 0
+            may not open enough files.
         RendezvousTimeoutError: Ranks are missing, or cannot reach rank 0.
         WriteError: The folder cannot be written.
     """
@@ -92,6 +96,12 @@ def rendezvous_torchrun_env(
         raise BackendError(
             f"--ddp: {launch.title} does not say how many ranks it has started; start them with "
             "srun, or with the mpirun or mpiexec of your MPI"
+        )
+    limit, needed = raise_open_file_limit(), estimate_open_files(launch.size, nodes=1)
+    if launch.rank == 0 and limit < needed:
+        raise BackendError(
+            f"--ddp: rank 0 needs at least {needed} open files for {launch.size} ranks, but the "
+            f"hard limit on this node is {limit}. Ask the site to raise it (ulimit -Hn shows it)"
         )
     distributed = launch.size > 1
     gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_apptainer_gpu_flag() else ()
@@ -264,7 +274,7 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
             prefix = f"[rank {local.number} {local.host}]"
             log.warning("%s still looking for rank 0: %s", prefix, result)
             warned = True
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(min(max(_POLL_INTERVAL_S, waited_s / 10), _MAX_POLL_INTERVAL_S))
 
 
 def _receive_env_from_rank_0(peer: socket.socket, token: str, local: RankInfo) -> dict[str, str]:

@@ -27,6 +27,7 @@ from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_l
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
+from hpctrain.transport.open_files import raise_open_file_limit
 from hpctrain.transport.topology import Topology
 
 __all__ = ["MPI", "free_previous_communicators", "get_abort_guard", "get_mpi_info", "start"]
@@ -56,8 +57,8 @@ def start() -> MpiCommunicator:
     """Initialize MPI once, and return the world communicator. Collective over all ranks.
 
     Selects Open MPI's all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a launcher of
-    another MPI family, installs the abort guard, and makes the compile caches private. A second
-    call returns the same communicator.
+    another MPI family, installs the abort guard, raises the limit on open files, and makes the
+    compile caches private. A second call returns the same communicator.
 
     Raises:
         BackendError: The launcher started several processes that MPI does not see, or another
@@ -66,6 +67,7 @@ def start() -> MpiCommunicator:
     if _MpiState.world is not None:
         return _MpiState.world
     use_private_compile_caches()
+    raise_open_file_limit()
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
     if not MPI.Is_initialized():

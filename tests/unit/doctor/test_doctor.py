@@ -19,6 +19,7 @@ from hpctrain.doctor.filesystem_type import find_filesystem_type
 from hpctrain.doctor.gpu_speed import GpuSpeed
 from hpctrain.doctor.import_check import parse_import_test_output
 from hpctrain.doctor.network_bandwidth import AllreduceTiming
+from hpctrain.doctor.node_checks import check_resource_limits
 from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.doctor.system_info import (
@@ -291,6 +292,14 @@ def test_nodes() -> None:
         "the job has 4 nodes, the ranks run on 1"
         in only(diagnose([*half, facts(1, 2)]), "nodes").text
     )
+
+
+def test_a_large_job_needs_more_open_files() -> None:
+    def levels(size: int) -> list[str]:
+        ranks = [facts(rank, open_files=1024) for rank in range(size)]
+        return [finding.level for finding in check_resource_limits(ranks)]
+
+    assert (levels(400), levels(1024)) == (["ok"], ["warning"])
 
 
 def test_node_local_limits_and_folders() -> None:

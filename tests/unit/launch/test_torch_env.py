@@ -201,3 +201,30 @@ def test_under_torchrun_the_option_is_refused(monkeypatch, capsys):
     assert detect_torch_launcher() == "torchrun"
     assert run_command_line(["run", "--ddp", "train.py"]) == 2
     assert "leave out --ddp, or start with mpirun or srun" in capsys.readouterr().err
+
+
+WITH_FEW_FILES = """
+import pathlib, resource, sys
+from concurrent.futures import ThreadPoolExecutor
+from hpctrain.launch.torch_distributed_env import rendezvous_torchrun_env
+from hpctrain.transport.launcher_env import LauncherInfo
+
+def start(rank):
+    return rendezvous_torchrun_env(LauncherInfo("slurm", rank, 40, 0, True), pathlib.Path.cwd())
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (32, 400))
+with ThreadPoolExecutor(40) as pool:
+    print(len(list(pool.map(start, range(40)))), resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+"""
+
+
+def test_more_ranks_start_than_the_soft_limit_on_open_files_allows(tmp_path):
+    command = [sys.executable, "-c", WITH_FEW_FILES]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.stdout == "40 400\n", done.stderr
+
+
+def test_a_hard_limit_on_open_files_that_is_too_low_is_named(start, monkeypatch):
+    monkeypatch.setattr(torch_distributed_env, "raise_open_file_limit", lambda: 1024)
+    with pytest.raises(BackendError, match="1281 open files for 1024 ranks, .* is 1024. Ask"):
+        start(0, size=1024).result(timeout=60)
