@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 
 from hpctrain.transport.topology import format_ranks
 
 MAX_MISSED_BEATS = 4
 """Number of heartbeat intervals without a heartbeat after which a rank is unresponsive."""
+_MAX_LINES = 6
+"""The most lines on missing ranks in a report."""
+_MAX_HOSTS = 3
 
 
 @dataclass(frozen=True)
@@ -136,8 +139,7 @@ def diagnose_stall(
         lines.append(f"  waiting: {format_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
         lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
-    for rank in missing:
-        lines.append(f"  {_describe_missing(rank, heartbeats[rank], silent[rank], hosts)}")
+    lines += [f"  {line}" for line in _describe_missing(missing, heartbeats, silent, hosts)]
     if not missing:
         lines.append("  no rank is missing: the network or the communication library has stalled")
     elif not waiting and len(heartbeats) > 1:
@@ -146,15 +148,44 @@ def diagnose_stall(
     return StallReport("\n".join(lines), stalled_s, key)
 
 
-def _describe_missing(rank: int, beat: LastHeartbeat, silent: bool, hosts: Sequence[str]) -> str:
-    label = f"{'missing: ' if len(hosts) > 1 else ''}rank {rank} ({hosts[rank]})"
-    status = beat.status
+def _describe_missing(
+    missing: Sequence[int],
+    heartbeats: Sequence[LastHeartbeat],
+    silent: Sequence[bool],
+    hosts: Sequence[str],
+) -> Iterator[str]:
+    """Yield one line for all missing ranks at the same place.
+
+    Unresponsive ranks come first, and then the smallest groups, which are the likeliest cause.
+    """
+    groups: dict[tuple[object, ...], list[int]] = defaultdict(list)
+    for rank in missing:
+        status = heartbeats[rank].status
+        place = (status.phase_and_step_text, "" if silent[rank] else status.at) if status else ()
+        groups[place].append(rank)
+    ordered = sorted(groups.values(), key=lambda ranks: (not silent[ranks[0]], len(ranks)))
+    prefix = "missing: " if len(hosts) > 1 else ""
+    n_shown = _MAX_LINES if len(ordered) <= _MAX_LINES else _MAX_LINES - 1
+    for ranks in ordered[:n_shown]:
+        names = list(dict.fromkeys(hosts[rank] for rank in ranks))
+        more = f" and {len(names) - _MAX_HOSTS} more" if len(names) > _MAX_HOSTS else ""
+        state = _describe_state([heartbeats[rank] for rank in ranks], silent[ranks[0]])
+        yield f"{prefix}{format_ranks(ranks)} ({', '.join(names[:_MAX_HOSTS])}{more}) {state}"
+    if others := ordered[n_shown:]:
+        yield f"{prefix}{sum(map(len, others))} more ranks at {len(others)} other places"
+
+
+def _describe_state(beats: Sequence[LastHeartbeat], silent: bool) -> str:
+    """Say where these ranks are, which is the same place for all, and the longest time there."""
+    status, age_s = beats[0].status, max(beat.age_s for beat in beats)
+    has, does = ("has", "does") if len(beats) == 1 else ("have", "do")
     if status is None:
-        return f"{label} has not answered since the start, {beat.age_s:.0f} s ago"
+        return f"{has} not answered since the start, {age_s:.0f} s ago"
     where = status.phase_and_step_text
     if silent:
-        return f"{label} does not answer since {beat.age_s:.0f} s; last seen {where}"
-    return f"{label} {where} for {beat.seconds_since_progress:.0f} s, at {status.at}"
+        return f"{does} not answer since {age_s:.0f} s; last seen {where}"
+    idle_s = max(beat.seconds_since_progress for beat in beats)
+    return f"{where} for {idle_s:.0f} s, at {status.at}"
 
 
 def _format_bucket_label(bucket: int, names: Sequence[str]) -> str:

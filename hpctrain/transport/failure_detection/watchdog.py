@@ -19,7 +19,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -44,6 +44,10 @@ HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 """Environment variable that sets how long a rank may be unresponsive; 0 means no limit."""
 _HEARTBEAT_TIMEOUT_S = 90.0
 
+_EMPTY_POLLS = 50
+"""Consecutive empty polls after which a large job's backlog of heartbeats counts as drained. A poll
+advances Open MPI's transport only once, which delivers no more than 16 or 32 messages.
+"""
 _GOODBYE = b"bye"
 _GOODBYE_TIMEOUT_S = 2.0
 _ABORT_TIMEOUT_S = 30.0
@@ -337,15 +341,26 @@ class Watchdog:
         self._mailbox.post(rank, np.frombuffer(payload, np.uint8))
 
     def _receive_heartbeats(self) -> None:
-        now_s = time.monotonic()
-        for source, payload in self._mailbox.poll():
-            message = payload.tobytes()
+        for source, payload in self._drain_backlog():
+            message, now_s = payload.tobytes(), time.monotonic()
             if message == _GOODBYE:
                 self._departed.add(source)
             elif self._comm.rank == 0:
                 self._statuses[source] = (RankProgressStatus.from_json_bytes(message), now_s)
             if source == 0:
                 self._root_beat_at_s = now_s
+
+    def _drain_backlog(self) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield all waiting heartbeats, also if the main thread has not advanced MPI for long."""
+        senders = self._comm.size - 1 if self._comm.rank == 0 else 1
+        deadline_s = time.monotonic() + self._heartbeat_s  # new ones may never cease to arrive
+        empty = 0
+        while empty < min(senders, _EMPTY_POLLS):
+            messages = self._mailbox.poll()
+            yield from messages
+            empty = 0 if messages else empty + 1
+            if time.monotonic() >= deadline_s:
+                return
 
     def _drain_heartbeat_messages(self) -> None:
         """At shutdown, receive the heartbeat messages that are still on their way.

@@ -6,6 +6,9 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
 
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.stall_diagnosis import (
@@ -83,6 +86,37 @@ def test_a_rank_that_waits_in_an_earlier_step_or_bucket_is_missing() -> None:
         assert stall is not None
         assert "waiting: rank 0" in stall.message
         assert "missing: rank 1 (host1) in exchange" in stall.message
+
+
+def test_ranks_at_the_same_place_share_a_line() -> None:
+    stall = diagnose(WAITS, *[BUSY] * 1020, replace(BUSY, at="data.py:5 read"), BUSY, BUSY)
+    assert stall.message.splitlines()[2:] == [
+        "  missing: rank 1021 (host1021) in compute of step 12 for 66 s, at data.py:5 read",
+        "  missing: ranks 1-1020, 1022-1023 (host1, host2, host3 and 1019 more) in compute of "
+        "step 12 for 66 s, at model.py:3 forward",
+    ]
+
+
+def test_a_report_stays_short_and_names_unresponsive_ranks_first() -> None:
+    scattered = [replace(BUSY, at=f"model.py:{line} forward") for line in range(100)]
+    stall = diagnose(WAITS, *scattered, BUSY, BUSY, rank101=61.0, rank102=62.0)
+    _, _, first, *others, last = stall.message.splitlines()
+    assert "ranks 101-102 (host101, host102) do not answer since 62 s" in first
+    assert len(others) == 4
+    assert last == "  missing: 96 more ranks at 96 other places"
+
+
+def test_a_backlog_of_heartbeats_is_read_although_some_polls_are_empty(monkeypatch) -> None:
+    """The mailbox delivers one heartbeat at every third poll, as a transport that lags does."""
+    ranks = 200
+    beat = np.frombuffer(WAITS.to_json_bytes(), np.uint8)
+    polls = (messages for rank in range(1, ranks) for messages in ([], [], [(rank, beat)]))
+    comm = SimpleNamespace(rank=0, size=ranks, any_thread=True, duplicate=lambda: comm)
+    comm.mailbox = lambda: SimpleNamespace(poll=lambda: next(polls, []))
+    monkeypatch.setattr(Watchdog, "_start_thread", lambda _: None)
+    dog = Watchdog(comm, [], 60.0, None, print, print, heartbeat_s=3600.0)
+    dog._receive_heartbeats()
+    assert [status for status, _ in dog._statuses[1:]] == [WAITS] * (ranks - 1)
 
 
 def test_all_ranks_waiting_blames_the_network() -> None:
