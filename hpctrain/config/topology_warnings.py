@@ -44,7 +44,7 @@ def job_layout_warnings(
     try:
         run.batch.require_ranks(topology.size)
         if used & {"switch", "numa"}:
-            return []
+            return list(idle_rank_warnings(run, topology.size))
         replica_of = scopes(run.exchange.scope)
         rule_scopes = [rule.scope for rule in run.sync]
         by_rule = assign_ranks_to_sync_groups(rule_scopes, scopes, topology, replica_of)
@@ -54,7 +54,17 @@ def job_layout_warnings(
     except (ConfigError, UsageError) as error:
         return [f"a start on {topology.describe()} will be refused: {error}"]
     on_cpu = run.train.device == "cpu" or (run.train.device == "auto" and not gpus)
-    return ineffective_comm_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
+    warnings = ineffective_comm_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
+    return [*idle_rank_warnings(run, topology.size), *warnings]
+
+
+def idle_rank_warnings(run: Run, ranks: int) -> Iterator[str]:
+    """Yield a warning if the batch has fewer samples than there are ranks. Local."""
+    if (batch := run.batch.largest) < ranks:
+        yield (
+            f"batch.batch_global = {batch} leaves {ranks - batch} of {ranks} ranks without a "
+            f"sample in every step; set it to {ranks} or more, or start fewer ranks"
+        )
 
 
 def ineffective_comm_warnings(

@@ -15,7 +15,7 @@ from hpctrain.config.diff import diff_configs
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import check_completed_run_settings, load_checkpoint_config
 from hpctrain.config.run_config import Run
-from hpctrain.config.topology_warnings import ineffective_comm_warnings
+from hpctrain.config.topology_warnings import idle_rank_warnings, ineffective_comm_warnings
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
@@ -153,6 +153,7 @@ def format_startup_summary(
             "safetensors has no complex128, so the model's files hold such tensors as pairs of "
             "float64; torch.view_as_complex restores them"
         )
+    cautions += idle_rank_warnings(run, comm.size)
     cautions += ineffective_comm_warnings(
         run,
         comm.topology,

@@ -172,3 +172,9 @@ def test_the_warnings_load_nothing_large():
         "sys.exit(bool({'numpy', 'torch', 'mpi4py'} & set(sys.modules)))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_batch_that_leaves_ranks_without_samples_gets_a_warning():
+    assert warnings("digits", 16, 4) == []
+    (text,) = warnings("digits", 256, 4)
+    assert "batch_global = 64 leaves 960 of 1024 ranks without a sample" in text
