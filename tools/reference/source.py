@@ -108,8 +108,11 @@ class Definition:
             return f"class {name}:\n{textwrap.indent(init, '    ')}"
         return format_call(f"def {self.node.name}", parts, f" -> {returns}: ...")
 
-    def _text(self, node: ast.AST) -> str:
-        return " ".join((ast.get_source_segment(self.source, node) or "").split())
+    def _text(self, node: ast.expr | ast.arg) -> str:
+        """Return a node's source on one line; `ast.get_source_segment` is slow before 3.12."""
+        lines = self.source.encode().splitlines(keepends=True)[node.lineno - 1 : node.end_lineno]
+        lines[-1] = lines[-1][: node.end_col_offset]
+        return " ".join(b"".join(lines)[node.col_offset :].decode().split())
 
 
 def format_call(name: str, parts: list[str], end: str = "") -> str:

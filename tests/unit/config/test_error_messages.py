@@ -577,7 +577,8 @@ def test_every_regular_expression_finishes_on_the_worst_text():
     """On 300 kB of text, a pattern with quadratic running time would run into the timeout."""
     result = list(find_regexes())
     assert len(result) > 30
-    for place, function, pattern in result:
+    distinct = {(function, pattern): place for place, function, pattern in result}
+    for (function, pattern), place in distinct.items():
         print(place)  # a timeout then shows which pattern it was
         use = "fullmatch" if function == "compile" else function
         compiled = re.compile(pattern)
