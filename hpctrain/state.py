@@ -25,13 +25,14 @@ shard: contiguous slices of one flat vector, in rank order.
 pieces: arbitrary ranges of a flat vector; see `FlatVectorLayout`.
 """
 
-Resize = Literal["keep", "sum", "mean", "reset"]
+Resize = Literal["keep", "sum", "spread", "mean", "reset"]
 """Describes how a checkpointed tensor is restored at a different world size.
 
 keep: the full value stays the same (`replicated` and `shard` only; shards are re-split).
 sum: new rank r gets the sum of the old ranks congruent to r modulo the new world size
      (zeros if there are none), so the sum over ranks is conserved. For `pieces`, the same
      holds with compression groups in place of ranks.
+spread: every group gets an equal share of the stored sum (`pieces` of compact checkpoints).
 mean: every new rank gets the mean over the old ranks, or for `replica` over the old replicas.
 reset: the tensor is omitted from the loaded state, and the component initializes it again.
 """
@@ -146,7 +147,11 @@ class Placed:
     pieces: FlatVectorLayout | None = None
     """The tensor's ranges in the flat vector; set only for placement "pieces"."""
     owner: int | None = None
-    """The rank that writes the tensor; set only for placement "replica"."""
+    """The rank that writes the tensor for all that hold it. A component sets it only for placement
+    "replica"; by default, rank 0 writes replicated tensors and each rank its others.
+    """
+    is_common: bool = False
+    """True if some other ranks should hold the same piece. Equal copies are written once."""
     is_read_anew: ClassVar[bool] = False
     """True if every access to `tensor` returns new memory, which the caller may keep."""
 

@@ -273,8 +273,10 @@ def _restore_checkpoint(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> 
     trainer.ctx.control_plane.discard_unlogged_sums()
     trainer.ctx.rng.seed_per_rank(0)
     comm = trainer.ctx.comm
-    states = restore.load_checkpoint_states(ckpt.path, comm.rank, comm.size, trainer.state_dict())
-    trainer.load_state_dict(states)
+    initial = trainer.state_dict()
+    trainer.load_state_dict(
+        restore.load_checkpoint_states(ckpt.path, comm.rank, comm.size, initial, comm=comm)
+    )
     if ckpt.size != trainer.ctx.comm.size:
         trainer.ctx.rng.seed_per_rank(trainer.ctx.clock.samples)
 

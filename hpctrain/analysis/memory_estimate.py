@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.run_config import Run
+from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS
 from hpctrain.trainer import memory_report, trainer_builder
 from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
@@ -12,12 +15,13 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
+def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = None) -> list[str]:
     """Run one rank's forward and backward pass on the CPU and return a memory report. Local.
 
     Args:
         loaded: The configuration.
         ranks: The number of ranks that will share each batch.
+        nodes: The number of nodes, for the size of a checkpoint; by default one for each rank.
 
     Raises:
         HpctrainError: The data or the model is invalid, as in a real run.
@@ -39,9 +43,23 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int) -> list[str]:
         ):
             ctx = trainer.ctx
             accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))
-            return memory_report.format_memory_report(trainer.ctx, ranks)
+            lines = memory_report.format_memory_report(ctx, ranks)
+            return lines + _describe_checkpoint(run, ctx.flat.n_params, ranks, nodes or ranks)
 
     try:
         return run_threads(1, measure)[0]
     except RankError as error:
         raise error.__cause__ or error from None
+
+
+def _describe_checkpoint(run: Run, n_params: int, ranks: int, nodes: int) -> list[str]:
+    """Return the lines on the size of a checkpoint, if the job's layout can be foreseen."""
+    if ranks > MAX_CHECKED_RANKS:
+        return []
+    if (per_parameter := estimate_bytes_per_parameter(run, nodes, ranks // nodes)) is None:
+        return []
+    size, is_compact = per_parameter.times(n_params), run.checkpoint.compact
+    lines = [f"saves     {size.describe(is_compact=is_compact)} on {nodes:,} node(s)"]
+    if not is_compact and (advice := size.advice()):
+        lines.append(f"caution   {advice}")
+    return lines

@@ -56,6 +56,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             `out` argument is ignored.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
+        compact: True to save only the mean of the replicas and the sum of the residuals, so
+            that checkpoints do not grow with the job. A resume is then not exact.
         walltime: A time limit, such as "4h". The script writes a checkpoint and exits before the
             time limit.
         abort_s: A timeout for detecting hangs. If no training step completes within the timeout,
@@ -77,6 +79,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         out: str | os.PathLike[str] | None = None,
         every: str | float = "10m",
         keep: int = 2,
+        compact: bool = False,
         walltime: str | float | None = None,
         abort_s: str | float | None = None,
         ignore_warnings: Collection[str] | bool = False,
@@ -84,7 +87,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
     ) -> None:
         self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
-        self._options["diversity"] = diversity
+        self._options |= {"diversity": diversity, "compact": compact}
         self._methods = check_method_arguments(
             "Lightning", exchange=exchange, sync=sync, groups=groups, batch=batch
         )

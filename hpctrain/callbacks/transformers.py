@@ -55,6 +55,7 @@ def track(
     out: str | os.PathLike[str] | None = None,
     every: str | float = "10m",
     keep: int = 2,
+    compact: bool = False,
     walltime: str | float | None = None,
     abort_s: str | float | None = None,
     ignore_warnings: Collection[str] | bool = False,
@@ -80,6 +81,8 @@ def track(
             `out` argument is ignored.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
+        compact: True to save only the mean of the replicas and the sum of the residuals, so
+            that checkpoints do not grow with the job. A resume is then not exact.
         walltime: A time limit, such as "4h". The script writes a checkpoint and exits before the
             time limit.
         abort_s: A timeout for detecting hangs. If no training step completes within the timeout,
@@ -106,6 +109,7 @@ def track(
         "out": lock,
         "every": every,
         "keep": keep,
+        "compact": compact,
         "walltime": walltime,
         "abort_s": abort_s,
     }

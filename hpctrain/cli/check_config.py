@@ -8,7 +8,7 @@ import typer
 
 from hpctrain.cli.arguments import ConfigArgument, SetOption
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, UsageError
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -20,8 +20,12 @@ def check(
         typer.Option(
             min=1,
             max=MAX_COUNT,
-            help="Also estimate the memory per rank for this many ranks; reads the data.",
+            help="Also estimate memory and checkpoint size for this many ranks; reads the data.",
         ),
+    ] = None,
+    nodes: Annotated[
+        int | None,
+        typer.Option(min=1, help="The nodes that --ranks are on; by default one for each rank."),
     ] = None,
 ) -> None:
     """Validate a configuration without MPI or a GPU.
@@ -31,6 +35,8 @@ def check(
     """
     from hpctrain.config.loader import load_config
 
+    if nodes and (not ranks or ranks % nodes):
+        raise UsageError(f"--nodes {nodes}: also give --ranks, as a multiple of {nodes}")
     loaded = load_config(config, set_ or [])
     missing = loaded.run.data.describe_missing_files()
     if missing and ranks:
@@ -47,4 +53,4 @@ def check(
     if ranks:
         from hpctrain.analysis.memory_estimate import estimate_rank_memory
 
-        print_escaped("\n".join(estimate_rank_memory(loaded, ranks)))
+        print_escaped("\n".join(estimate_rank_memory(loaded, ranks, nodes)))

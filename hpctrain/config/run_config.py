@@ -171,6 +171,13 @@ class Run(Table):
             self._check_startup_requirements()
         return self
 
+    def depends_on_detected_hardware(self) -> bool:
+        """Return True if a scope in use means switches or NUMA domains, which only a job knows."""
+        used = self.communication_group_names()
+        if "group" in used and isinstance(self.topology.groups, str):
+            used.add(self.topology.groups)
+        return bool(used & {"switch", "numa"})
+
     def communication_group_names(self) -> set[str]:
         """Return the names of the groups of ranks that communicate, such as "node" or "world".
 

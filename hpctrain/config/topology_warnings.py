@@ -16,6 +16,8 @@ from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
 
+MAX_CHECKED_RANKS = 65_536
+"""The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 _MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
 
 
@@ -38,12 +40,9 @@ def job_layout_warnings(
     levels = HardwareHierarchy.from_node_and_rank_counts(nodes, ranks_per_node)
     groups = run.topology.groups
     topology, scopes = levels.topology, partial(levels.group_id_per_rank, groups=groups)
-    used = run.communication_group_names()
-    if "group" in used and isinstance(groups, str):
-        used.add(groups)
     try:
         run.batch.require_ranks(topology.size)
-        if used & {"switch", "numa"}:
+        if run.depends_on_detected_hardware():
             return list(idle_rank_warnings(run, topology.size))
         replica_of = scopes(run.exchange.scope)
         rule_scopes = [rule.scope for rule in run.sync]

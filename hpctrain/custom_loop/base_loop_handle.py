@@ -212,6 +212,7 @@ class LoopHandle:
         out: str | os.PathLike[str] | None = None,
         every: str | float = "10m",
         keep: int = 2,
+        compact: bool = False,
         walltime: str | float | None = None,
         abort_s: str | float | None = None,
         ignore_warnings: Collection[str] | bool = False,
@@ -237,6 +238,8 @@ class LoopHandle:
                 `out` argument is ignored.
             every: Time between two checkpoints, such as 600 (seconds) or "10m".
             keep: Number of checkpoints to keep.
+            compact: True to save only the mean of the replicas and the sum of the residuals, so
+                that checkpoints do not grow with the job. A resume is then not exact.
             walltime: A time limit, such as "4h". The script writes a checkpoint and exits before
                 the time limit.
             abort_s: A timeout for detecting hangs. If no training step completes within the
@@ -266,6 +269,9 @@ class LoopHandle:
                 "several times, call sync.join() at the end of each training"
             )
         method_arguments.check_no_ddp_methods(objects)
+        compact = method_arguments.separate_saved_objects(objects, compact=compact).get(
+            "compact", False
+        )
         arguments = method_arguments.separate_saved_objects(
             objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
         )
@@ -281,6 +287,7 @@ class LoopHandle:
             out=out,
             every=every,
             keep=keep,
+            compact=compact,
             walltime=walltime,
             ignore_warnings=ignore_warnings,
             components={n: c for h in handles for n, c in h._checkpointed_components().items()},

@@ -55,6 +55,7 @@ def track(
     out: str | os.PathLike[str] | None = None,
     every: str | float = "10m",
     keep: int = 2,
+    compact: bool = False,
     walltime: str | float | None = None,
     abort_s: str | float | None = None,
     ignore_warnings: Collection[str] | bool = False,
@@ -107,6 +108,8 @@ def track(
             relative path is resolved against the directory in which the script was started.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
+        compact: True to save only the mean of the replicas and the sum of the residuals, so
+            that checkpoints do not grow with the job. A resume is then not exact.
         walltime: A time limit, such as "4h", counted from the start of the process. The script
             writes a checkpoint and exits before the time limit. In a SLURM job, you can omit
             `walltime`, because hpctrain detects the job's time limit.
@@ -175,6 +178,7 @@ def track(
             out=out,
             every=every,
             keep=keep,
+            compact=compact,
             walltime=walltime,
             abort_s=abort_s,
             ignore_warnings=ignore_warnings,

@@ -492,7 +492,7 @@ class Auto(TopkSettings):
 
         It raises ValueError if [train] or [optimizer] is incompatible with it. Local.
         """
-        if not self._uses_dense_allreduce(optimiser):
+        if not self.uses_dense_allreduce(optimiser):
             super().require_fit(train, optimiser)
             return
         check_dtype_is_float32(self.kind, train.dtype)
@@ -512,7 +512,7 @@ class Auto(TopkSettings):
 
         That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
         """
-        if context.optimiser and self._uses_dense_allreduce(context.optimiser):
+        if context.optimiser and self.uses_dense_allreduce(context.optimiser):
             dense = self._to_dense_config(context.optimiser.kind)
             if context.bucket_sizing.ranks is None and self.bucket_mib == 16.0:
                 # Releases up to 0.3.0 saved top-k's default, but used that of the dense all-reduce.
@@ -537,7 +537,7 @@ class Auto(TopkSettings):
             return self.model_copy(update={"gives": "gradient"})
         return self._to_dense_config(optimiser)
 
-    def _uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
+    def uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimizer, Sgd)
 

@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.run_config import Run
-from hpctrain.config.topology_warnings import job_layout_warnings
+from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS, job_layout_warnings
 from hpctrain.launch.job_spec import BatchJob
-
-_MAX_CHECKED_RANKS = 65_536
-"""The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 
 
 def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -> Iterator[str]:
@@ -30,8 +28,12 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
             'the job asks for GPUs, but train.device = "cpu" leaves them idle. Delete that line, '
             "or add --set train.device=auto"
         )
-    if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
+    if job.nodes * job.ranks_per_node <= MAX_CHECKED_RANKS:
         has_gpus = job.gpus_per_node > 0
         yield from job_layout_warnings(run, job.nodes, job.ranks_per_node, gpus=has_gpus)
+        size = estimate_bytes_per_parameter(run, job.nodes, job.ranks_per_node)
+        advice = size and size.times(1e9).advice(per=" per billion parameters")
+        if advice and not run.checkpoint.compact:
+            yield advice
     if missing := run.data.describe_missing_files(environment):
         yield missing

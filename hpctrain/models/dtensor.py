@@ -102,7 +102,7 @@ def prefix_keys_with_shard_id(state: State, shard: int) -> State:
     tensors = {}
     for name, placed in state.tensors.items():
         if placed.pieces is None or placed.resize == "keep":
-            placed = Placed(placed.tensor, "per_rank", "reset")
+            placed = Placed(placed.tensor, "per_rank", "reset", is_common=placed.is_common)
         tensors[f"{shard}.{name}"] = placed
     return State(tensors, state.counters)
 

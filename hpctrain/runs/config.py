@@ -24,6 +24,12 @@ class CheckpointConfig(Table):
     """Number of checkpoints to keep. Older checkpoints are deleted after a new checkpoint is
     complete, or before the run's final checkpoint if the disk is full.
     """
+    compact: bool = False
+    """Save only the mean of the replicas and the sum of the residuals, so that the size of a
+    checkpoint does not grow with the job. A resume is then not exact: it continues as after a
+    change in the number of nodes. At each checkpoint, training waits for an all-reduce of that
+    state.
+    """
     on_error: Literal["continue", "stop"] = "continue"
     """Action when a checkpoint cannot be written (full disk): keep training ("continue") or exit
     with code 73 ("stop"). The previous checkpoint stays intact. If the final checkpoint fails, the

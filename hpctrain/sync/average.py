@@ -218,14 +218,14 @@ class LocalSgdRule(ShardedRule):
         """
         tensors = {}
         if self._start_K is not None:
-            tensors["start"] = self.params.for_checkpoint(self._start_K)
+            tensors["start"] = self.params.for_checkpoint(self._start_K, is_common=True)
             tensors["round"] = Placed(self._lr_sums, "per_rank", "reset")
         if self._lr_sums_T is not None:
             tensors["round_by_parameter"] = Placed(self._lr_sums_T, "per_rank", "reset")
         if self._config.weights == "inverse_gradient_norm":
             tensors["gradient_norm"] = Placed(self._grad_norm)
         if self._outer_momentum_K is not None:
-            tensors["slow"] = self.params.for_checkpoint(self._outer_momentum_K)
+            tensors["slow"] = self.params.for_checkpoint(self._outer_momentum_K, is_common=True)
         counters = self._trigger.checkpoint_counters() | {"factor": self._period_factor}
         if self._reference is not None:
             counters |= {"first_diversity": self._reference[0], "first_lr": self._reference[1]}

@@ -72,7 +72,8 @@ class ElasticAveragingRule(PeriodicRule):
 
     def state(self) -> State:
         """Return EASGD's center variable and the time of the last sync, to checkpoint. Local."""
-        return State({"centre": Placed(self.centre_N)}, self._trigger.checkpoint_counters())
+        center = Placed(self.centre_N, is_common=self.members.size > 1)
+        return State({"centre": center}, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
         """Restore EASGD's center variable and the last sync time from a checkpoint. Local."""

@@ -63,10 +63,14 @@ class PayloadShard:
         """Return (K,) zeros for a rule's state. Local."""
         return torch.zeros(self.size, dtype=self._payload.dtype, device=self._payload.device)
 
-    def for_checkpoint(self, state_K: Tensor) -> Placed:
-        """Label a shard of a rule's state with its range, so that others can resume it. Local."""
+    def for_checkpoint(self, state_K: Tensor, *, is_common: bool = False) -> Placed:
+        """Label a shard of a rule's state with its range, so that others can resume it. Local.
+
+        A state that `is_common` to the replicas, such as their center, is written only once.
+        """
         span = StridedRange.contiguous(self.where.start, self.where.stop)
-        return Placed(state_K, "pieces", "keep", FlatVectorLayout(0, 1, (span,)))
+        layout, is_common = FlatVectorLayout(0, 1, (span,)), is_common and self._members.size > 1
+        return Placed(state_K, "pieces", "keep", layout, is_common=is_common)
 
     def from_checkpoint(self, saved: Placed) -> Tensor:
         """Return the (K,) shard of a saved state, which is whole up to release 0.3.0. Local."""

@@ -133,7 +133,7 @@ class QsparseLocalSgdRule(ShardedRule):
     def state(self) -> State:
         """Return this rank's shards of the center and of the residual, to checkpoint. Local."""
         tensors = {
-            "centre": self.params.for_checkpoint(self._center_K),
+            "centre": self.params.for_checkpoint(self._center_K, is_common=True),
             "memory": self.params.for_checkpoint(self._residual_K),
         }
         return State(tensors, self._trigger.checkpoint_counters())

@@ -9,18 +9,15 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, TypeVar
 
-from torch import Tensor
-
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
-from hpctrain.runs.checkpoint.manifest import step_folder_name
 from hpctrain.runs.hf_model_files import (
     copy_hf_config_and_tokenizer,
     has_hf_config,
     save_hf_config_and_tokenizer,
 )
-from hpctrain.runs.model_export import MODEL_FILE, export_model, write_model_safetensors
+from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
@@ -208,26 +205,19 @@ def _start_mpi() -> ProcessGroupInfo:
 
 
 def _export_final_model(ctx: TrainingContext) -> None:
-    """Write model.safetensors into the folder of a complete run. Collective.
-
-    The weights come from the last step's checkpoint, or from memory if there is none.
-    """
-    folder, step = ctx.logger.folder, ctx.clock.step
-    saved = ctx.run_manager.checkpointer.saved_step == step
-    tensors: dict[str, Tensor] = {}
-    if not saved:
-        with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
-            tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
+    """Write the replicas' average into a complete run's folder as model.safetensors. Collective."""
+    folder = ctx.logger.folder
+    ctx.send_watchdog_heartbeat("export")
+    with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
+        tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
     if ctx.comm.rank != 0 or folder is None:
         return
     try:
         copy_hf_config_and_tokenizer(folder, folder)
-        if saved:
-            export_model(folder / "checkpoints" / step_folder_name(step), folder / MODEL_FILE)
-        else:
-            write_model_safetensors(tensors, folder / MODEL_FILE)
+        write_model_safetensors(tensors, folder / MODEL_FILE)
     except OSError as error:
-        later = "; `hpctrain export` does it later" if saved else ""
+        is_saved = ctx.run_manager.checkpointer.saved_step == ctx.clock.step
+        later = "; `hpctrain export` does it later" if is_saved else ""
         ctx.logger.log_message(
             ctx.clock, f"{MODEL_FILE} could not be written ({format_os_error(error)}){later}"
         )

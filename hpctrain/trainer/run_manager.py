@@ -8,6 +8,7 @@ checkpoint. tests/faults/test_guards.py tests each guard with each entry point.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -15,8 +16,9 @@ from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
 from hpctrain.errors import warn_user
-from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.checkpoint import manifest, restore, writers
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
+from hpctrain.runs.checkpoint.compact import compact_states
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
 from hpctrain.runs.checkpoint.rank_consistency_check import (
@@ -34,7 +36,7 @@ from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.state import State
 from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
-from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 
@@ -69,6 +71,7 @@ class RunManager:
     ) -> None:
         self.claimed_run, self._cleanup, self._watchdog = claimed_run, cleanup, watchdog
         self._comm = comm.duplicate()
+        self._comm.ledger = TrafficCounter()  # saving and resuming are not a step's traffic
         self.meter: NodeHourMeter | None = None
         """Counts the run's node-hours on rank 0; None on other ranks and in a dry run."""
         if claimed_run and comm.rank == 0:
@@ -115,18 +118,36 @@ class RunManager:
     ) -> dict[str, State]:
         """Read the state of the model, optimizer and other `parts` from the checkpoint to resume.
 
-        Returns {} if training does not resume from a checkpoint. Local.
+        Returns {} if training does not resume from a checkpoint. Collective.
 
-        The tensors of the components in `lazy` are read one at a time, whenever they are used.
+        The tensors of the components in `lazy` are read one at a time, whenever they are used. All
+        ranks must use them in the same order.
 
         Raises:
             ConfigError: The checkpoint holds other components.
         """
         if self.resume_checkpoint is None:
             return {}
-        return restore.load_checkpoint_states(
-            self.resume_checkpoint.path, self._comm.rank, self._comm.size, parts, lazy
-        )
+        comm, folder = self._comm, self.resume_checkpoint.path
+        return restore.load_checkpoint_states(folder, comm.rank, comm.size, parts, lazy, comm)
+
+    def preallocate_host_buffers(self, parts: dict[str, State]) -> None:
+        """Allocate the memory for this rank's share of `parts`, so the first save stalls less.
+
+        Local.
+        """
+        if self._comm.size > 1:
+            parts = writers.predict_own_tensors(self._comm, parts)
+        if self._is_compact:  # what it reduces is divided only at the save
+            parts = {
+                part: State({n: p for n, p in state.tensors.items() if p.placement == "replicated"})
+                for part, state in parts.items()
+            }
+        self.checkpointer.preallocate_host_buffers(parts)
+
+    @property
+    def _is_compact(self) -> bool:
+        return self.checkpointer.config.compact and self._comm.size > 1
 
     def start_metrics_logger(
         self,
@@ -235,10 +256,20 @@ class RunManager:
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
             return
+        started_s = time.monotonic()
         comparison = RankConsistencyCheck(
             self._comm, parts, compared, partial(self._warn_of_rank_mismatch, position)
         )
-        self.checkpointer.save(position.step, parts, comparison.compare_with_rank_0)
+        parts = dict(parts)
+        for part, own in comparison.compare_with_rank_0().items():
+            state = parts[part]
+            parts[part] = State(state.tensors | own.tensors, state.counters | own.counters)
+        if self._is_compact:
+            parts = compact_states(self._comm, parts)
+        parts, is_shared = writers.assign_writers(self._comm, parts, comparison.checksums)
+        is_new = is_shared or self._is_compact
+        version = manifest.VERSION_SHARED_WRITERS if is_new else manifest.VERSION
+        self.checkpointer.save(position.step, parts, version, started_s)
 
     def _warn_of_rank_mismatch(self, position: TrainingProgress, difference: str) -> None:
         if self._comm.rank == 0 and not self._warned_of_mismatch:

@@ -22,6 +22,7 @@ from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.models.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
+from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
@@ -104,7 +105,7 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
 
 
 def format_startup_summary(
-    loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity
+    loaded: LoadedConfig, ctx: TrainingContext, cores: CpuAffinity, size: CheckpointSize
 ) -> list[str]:
     """Return the summary printed when training starts: ranks, data, model, batch size and more.
 
@@ -154,6 +155,10 @@ def format_startup_summary(
             "float64; torch.view_as_complex restores them"
         )
     cautions += idle_rank_warnings(run, comm.size)
+    is_compact = run.checkpoint.compact
+    lines.append(f"saves     {size.describe(is_compact=is_compact)}")
+    if not is_compact and (text := size.advice()):
+        cautions.append(text)
     cautions += ineffective_comm_warnings(
         run,
         comm.topology,
@@ -230,7 +235,8 @@ def log_run_start(
         resolved.record, open_progress_display(ctx), clock.step, writes=not finished
     )
     logger = run_manager.logger
-    logger.print_lines(format_startup_summary(loaded, ctx, cores))
+    size = extrapolate_size(trainer.state_dict(), ctx.comm.size)
+    logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:
         logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])
     elif claimed_run:

@@ -132,7 +132,7 @@ class Trainer:
         }
 
     def load_state_dict(self, states: dict[str, State]) -> None:
-        """Restore the training state from a checkpoint. Local.
+        """Restore the training state from a checkpoint. Collective.
 
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.

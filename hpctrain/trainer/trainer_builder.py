@@ -136,7 +136,7 @@ def build_or_resume_trainer(
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
-            run_manager.checkpointer.preallocate_host_buffers(trainer.state_dict())
+            run_manager.preallocate_host_buffers(trainer.state_dict())
         flat.train()
         try:
             yield trainer

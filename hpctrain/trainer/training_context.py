@@ -213,7 +213,7 @@ class TrainingContext:
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
-        """Restore the model, optimizer, data loader and other components from a checkpoint. Local.
+        """Restore the model, optimizer, data loader and others from a checkpoint. Collective.
 
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.

@@ -167,11 +167,19 @@ class Communicator(Protocol):
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         """Return the byte strings of all ranks in rank order; their lengths may differ, or be 0."""
 
-    def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
+    def broadcast(
+        self,
+        buffer: np.ndarray,
+        root: int,
+        segment_bytes: int = 1 << 20,
+        *,
+        among: Sequence[int] | None = None,
+    ) -> None:
         """Broadcast `buffer` in place from rank `root` to all other ranks.
 
         The buffer is pipelined in segments along a chain of one rank per node, and from that rank
-        along a chain within its node. So it crosses each node's network link only once.
+        along a chain within its node. So it enters each node only once. A buffer that is short for
+        the number of nodes follows a tree. With `among`, only those ranks make the call.
         """
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:

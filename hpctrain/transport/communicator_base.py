@@ -141,7 +141,14 @@ class CommunicatorBase(ABC):
         """Return a new, independent communicator of the same ranks. Collective."""
         return self.split_by([0] * self.size)
 
-    def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
+    def broadcast(
+        self,
+        buffer: np.ndarray,
+        root: int,
+        segment_bytes: int = 1 << 20,
+        *,
+        among: Sequence[int] | None = None,
+    ) -> None:
         """Broadcast `buffer` in place from rank `root`, as a pipeline of chunks. Collective.
 
         The bytes sent are added to the traffic counter.
@@ -153,7 +160,7 @@ class CommunicatorBase(ABC):
                 f"byte; got root {root}, segment_bytes {segment_bytes}"
             )
         with time_communication(self.ledger):
-            self._pipeline_broadcast(as_uint8_view(buffer), root, segment_bytes)
+            self._pipeline_broadcast(as_uint8_view(buffer), root, segment_bytes, among)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
         """Broadcast a byte string of any length from rank `root`, and return it. Collective.
@@ -227,13 +234,17 @@ class CommunicatorBase(ABC):
                 f"{self.topology.describe()}; use comm.node().window(...)"
             )
 
-    def _pipeline_broadcast(self, data: np.ndarray, root: int, segment_bytes: int) -> None:
-        """Broadcast `data` in chunks along a chain of ranks that starts at `root`.
+    def _pipeline_broadcast(
+        self, data: np.ndarray, root: int, segment_bytes: int, among: Sequence[int] | None = None
+    ) -> None:
+        """Broadcast `data` in chunks along a chain or tree of ranks that starts at `root`.
 
         Each rank receives a chunk from its predecessor and forwards it while later ones arrive.
         """
-        source, destinations = self.topology.broadcast_chain_neighbors(self.rank, root)
         segments = [data[at : at + segment_bytes] for at in range(0, data.size, segment_bytes)]
+        source, destinations = self.topology.broadcast_chain_neighbors(
+            self.rank, root, among, len(segments)
+        )
         receiving: deque[AsyncOpHandle] = deque()
         sending: deque[AsyncOpHandle] = deque()
         for index, segment in enumerate(segments):

@@ -5,6 +5,7 @@ The ranks of a node need not be contiguous, and nodes may hold different numbers
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
@@ -99,35 +100,43 @@ class Topology:
         nodes = format_count_with_noun(self.n_nodes, "node")
         return f"{format_count_with_noun(self.size, 'rank')} on {nodes}{detail}"
 
-    def broadcast_chain_neighbors(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
+    def broadcast_chain_neighbors(
+        self,
+        rank: int,
+        root: int,
+        among: Sequence[int] | None = None,
+        n_segments: int | None = None,
+    ) -> tuple[int | None, tuple[int, ...]]:
         """Return the rank that `rank` receives a broadcast from, and the ranks it forwards it to.
 
         One leader per node (the root on its node, the first rank elsewhere) forms a chain across
-        the nodes, and within each node a chain starts at the leader. So the buffer crosses each
-        node's link once.
+        the nodes, and within each node a chain starts at the leader. So the buffer enters each node
+        once. The leaders form a binary tree instead where that is faster, because the buffer is too
+        short to fill the chain's pipeline.
+
+        Args:
+            rank: The rank that asks.
+            root: The rank that has the buffer.
+            among: The ranks that take part, ascending; by default all.
+            n_segments: The number of messages into which the buffer is divided; None for a chain.
 
         Returns:
-            (source, destinations). The source is None at the root; the next node comes first.
+            (source, destinations). The source is None at the root; other nodes come first.
         """
-        root_node = self.node_of[root]
-
-        def leader_at(hop: int) -> int:
-            """Return the leader of the node that is `hop` nodes after the root's."""
-            return self.ranks_on_node((root_node + hop) % self.n_nodes)[0] if hop else root
-
-        hop = (self.node_of[rank] - root_node) % self.n_nodes
-        leader = leader_at(hop)
-        others = [other for other in self.ranks_on_node(self.node_of[rank]) if other != leader]
-        chain = [leader, *others]
+        by_node: dict[int, list[int]] = {self.node_of[root]: [root]}
+        for other in range(self.size) if among is None else among:
+            if other != root:
+                by_node.setdefault(self.node_of[other], []).append(other)
+        nodes = sorted(by_node, key=lambda node: (node - self.node_of[root]) % self.n_nodes)
+        is_short = n_segments is not None and n_segments + 2 * math.log2(len(nodes)) < len(nodes)
+        fan_out = 2 if is_short else 1
+        hop, chain = nodes.index(self.node_of[rank]), by_node[self.node_of[rank]]
         index = chain.index(rank)
-        destinations = []
-        if rank == leader and hop + 1 < self.n_nodes:
-            destinations.append(leader_at(hop + 1))
-        if index + 1 < len(chain):
-            destinations.append(chain[index + 1])
-        if rank == root:
-            return None, tuple(destinations)
-        return (leader_at(hop - 1) if rank == leader else chain[index - 1]), tuple(destinations)
+        if index:
+            return chain[index - 1], tuple(chain[index + 1 : index + 2])
+        children = nodes[fan_out * hop + 1 : fan_out * (hop + 1) + 1]
+        destinations = (*(by_node[node][0] for node in children), *chain[1:2])
+        return by_node[nodes[(hop - 1) // fan_out]][0] if hop else None, destinations
 
     def intra_inter_node_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
         """Classify a message from `rank` to `peer` as traffic within a node or between nodes.

@@ -115,7 +115,8 @@ def test_a_single_replica_gets_the_mean_of_sharded_state(tmp_path):
     for job, (size, ranks) in enumerate([(2, 2), (1, 3)]):
         run_job(tmp_path, CASES["sparseloco"].rule, size, job, ranks=ranks)
         files = CheckpointReader(max((tmp_path / "run/checkpoints").glob("step-*")))
-        shards = [files.read_tensor(rank, "sync/0_qsparse.memory") for rank in range(size * ranks)]
+        key = "sync/0_qsparse.memory"
+        shards = [files.read(r, key, files.tensor_metadata(r)[key]) for r in range(size * ranks)]
         residuals.append(torch.cat(shards).view(size, -1))
     assert not residuals[0][0].equal(residuals[0][1])
     torch.testing.assert_close(residuals[1][0], residuals[0].mean(0))

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.runs.checkpoint.restore import parse_flat_vector_layout
+from hpctrain.runs.checkpoint.flat_vectors import parse_flat_vector_layout
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,

@@ -126,7 +126,14 @@ class FakeCommunicator(base.CommunicatorBase):
         self._log_blocking_call("gather", len(payload))
         return [payload] * self.size
 
-    def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
+    def broadcast(
+        self,
+        buffer: np.ndarray,
+        root: int,
+        segment_bytes: int = 1 << 20,
+        *,
+        among: Sequence[int] | None = None,
+    ) -> None:
         base.check_contiguous_array(buffer)
         self._log_blocking_call("broadcast", buffer.nbytes)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 from hpctrain import torch_compat
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
@@ -12,13 +12,14 @@ from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.state import State, Stateful
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
 
-if TYPE_CHECKING:
-    pass
+log = logging.getLogger(__name__)
 
 MEASUREMENT = "measurement.0"
 """The checkpoint component of `diversity=` and `batch=`, which a resumed script may add or drop."""
@@ -56,6 +57,8 @@ class LoopCheckpoints:
         self._components = components
         self._restored: dict[str, State] | None = None
         """The loaded checkpoint, kept until the second restore just before the first batch."""
+        self._methods_size = CheckpointSize(0, 0)
+        """The share of the residuals and the rules in a checkpoint."""
         self._saved_point: object = None
         """The loop and loader position at the last checkpoint."""
         self.has_unsaved_update = False
@@ -70,6 +73,10 @@ class LoopCheckpoints:
         for number, model in enumerate(state.models):
             model.restore_buckets(str(number), stored)
         current = self._collect()  # also refuses now what could not be saved later
+        methods = {
+            n: p for n, p in current.items() if n.startswith(("exchange.", "sync.", "replicas"))
+        }
+        self._methods_size = extrapolate_size(methods, self._comm.size)
         may_recover = any(model.may_recover for model in state.models)
         names = state.model_and_optim_names
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
@@ -102,9 +109,22 @@ class LoopCheckpoints:
         self._restored = None
 
     def preallocate(self) -> None:
-        """Reserve the host memory into which checkpoints are copied. Local."""
-        if (checkpointer := self._run_manager.checkpointer).phase == "idle":
-            checkpointer.preallocate_host_buffers(self._state.module_and_optimizer_states())
+        """Reserve the host memory for checkpoints, and warn if they will be very large. Local."""
+        parts, checkpointer = (
+            self._state.module_and_optimizer_states(),
+            self._run_manager.checkpointer,
+        )
+        if checkpointer.phase == "idle":
+            self._run_manager.preallocate_host_buffers(parts)
+        size = extrapolate_size(parts, self._comm.size).plus(self._methods_size)
+        is_compact = checkpointer.config.compact
+        log.info("%s", size.describe(is_compact=is_compact))
+        if (
+            self._comm.rank == 0
+            and not is_compact
+            and (advice := size.advice("track(compact=True)"))
+        ):
+            warn_user(advice)
 
     def start(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""

@@ -68,7 +68,7 @@ class ResumeManager:
         rendezvous: Called before each batch or step; returns only once all ranks have called it.
         watchdog: The script's hang detector.
         out: The run directory as `track` takes it, or its lock if already acquired.
-        every, keep, walltime, ignore_warnings: See `track`.
+        every, keep, compact, walltime, ignore_warnings: See `track`.
         components: Further state of hpctrain's own to checkpoint, by name.
         before_end: Called before the final checkpoint, and after the last batch of `epochs`.
         build_measurement: Given the loaders, builds what `diversity=` or `batch=` asks for.
@@ -85,6 +85,7 @@ class ResumeManager:
         out: str | os.PathLike[str] | RunDirectoryLock | None,
         every: str | float,
         keep: int,
+        compact: bool,
         walltime: str | float | None,
         ignore_warnings: Collection[str] | bool,
         components: Mapping[str, Stateful],
@@ -94,8 +95,10 @@ class ResumeManager:
         self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
         if keep < 1:
             raise UsageError(f"track(keep={keep}): at least 1 checkpoint must be kept")
+        if not isinstance(compact, bool):
+            raise UsageError(f"track(compact={compact!r}): give True or False")
         every_s = parse_duration_arg("track(every=...)", every)
-        config = CheckpointConfig(every_s=every_s, keep=keep, on_error="continue")
+        config = CheckpointConfig(every_s=every_s, keep=keep, compact=compact, on_error="continue")
         limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
         limits_s = [parse_duration_arg("track(walltime=...)", limit) for limit in limits]
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))

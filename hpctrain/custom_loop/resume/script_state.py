@@ -152,6 +152,10 @@ class ScriptCheckpointState:
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
+        return self._with_replicas(parts)
+
+    def _with_replicas(self, parts: dict[str, State]) -> dict[str, State]:
+        """Label the tensors with their replica, and add the assignment of ranks to replicas."""
         parts = self._tag_tensors_with_replica(parts)
         if self.replicas is not None:
             replica_of_rank = " ".join(map(str, self.replicas.replica_of_rank))
@@ -165,7 +169,7 @@ class ScriptCheckpointState:
         """
         parts = {name: get_module_state(module) for name, module in self.modules.items()}
         parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
-        return self._tag_tensors_with_replica(parts)
+        return self._with_replicas(parts)
 
     def cross_rank_equality_specs(
         self, parts: Mapping[str, State]
@@ -288,11 +292,12 @@ class ScriptCheckpointState:
         """
         if self._shard_replica is not None:
             index, count = self._shard_replica
+            are_equal = count > 1 and (self.replicas is None or self.replicas.n_replicas == 1)
             for part in parts.values():
                 for name, placed in part.tensors.items():
                     if placed.pieces and placed.resize == "keep":
                         pieces = replace(placed.pieces, party=index, parties=count)
-                        part.tensors[name] = replace(placed, pieces=pieces)
+                        part.tensors[name] = replace(placed, pieces=pieces, is_common=are_equal)
         if self.replicas is not None:
             mark = self.replicas.mark_state_per_replica
             parts = {

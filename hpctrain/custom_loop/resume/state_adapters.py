@@ -57,7 +57,7 @@ class AttributesAsStateful:
 class StateDictCheckpointer:
     """Checkpoints any object with `state_dict()` and `load_state_dict()`.
 
-    Every method is local.
+    Every method is local, but reading a checkpoint's tensors in `load_state` may be collective.
 
     Args:
         name: The keyword under which the script gave it to `track`.

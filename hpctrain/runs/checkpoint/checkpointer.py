@@ -186,21 +186,26 @@ class Checkpointer:
         return self._overdue and self.phase == "idle"
 
     def save(
-        self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
+        self,
+        step: int,
+        parts: dict[str, State],
+        version: int = manifest.VERSION,
+        started_s: float | None = None,
     ) -> float:
         """Start an asynchronous checkpoint: copy the state to host memory, write in a thread.
 
         Local.
 
         All ranks must call it in the same step. The arguments are those of
-        `CheckpointHostBuffers.take_snapshot`. Returns the seconds for which training was blocked.
+        `CheckpointHostBuffers.take_snapshot`. Returns the seconds for which training was blocked,
+        counted from the monotonic time `started_s` if the caller has prepared the state.
 
         Raises:
             ValueError: A tensor or counter cannot be stored, which is a bug in its component.
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
-        self._started_s = time.monotonic()
-        snapshot = self._snapshot_memory.take_snapshot(step, parts, additions)
+        self._started_s = time.monotonic() if started_s is None else started_s
+        snapshot = self._snapshot_memory.take_snapshot(step, parts, version)
         self._step, self._bytes = step, snapshot.nbytes
         self._n_started += 1
         self._overdue = False

@@ -2,7 +2,7 @@
 
     checkpoints/step-00000100/            a complete checkpoint; only ever created by a rename
         replicated.safetensors            tensors equal on all ranks, written by rank 0
-        rank-00002.safetensors            rank 2's local tensors (absent if it has none)
+        rank-00002.safetensors            rank 2's local tensors, and the shared ones it writes
         rank-00002.json                   rank 2's tensor index, and sizes and hashes of its files
         state.json                        step, world size, counters, tensor index
         manifest.json                     written last: size and sha256 of every file above
@@ -22,7 +22,7 @@ import json
 import logging
 import re
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -50,6 +50,10 @@ VERSION_SHARDED_RULES = 4
 """The version of state.json if a synchronization rule saves its state in shards. A reader of
 version 3 would not find that state.
 """
+VERSION_SHARED_WRITERS = 5
+"""The version of state.json if ranks write tensors for each other (`writers.py`, `compact.py`). A
+reader of version 4 would look for them in the wrong files.
+"""
 MANIFEST_FILE = "manifest.json"
 STATE_FILE = "state.json"
 REPLICATED_FILE = "replicated.safetensors"
@@ -58,6 +62,9 @@ _COMPLETE_RE = re.compile(r"step-(\d{8,})(\.old-\d+)?")
 _LEFTOVER_RE = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
 _MEMBER_FILE_RE = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
 _CHUNK_BYTES = 1 << 22
+
+FileCheck = Callable[[Path, dict[str, Any]], None]
+"""A function that does what `check_files` does, possibly with the help of other ranks."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +97,11 @@ def step_folder_name(step: int) -> str:
 def rank_file_stem(rank: int) -> str:
     """Return the stem of one rank's checkpoint file names, such as "rank-00002". Local."""
     return f"rank-{rank:05d}"
+
+
+def writer_of(name: str) -> int:
+    """Return the rank that writes the checkpoint file of this name. Local."""
+    return int(name.removeprefix("rank-").partition(".")[0]) if name.startswith("rank-") else 0
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
@@ -127,10 +139,18 @@ def write_manifest(folder: Path, step: int, size: int, files: dict[str, Any]) ->
     write_atomic(folder / MANIFEST_FILE, text.encode())
 
 
-def verify_checkpoint(folder: Path) -> VerifiedCheckpoint:
-    """Check every file of a checkpoint against the sizes and hashes in its manifest. Local.
+def check_files(folder: Path, files: dict[str, Any]) -> None:
+    """Check files against their entries in a manifest, reading each once. Local.
 
-    Every file is read once.
+    Raises:
+        DataError: A file is missing, truncated or changed. The message names the first.
+    """
+    for name in sorted(files):
+        _check_size_and_hash(folder / name, files[name])
+
+
+def verify_checkpoint(folder: Path, check: FileCheck = check_files) -> VerifiedCheckpoint:
+    """Check every file of a checkpoint against the sizes and hashes in its manifest. Local.
 
     Raises:
         DataError: A file is missing, truncated, changed or unlisted. The message names the first.
@@ -141,17 +161,19 @@ def verify_checkpoint(folder: Path) -> VerifiedCheckpoint:
     files: dict[str, Any] = manifest["files"]
     needed = {STATE_FILE, *(f"{rank_file_stem(rank)}.json" for rank in range(manifest["size"]))}
     needed |= {path.name for path in folder.iterdir() if _MEMBER_FILE_RE.fullmatch(path.name)}
+    for name in sorted(needed | set(files)):
+        if not _MEMBER_FILE_RE.fullmatch(name):
+            raise DataError(f"{file}: lists {name!r}, which is not part of the format")
+        if name not in files:
+            raise DataError(f"{file}: does not list {name}")
     with warn_if_slow(f"checking {folder}"):
-        for name in sorted(needed | set(files)):
-            if not _MEMBER_FILE_RE.fullmatch(name):
-                raise DataError(f"{file}: lists {name!r}, which is not part of the format")
-            if name not in files:
-                raise DataError(f"{file}: does not list {name}")
-            _check_size_and_hash(folder / name, files[name])
+        check(folder, files)
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
 
 
-def find_latest_checkpoint(folder: Path) -> VerifiedCheckpoint | None:
+def find_latest_checkpoint(
+    folder: Path, check: FileCheck = check_files
+) -> VerifiedCheckpoint | None:
     """Return the newest valid checkpoint, or None if the folder has no checkpoints. Local, rank 0.
 
     A damaged checkpoint is logged with its file and reason, and the next older one is tried.
@@ -163,7 +185,7 @@ def find_latest_checkpoint(folder: Path) -> VerifiedCheckpoint | None:
     rejected: list[RejectedCheckpoint] = []
     for path in list_checkpoints(folder):
         try:
-            valid = verify_checkpoint(path)
+            valid = verify_checkpoint(path, check)
         except DataError as error:
             reason = str(error)
         except OSError as error:
@@ -181,7 +203,7 @@ def find_latest_checkpoint(folder: Path) -> VerifiedCheckpoint | None:
     return None
 
 
-def find_checkpoint_at_path(path: Path) -> VerifiedCheckpoint:
+def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> VerifiedCheckpoint:
     """Find and verify the checkpoint that a user-given path refers to.
 
     The path is either a checkpoint folder, or a training output folder whose newest valid
@@ -194,9 +216,9 @@ def find_checkpoint_at_path(path: Path) -> VerifiedCheckpoint:
         DataError: The checkpoint is damaged.
     """
     if path.is_dir() and (_COMPLETE_RE.fullmatch(path.name) or (path / MANIFEST_FILE).is_file()):
-        return verify_checkpoint(path)
+        return verify_checkpoint(path, check)
     for folder in (path / "checkpoints", path):
-        if checkpoint := find_latest_checkpoint(folder):
+        if checkpoint := find_latest_checkpoint(folder, check):
             return checkpoint
     problem = "holds no checkpoint" if path.is_dir() else "is no folder"
     raise UsageError(

@@ -8,15 +8,12 @@ Rank 0's tensors are stored as replicated. Every other rank adds those that diff
 from __future__ import annotations
 
 import json
-import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
 
 from hpctrain.models.checksum import checksum_each_tensor
-from hpctrain.runs.io_timeout import make_timed_join, wait_for_io
 from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -38,8 +35,7 @@ class RankConsistencySpec:
 class RankConsistencyCheck:
     """Checks by checksums whether the tensors being checkpointed are identical on all ranks.
 
-    Create it before the snapshot is copied, and call `compare_with_rank_0` afterwards. Meanwhile,
-    a thread computes the checksums of the tensors in host memory.
+    Creating it computes the checksums, which `checksums` holds by component and tensor name.
 
     Args:
         comm: The world communicator.
@@ -56,11 +52,15 @@ class RankConsistencyCheck:
         report: Callable[[str], None],
     ) -> None:
         self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
-        self._checksums: dict[str, dict[str, str]] = {part: {} for part in expected}
-        self._thread = threading.Thread(target=self._checksum_host, name="checksums", daemon=True)
-        self._is_host_done = False
-        with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
-            self._thread.start()
+        self.checksums: dict[str, dict[str, str]] = {}
+        for part in expected:
+            tensors = {
+                name: placed.tensor
+                for name, placed in parts[part].tensors.items()
+                if placed.placement == "replicated"
+            }
+            sums = checksum_each_tensor(tensors.values())
+            self.checksums[part] = dict(zip(tensors, sums, strict=True))
 
     def compare_with_rank_0(self) -> dict[str, State]:
         """Compare this rank's tensor checksums with rank 0's, and return what differs. Collective.
@@ -68,16 +68,11 @@ class RankConsistencyCheck:
         A checkpoint stores identical tensors once, from rank 0. This rank must also save the
         returned tensors and counters.
         """
-        if self._thread.is_alive():
-            wait_for_io(make_timed_join(self._thread), "computing the checksums of a checkpoint")
-        if not self._is_host_done:  # without a thread, or to raise its error here
-            self._compute_checksums(on_host=True)
-        self._compute_checksums(on_host=False)
         counters = {part: json.dumps(self._parts[part].counters) for part in self._expected}
-        root_sums, root_counters = self._comm.broadcast_json([self._checksums, counters])
+        root_sums, root_counters = self._comm.broadcast_json([self.checksums, counters])
         additions: dict[str, State] = {}
         differing: dict[str, list[str]] = {}
-        for part, sums in self._checksums.items():
+        for part, sums in self.checksums.items():
             state = self._parts[part]
             names = [name for name, value in sums.items() if value != root_sums[part].get(name)]
             local = {f"{LOCAL}.{name}": state.tensors[name].tensor for name in names}
@@ -115,23 +110,9 @@ class RankConsistencyCheck:
 
         Collective.
         """
-        sums = self._comm.allgather_json(self._checksums[part].get(name))
+        sums = self._comm.allgather_json(self.checksums[part].get(name))
         majority, hosts = max(sums, key=sums.count), self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
         suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
         outliers = ", ".join(ranks[:4]) + suffix
         return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"
-
-    def _checksum_host(self) -> None:
-        with suppress(Exception):
-            self._compute_checksums(on_host=True)
-            self._is_host_done = True
-
-    def _compute_checksums(self, *, on_host: bool) -> None:
-        for part, sums in self._checksums.items():
-            tensors = {
-                name: placed.tensor
-                for name, placed in self._parts[part].tensors.items()
-                if placed.placement == "replicated" and placed.tensor.is_cpu == on_host
-            }
-            sums.update(zip(tensors, checksum_each_tensor(tensors.values()), strict=True))

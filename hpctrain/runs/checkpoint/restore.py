@@ -5,16 +5,25 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.vector_ops import iter_blocks
 from hpctrain.runs.checkpoint.manifest import STATE_FILE
+from hpctrain.runs.checkpoint.resharding import Resharder
+from hpctrain.runs.checkpoint.shared_reads import SharedReads
 from hpctrain.runs.checkpoint.snapshot import scalar_from_json
-from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, read_checkpoint_index
+from hpctrain.runs.checkpoint.tensor_reader import (
+    CheckpointReader,
+    LazyCheckpointTensor,
+    dtype_of,
+    read_checkpoint_index,
+)
+from hpctrain.runs.checkpoint.writers import digest
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import (
     CONTENT,
@@ -27,9 +36,27 @@ from hpctrain.state import (
     Placed,
     State,
     StridedRange,
-    shard_bounds,
     strip_wrapper_prefixes,
 )
+from hpctrain.transport.communicator import Communicator
+
+
+@dataclass(frozen=True)
+class _SavedTensor:
+    """A tensor that this rank takes from a checkpoint as it was saved."""
+
+    key: str
+    entry: dict[str, Any]
+    writer: int | None
+    """The rank whose file holds it, or None for the file of replicated tensors."""
+    pieces: FlatVectorLayout | None = None
+
+    @property
+    def sharing_label(self) -> str:
+        """A label of the tensors that the same ranks need, or "" for a rank's own tensor."""
+        placement = self.entry["placement"]
+        is_shared = placement == "replicated" or "owner" in self.entry
+        return f"{self.key.partition('/')[0]}/{placement}" if is_shared else ""
 
 
 @warn_if_slow("reading the checkpoint")
@@ -39,23 +66,26 @@ def load_checkpoint_states(
     size: int,
     initial: dict[str, State] | None = None,
     lazy: Collection[str] = (),
+    comm: Communicator | None = None,
 ) -> dict[str, State]:
     """Load this rank's training state (model, optimizer and so on) from a checkpoint.
 
-    Local: each rank reads the files itself.
+    With `comm` this is collective: each byte is read by one rank, and reaches the others through a
+    broadcast or an all-reduce. Without it, this rank reads all that it needs.
 
     At the world size that wrote the checkpoint, every tensor is restored bitwise identical. At
-    another one, each tensor follows its resize rule (hpctrain/state.py). Sums and means over the
-    old ranks are taken in rank order, for floats in float64 and rounded once. Tensors are returned
-    in new host memory that is not tied to the files.
+    another one, each tensor follows its resize rule (`resharding.py`). Tensors are returned in new
+    host memory that is not tied to the files.
 
     Args:
-        folder: A checkpoint that rank 0 has verified (`manifest.find_latest_checkpoint`).
+        folder: A verified checkpoint (`manifest.find_latest_checkpoint`).
         rank: This rank.
         size: The current world size.
         initial: The components' states before the resume. They give the pieces of flat vectors that
             this rank holds now and, in the counters of "replicas", which ranks form a replica.
-        lazy: The components whose tensors are read only on use (`LazyCheckpointTensor`).
+        lazy: The components whose tensors are read only on use (`LazyCheckpointTensor`). With
+            `comm`, all ranks must use them in the same order.
+        comm: All ranks.
 
     Raises:
         DataError: The old ranks' tensors are inconsistent. The message names the tensor.
@@ -63,36 +93,55 @@ def load_checkpoint_states(
             state that is sharded over another number of ranks.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    state, files = read_checkpoint_index(folder / STATE_FILE), CheckpointReader(folder, lazy)
-    same_size = size == state["size"]
-    parts = {p: _load_replicated_state(files, p, c, same_size) for p, c in state["parts"].items()}
+    index, initial = read_checkpoint_index(folder / STATE_FILE), initial or {}
+    parts = {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
+    same_size = size == index["size"]
     if not same_size:
-        _check_resizable(folder, parts, state["size"], size)
-    initial = initial or {}
-    if missing := sorted(initial.keys() - parts.keys()):
+        _check_resizable(folder, parts, index["size"], size)
+    _check_same_components(folder, parts, initial)
+    old, new = (s.get("replicas", State()).counters for s in (parts, initial))
+    files, shared = CheckpointReader(folder), SharedReads(comm)
+    ratio = _count_replicas(new) / _count_replicas(old)
+    resharder = Resharder(files, shared, index["size"], rank, size, ratio, regrouped=new != old)
+    own = files.tensor_metadata(rank) if rank < index["size"] else {}
+    saved = _replicated_tensors(index, same_size=same_size)
+    if same_size:
+        skipped = ("pieces",) if new == old else ("pieces", "replica")
+        for key, entry in own.items():
+            if entry["placement"] not in skipped:
+                saved[key] = _SavedTensor(key, entry, entry.get("owner", rank))
+    targets = {}
+    for part, state in initial.items():
+        for name, placed in state.tensors.items():
+            key = f"{part}/{name}"
+            if resharder.fits_as_saved(entry := own.get(key, {}), placed):
+                saved[key] = _SavedTensor(key, entry, entry.get("owner", rank), placed.pieces)
+            elif placed.pieces is not None:
+                targets[key] = placed
+    layouts = _apply_rank_overrides(files, saved, parts)
+    tensors = _load_as_saved(files, shared, saved, layouts, lazy)
+    if not same_size or new != old:
+        tensors |= resharder.load_tensors(only="replica" if same_size else "")
+    tensors |= resharder.load_flat_vectors(targets)
+    for key, placed in tensors.items():
+        part, name = key.split("/", 1)
+        parts.setdefault(part, State()).tensors[name] = placed
+    return {part: _strip_wrappers(state) for part, state in parts.items()}
+
+
+def _check_same_components(folder: Path, saved: Collection[str], now: Collection[str]) -> None:
+    """Raise `ConfigError` if the checkpoint has other components than the run, where it has any."""
+    if missing := sorted(set(now) - set(saved)):
         raise ConfigError(
             f"{folder}: holds no state of {', '.join(missing)}: the run had none then, or an "
             "earlier hpctrain wrote it. Continue with what it was written with, or start "
             "a new run"
         )
-    if initial and (unknown := sorted(parts.keys() - initial.keys())):
+    if now and (unknown := sorted(set(saved) - set(now))):
         raise ConfigError(
             f"{folder}: holds a state of {', '.join(unknown)}, which this run does not have: "
             "continue with the configuration that it was written with, or with a newer hpctrain"
         )
-    old, new = (s.get("replicas", State()).counters for s in (parts, initial))
-    if same_size:
-        tensors = _load_rank_tensors(files, rank, size, same_replicas=new == old)
-    else:
-        tensors = _reshard_tensors(files, state["size"], rank, size)
-    share = _count_replicas(new) / _count_replicas(old)
-    tensors |= _load_flat_vector_ranges(
-        files, state["size"], rank, initial, share, regrouped=new != old
-    )
-    for key, placed in tensors.items():
-        part, name = key.split("/", 1)
-        parts.setdefault(part, State()).tensors[name] = placed
-    return {part: _strip_wrappers(_apply_rank_overrides(state)) for part, state in parts.items()}
 
 
 def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
@@ -111,23 +160,73 @@ def _check_resizable(folder: Path, parts: Mapping[str, State], before: int, now:
             )
 
 
-def _apply_rank_overrides(state: State) -> State:
-    """Override the checkpoint state saved by rank 0 with the values that this rank saved itself.
+def _replicated_tensors(index: dict[str, Any], *, same_size: bool) -> dict[str, _SavedTensor]:
+    """Return the tensors that all ranks share, by key, from a checkpoint's state.json."""
+    return {
+        f"{part}/{name}": _SavedTensor(f"{part}/{name}", entry, entry.get("owner"))
+        for part, content in index["parts"].items()
+        for name, entry in content["tensors"].items()
+        if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep")
+    }
 
-    A rank saves only the tensors and counters that differ from rank 0's.
+
+def _apply_rank_overrides(
+    files: CheckpointReader, saved: dict[str, _SavedTensor], parts: Mapping[str, State]
+) -> dict[str, str]:
+    """Replace rank 0's tensors and counters with those that this rank saved itself, in place.
 
     `rank_consistency_check.py` describes how they are stored.
+
+    Returns:
+        The text of this rank's own layout, for the components in which it has one.
     """
-    local, counters = state.below(LOCAL).tensors, state.counters
-    tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{LOCAL}.")}
-    names: Collection[str] = tensors
-    if layout := local.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None):
-        content = json.loads(layout.tensor.numpy().tobytes())
-        counters, names = content["counters"], set(content["tensors"])
-    elif text := local.pop("text", None):  # as releases up to 0.2.0 wrote it
-        counters, names = {CONTENT: text.tensor.numpy().tobytes().decode()}, ()
-    shared = {n: p for n, p in tensors.items() if n in names or p.placement != "replicated"}
-    return State(shared | local, counters)
+    layouts = {}
+    for part, state in parts.items():
+        prefix = f"{part}/{LOCAL}."
+        own = {k.removeprefix(prefix): saved.pop(k) for k in list(saved) if k.startswith(prefix)}
+        layout = own.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None)
+        if stored := layout or own.pop("text", None):  # releases up to 0.2.0 wrote "text"
+            text = files.read(stored.writer, stored.key, stored.entry).numpy().tobytes().decode()
+            content = json.loads(text) if layout else {"counters": {CONTENT: text}, "tensors": []}
+            state.counters, layouts[part] = content["counters"], text
+            kept = {f"{part}/{name}" for name in content["tensors"]}
+            for key in [k for k in saved if k.startswith(f"{part}/") and k not in kept]:
+                if saved[key].entry["placement"] == "replicated":
+                    del saved[key]
+        saved |= {f"{part}/{name}": tensor for name, tensor in own.items()}
+    return layouts
+
+
+def _load_as_saved(
+    files: CheckpointReader,
+    shared: SharedReads,
+    saved: Mapping[str, _SavedTensor],
+    layouts: Mapping[str, str],
+    lazy: Collection[str],
+) -> dict[str, Placed]:
+    """Load tensors unchanged. The ranks that need the same ones of a component read them once."""
+    wanted: dict[str, list[object]] = {}
+    for key, tensor in saved.items():
+        if label := tensor.sharing_label:
+            wanted.setdefault(label, [layouts.get(key.partition("/")[0])]).append(
+                (key, tensor.writer)
+            )
+    sharers = shared.ranks_that_agree({label: digest(keys) for label, keys in wanted.items()})
+    reads = {}
+    for key, tensor in saved.items():
+        entry = tensor.entry
+        reads[key] = partial(files.read, tensor.writer, tensor.key, entry)
+        if among := sharers.get(tensor.sharing_label):
+            like = entry["shape"], dtype_of(entry)
+            reads[key] = partial(shared.read_once, key, reads[key], like, among, tensor.writer or 0)
+    # Sorted, because ranks must read in the same order whatever else each of them has.
+    values = {key: reads[key]() for key in sorted(saved) if key.partition("/")[0] not in lazy}
+    return {
+        key: Placed(values[key], t.entry["placement"], t.entry["resize"], t.pieces)
+        if key in values
+        else LazyCheckpointTensor(reads[key], t.entry, t.pieces)
+        for key, t in saved.items()
+    }
 
 
 def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
@@ -161,23 +260,23 @@ def load_unsharded_component(folder: Path, part: str) -> State:
     index = read_checkpoint_index(folder / STATE_FILE)
     if part not in index["parts"]:
         raise DataError(f"{folder / STATE_FILE}: has no part {part!r}: {', '.join(index['parts'])}")
-    files = CheckpointReader(folder)
-    state = _load_replicated_state(files, part, index["parts"][part], same_size=index["size"] == 1)
-    for key, placed in _reshard_tensors(files, index["size"], 0, 1, part=part).items():
-        state.tensors[key.split("/", 1)[1]] = placed
-    for name, shape in state.counters.items():
-        if name.startswith("shape."):  # a parameter that was sharded over the ranks
-            key = f"param.{name.removeprefix('shape.')}"
-            if f"{part}/{key}" not in files.tensor_metadata(0):
-                continue  # a replicated DTensor or a buffer
-            entry = files.tensor_metadata(0)[f"{part}/{key}"]
+    files, prefix = CheckpointReader(folder), f"{part}/"
+    counters = _decode_json_scalars(index["parts"][part])
+    saved = _replicated_tensors(index, same_size=index["size"] == 1)
+    saved = {key: tensor for key, tensor in saved.items() if key.startswith(prefix)}
+    resharder = Resharder(files, SharedReads(None), index["size"], 0, 1)
+    tensors = _load_as_saved(files, resharder.shared, saved, {}, ())
+    tensors |= resharder.load_tensors(part=prefix)
+    for name, shape in counters.items():
+        key = f"{prefix}param.{name.removeprefix('shape.')}"
+        # A parameter that was sharded over the ranks, and not a replicated DTensor or a buffer.
+        if name.startswith("shape.") and key in files.tensor_metadata(0):
             lengths = [int(length) for length in str(shape).split()]
             pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(0, math.prod(lengths)),))
-            target = Placed(torch.empty(0), "pieces", entry["resize"], pieces)
-            full = _reshard_flat_vector(files, f"{part}/{key}", index["size"], 0, target, 1.0)
-            assert full is not None
-            full = full.to(getattr(torch, entry["dtype"]))
-            state.tensors[key] = Placed(full.reshape(lengths))
+            target = Placed(torch.empty(0), "pieces", "keep", pieces)
+            full = resharder.load_flat_vectors({key: target})[key].tensor
+            tensors[key] = Placed(full.reshape(lengths))
+    state = State({key.removeprefix(prefix): placed for key, placed in tensors.items()}, counters)
     return _strip_wrappers(state)
 
 
@@ -222,235 +321,9 @@ def _strip_wrappers(state: State) -> State:
     return State(tensors, counters)
 
 
-def _load_replicated_state(
-    files: CheckpointReader, part: str, content: dict[str, Any], same_size: bool
-) -> State:
-    """Load from a checkpoint the scalars and tensors of a component that all ranks share.
-
-    Rank 0 wrote them once for all ranks.
-    """
-    state = State(counters=_decode_json_scalars(content))
-    for name, entry in content["tensors"].items():
-        if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
-            state.tensors[name] = files.load_with_placement(None, f"{part}/{name}", entry)
-    return state
-
-
-def _load_rank_tensors(
-    files: CheckpointReader, rank: int, size: int, *, same_replicas: bool
-) -> dict[str, Placed]:
-    """Load this rank's non-replicated tensors from a checkpoint of the same world size.
-
-    These are the tensors with placement "per_rank", "replica" or "shard".
-    """
-    tensors = {}
-    for key, entry in files.tensor_metadata(rank).items():
-        if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
-            continue
-        tensors[key] = files.load_with_placement(entry.get("owner", rank), key, entry)
-    if not same_replicas:
-        tensors |= _reshard_tensors(files, size, rank, size, only="replica")
-    return tensors
-
-
 def _count_replicas(replicas: Mapping[str, Counter]) -> int:
     """Return the number of independently updated model copies (replicas); 1 by default.
 
     `replicas` holds the checkpoint counters that list the replica of each rank.
     """
     return len(set(str(replicas.get("of_rank", "0")).split()))
-
-
-def _load_flat_vector_ranges(
-    files: CheckpointReader,
-    old_size: int,
-    rank: int,
-    initial: dict[str, State],
-    share: float,
-    *,
-    regrouped: bool,
-) -> dict[str, Placed]:
-    """Load this rank's ranges of checkpointed flat vectors, such as error-feedback residuals.
-
-    Each such vector (placement "pieces") is spread over a group of ranks. If the groups have
-    changed, the saved vectors of the old groups that map to this rank's group are combined.
-
-    `share` is the ratio of new to old model replicas. A replica's residual is a pending update of
-    its own parameters, and these start from the mean of the old replicas, if the ranks were
-    `regrouped` into other replicas.
-    """
-    result = {}
-    for part, state in initial.items():
-        for name, placed in state.tensors.items():
-            if placed.pieces is not None:
-                key = f"{part}/{name}"
-                entry = files.tensor_metadata(rank).get(key, {}) if rank < old_size else {}
-                if placed.resize == "keep" and parse_flat_vector_layout(entry) == placed.pieces:
-                    result[key] = files.load_with_placement(rank, key, entry, placed.pieces)
-                    continue
-                tensor = _reshard_flat_vector(
-                    files, key, old_size, rank, placed, share, regrouped=regrouped
-                )
-                if tensor is not None:
-                    tensor = tensor.to(placed.tensor.dtype)
-                    result[key] = Placed(tensor, "pieces", placed.resize, placed.pieces)
-    return result
-
-
-def _reshard_flat_vector(
-    files: CheckpointReader,
-    key: str,
-    old_size: int,
-    rank: int,
-    target: Placed,
-    share: float,
-    *,
-    regrouped: bool = False,
-) -> torch.Tensor | None:
-    """Reassemble a flat vector from the ranges that ranks saved, and return this rank's ranges.
-
-    `target` specifies the ranges that this rank needs now. Returns None if the checkpoint has no
-    such ranges under `key`.
-    """
-    pieces = target.pieces
-    assert pieces is not None
-    if target.resize != "sum":
-        share = 1.0
-
-    def layout_of(writer: int) -> FlatVectorLayout | None:
-        return parse_flat_vector_layout(files.tensor_metadata(writer).get(key, {}))
-
-    # Open other ranks' files only if necessary: 500 ranks would open 250,000.
-    needs_others = share != 1.0 or (regrouped and target.resize == "mean")
-    if not needs_others and rank < old_size and layout_of(rank) == pieces:
-        return files.read_tensor(rank, key)
-    old = [layout_of(writer) for writer in range(old_size)]
-    if not any(old):
-        return None
-    first = next(writer for writer, layout in enumerate(old) if layout)
-    entry = files.tensor_metadata(first)[key]
-    n_groups = entry["pieces"]["parties"]
-    resize = entry["resize"] if target.resize == "keep" else target.resize  # one replica is left
-    if resize == "mean" and n_groups == pieces.parties and not regrouped:
-        resize = "keep"
-    start = min((span.start for span in pieces.spans), default=0)
-    stop = max((span.stop for span in pieces.spans), default=0)
-    total = torch.zeros(max(stop - start, 0), dtype=torch.float64, device="cpu")
-    for writer, layout in enumerate(old):
-        if layout is None or not layout.locate(slice(start, stop)):
-            continue
-        if resize == "sum" and layout.party % pieces.parties != pieces.party:
-            continue
-        if resize == "keep" and layout.party != pieces.party % n_groups:
-            continue
-        lengths = [span.count_below(span.stop) for span in layout.spans]
-        for span, values in zip(
-            layout.spans, files.read_tensor(writer, key).split(lengths), strict=True
-        ):
-            inside = slice(span.count_below(start), span.count_below(stop))
-            total[_positions(span, start, stop)] += values[inside]
-    total *= 1 / n_groups if resize == "mean" else share
-    parts = [total[_positions(span, start, stop)] for span in pieces.spans]
-    n_restored = len(parts) - pieces.spare
-    parts[n_restored:] = map(torch.zeros_like, parts[n_restored:])
-    return torch.cat([torch.empty(0, device="cpu"), *parts])
-
-
-def _positions(span: StridedRange, start: int, stop: int) -> slice | torch.Tensor:
-    """Return the indices of a range that lie in [start, stop), counted from `start`."""
-    if span.block == span.stride:
-        return slice(max(span.start - start, 0), max(span.stop - start, 0))
-    return span.indices()[span.count_below(start) : span.count_below(stop)] - start
-
-
-def parse_flat_vector_layout(entry: dict[str, Any]) -> FlatVectorLayout | None:
-    """Return which ranges of a flat vector a checkpointed tensor holds, from its metadata.
-
-    Returns None unless the tensor's placement is "pieces".
-    """
-    if entry.get("placement") != "pieces":
-        return None
-    layout = entry["pieces"]
-    spans = tuple(StridedRange(**span) for span in layout["spans"])
-    return FlatVectorLayout(layout["party"], layout["parties"], spans, layout["spare"])
-
-
-def _reshard_tensors(
-    files: CheckpointReader, old_size: int, rank: int, size: int, only: str = "", part: str = ""
-) -> dict[str, Placed]:
-    """Load this rank's non-replicated tensors from a checkpoint of a different world size.
-
-    Each per-rank, replica or shard tensor is re-split, summed or averaged, as its `resize` field
-    specifies.
-
-    `only` restricts the result to one placement, and `part` to one component.
-    """
-    tables = [files.tensor_metadata(old) for old in range(old_size)]
-    result = {}
-    for key in dict.fromkeys(key for table in tables for key in table):
-        entries = {old: table[key] for old, table in enumerate(tables) if key in table}
-        entry = next(iter(entries.values()))
-        if entry["resize"] == "reset" or entry["placement"] == "pieces":
-            continue
-        if (only and entry["placement"] != only) or (part and not key.startswith(f"{part}/")):
-            continue
-        if entry["placement"] == "shard":
-            tensor = _resplit_shards(files, key, entries, rank, size)
-        else:
-            tensor = _sum_or_mean_saved_ranks(files, key, entries, len(tables), rank, size)
-        result[key] = Placed(tensor, entry["placement"], entry["resize"], owner=entry.get("owner"))
-    return result
-
-
-def _resplit_shards(
-    files: CheckpointReader, key: str, entries: dict[int, Any], rank: int, size: int
-) -> torch.Tensor:
-    """Read this rank's shard of a flat vector from a checkpoint of a different world size.
-
-    It is concatenated from the saved shards that overlap it.
-    """
-    lengths = {old: int(entry["shape"][0]) for old, entry in entries.items()}
-    start, end = shard_bounds(sum(lengths.values()), rank, size)
-    pieces = []
-    offset = 0
-    for old, length in lengths.items():
-        first, last = max(start - offset, 0), min(end - offset, length)
-        if first < last:
-            pieces.append(files.read_tensor(old, key)[first:last])
-        offset += length
-    if pieces:
-        return torch.cat(pieces)
-    dtype = next(iter(entries.values()))["dtype"]
-    return torch.empty(0, dtype=getattr(torch, dtype))
-
-
-def _sum_or_mean_saved_ranks(
-    files: CheckpointReader, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
-) -> torch.Tensor:
-    """Combine the per-rank values of a checkpointed tensor for a new world size.
-
-    The result is either the mean over all ranks that saved it, or the sum over those whose rank
-    modulo the new world size is this rank.
-    """
-    entry = next(iter(entries.values()))
-    shapes = {(tuple(other["shape"]), other["dtype"]) for other in entries.values()}
-    mean = entry["resize"] == "mean"
-    if len(shapes) > 1 or (mean and len(entries) < old_size):
-        raise DataError(
-            f"{files.folder}: {key} differs in shape between the {old_size} ranks that wrote it, "
-            f"so it has no {entry['resize']}. Resume at {old_size} ranks"
-        )
-    dtype: torch.dtype = getattr(torch, entry["dtype"])
-    total_dtype = torch.float64 if dtype.is_floating_point else dtype
-    total_dtype = torch.complex128 if dtype.is_complex else total_dtype
-    writers = [old for old, e in entries.items() if e.get("owner", old) == old]
-    sources = [old for old in writers if mean or old % size == rank]
-    if len(sources) == 1 and not mean:
-        return files.read_tensor(sources[0], key)
-    total = torch.zeros(entry["shape"], dtype=total_dtype, device="cpu")
-    for old in sources:
-        for block, values in iter_blocks(total.view(-1), files.read_tensor(old, key).view(-1)):
-            block += values  # by blocks, since torch makes a float64 copy of the values
-    for (block,) in iter_blocks(total.view(-1)) if mean else ():
-        block.copy_(block / len(sources))
-    return total.to(dtype)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -35,7 +34,7 @@ class TensorMetadata:
     pieces: dict[str, Any] | None = None
     """The tensor's `FlatVectorLayout` as a JSON dictionary."""
     owner: int | None = None
-    """The rank whose file holds a replica's tensor."""
+    """The rank whose file holds a tensor that several ranks share."""
 
 
 @dataclass(frozen=True)
@@ -49,11 +48,12 @@ class CheckpointSnapshot:
     rank: int
     size: int
     replicated: dict[str, torch.Tensor]
-    """The replicated tensors by "part/name". Empty except on rank 0, which writes them for all."""
+    """The replicated tensors by "part/name". Only rank 0 has any, and none with an owner."""
     local: dict[str, torch.Tensor]
-    """This rank's per_rank, shard and pieces tensors, and the replica tensors that it owns."""
+    """This rank's per_rank, shard and pieces tensors, and the shared tensors that it owns."""
     entries: dict[str, TensorMetadata]
     counters: dict[str, dict[str, Counter]]
+    version: int = VERSION
 
     @property
     def nbytes(self) -> int:
@@ -76,7 +76,7 @@ class CheckpointHostBuffers:
         self._buffers: dict[str, torch.Tensor] = {}
 
     def take_snapshot(
-        self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
+        self, step: int, parts: dict[str, State], version: int = VERSION
     ) -> CheckpointSnapshot:
         """Copy this rank's checkpoint data to host memory, to be written in the background. Local.
 
@@ -85,14 +85,13 @@ class CheckpointHostBuffers:
         Args:
             step: The step after which the state was taken.
             parts: The states by component name.
-            additions: Called after the copy; returns more tensors and counters of these components.
+            version: The lowest format version that state.json may have.
 
         Raises:
             ValueError: A name, placement, resize rule or counter cannot be stored.
         """
-        snapshot = CheckpointSnapshot(step, self.rank, self.size, {}, {}, {}, {})
+        snapshot = CheckpointSnapshot(step, self.rank, self.size, {}, {}, {}, {}, version)
         gpus = self._copy_states_to_host(snapshot, parts)
-        gpus |= self._copy_states_to_host(snapshot, additions())
         self._buffers = snapshot.replicated | snapshot.local
         for gpu in gpus:
             torch.cuda.synchronize(gpu)
@@ -109,12 +108,12 @@ class CheckpointHostBuffers:
         for part, state in parts.items():
             if "/" in part:
                 raise ValueError(f'"{part}": the name of a part must not contain "/"')
-            snapshot.counters.setdefault(part, {}).update(state.counters)
+            snapshot.counters[part] = dict(state.counters)
             for name, placed in state.tensors.items():
                 key = f"{part}/{name}"
                 check_tensor_reshardable(key, placed)
                 tensor, is_replicated = placed.tensor, placed.placement == "replicated"
-                if is_replicated and self.rank != 0:
+                if is_replicated and self.rank not in (0, placed.owner):
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")
                 pieces = None if placed.pieces is None else asdict(placed.pieces)
@@ -122,7 +121,8 @@ class CheckpointHostBuffers:
                     placed.placement, placed.resize, dtype, list(tensor.shape), pieces, placed.owner
                 )
                 if placed.owner in (None, self.rank):
-                    copies = snapshot.replicated if is_replicated else snapshot.local
+                    is_default = is_replicated and placed.owner is None
+                    copies = snapshot.replicated if is_default else snapshot.local
                     copies[key] = self._copy_to_host(key, tensor)
                     if tensor.is_cuda:
                         gpus.add(tensor.device)
@@ -182,7 +182,7 @@ def write_snapshot(snapshot: CheckpointSnapshot, folder: Path) -> None:
     entries = {
         key: _tensor_metadata_to_dict(entry)
         for key, entry in snapshot.entries.items()
-        if key in snapshot.local or entry.owner is not None
+        if entry.placement != "replicated"
     }
     files = {name: manifest.hash_file(folder / name) for name in written}
     header = {"format": VERSION, "rank": snapshot.rank, "step": snapshot.step}
@@ -224,6 +224,7 @@ def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
     version = manifest.VERSION_EXTENDED if names & {EXTRA, PER_RANK} else version
     if any(e.pieces and key.startswith(("sync/", "sync.")) for key, e in snapshot.entries.items()):
         version = manifest.VERSION_SHARDED_RULES
+    version = max(version, snapshot.version)
     content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import weakref
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable
 from io import BufferedReader
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,11 +18,14 @@ from hpctrain.errors import DataError, check_format_version
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.state import FlatVectorLayout, Placed
 
+_MAX_OPEN_FILES = 64
+
 
 class LazyCheckpointTensor(Placed):
     """A checkpoint tensor that stays on disk: each access to `tensor` reads it into new memory.
 
     A resume that copies one tensor after the other therefore never holds the whole checkpoint.
+    An access is collective over the ranks that share the tensor, if the load was collective.
     """
 
     is_read_anew = True
@@ -31,12 +35,12 @@ class LazyCheckpointTensor(Placed):
     def __init__(
         self, read: Callable[[], Tensor], entry: dict[str, Any], pieces: FlatVectorLayout | None
     ) -> None:
-        fields = {name: entry.get(name) for name in ("placement", "resize", "owner")}
+        fields = {name: entry[name] for name in ("placement", "resize")}
         vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
 
     @property
     def tensor(self) -> Tensor:
-        """The tensor's values, read from the checkpoint file on every access. Local."""
+        """The tensor's values, read from the checkpoint file on every access."""
         return self._read()
 
     @property
@@ -45,17 +49,14 @@ class LazyCheckpointTensor(Placed):
 
 
 class CheckpointReader:
-    """Reads tensors from a checkpoint's files, opening each file once on first use. Local.
+    """Reads tensors from the files of the checkpoint in `folder`, which it keeps open. Local."""
 
-    Args:
-        folder: The checkpoint folder.
-        lazy: The components whose tensors are loaded as `LazyCheckpointTensor`.
-    """
-
-    def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
-        self.folder, self._lazy = folder, frozenset(lazy)
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self._entries_by_rank: dict[int, dict[str, Any]] = {}
-        self._open_files: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
+        self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
+        self._open_files: dict[str, BufferedReader] = {}
+        weakref.finalize(self, _close_all, self._open_files)
 
     def tensor_metadata(self, rank: int) -> dict[str, Any]:
         """Return the shape, dtype and other metadata of each tensor that a rank checkpointed.
@@ -67,47 +68,64 @@ class CheckpointReader:
             self._entries_by_rank[rank] = index["tensors"]
         return self._entries_by_rank[rank]
 
-    def read_tensor(self, rank: int, key: str) -> Tensor:
-        """Read one tensor from the safetensors file of the given rank."""
-        return self._read_from_file(rank, key, self.tensor_metadata(rank)[key])
+    def read(
+        self, writer: int | None, key: str, entry: dict[str, Any], where: slice | None = None
+    ) -> Tensor:
+        """Read a tensor, or the slice `where` of its elements, into new host memory.
 
-    def load_with_placement(
-        self,
-        rank: int | None,
-        key: str,
-        entry: dict[str, Any],
-        pieces: FlatVectorLayout | None = None,
-    ) -> Placed:
-        """Load a checkpoint tensor together with how it is distributed over the ranks.
-
-        It is read from the file of `rank`, or from the file of replicated tensors if `rank` is
-        None.
+        It is in the file of the rank `writer`, or for None in the file of replicated tensors.
         """
-        read = partial(self._read_from_file, rank, key, entry)
-        if key.partition("/")[0] in self._lazy:
-            return LazyCheckpointTensor(read, entry, pieces)
-        return Placed(read(), entry["placement"], entry["resize"], pieces, entry.get("owner"))
+        return self._read_from_file(writer, key, entry, where)
 
-    def _read_from_file(self, rank: int | None, key: str, entry: dict[str, Any]) -> Tensor:
+    def _read_from_file(
+        self, writer: int | None, key: str, entry: dict[str, Any], where: slice | None
+    ) -> Tensor:
         # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
         # reading one after the checkpoint has been deleted on NFS ends the process.
         name = manifest.REPLICATED_FILE
-        if rank is not None:
-            name = f"{manifest.rank_file_stem(rank)}.safetensors"
-        if name not in self._open_files:
-            file = open(self.folder / name, "rb")  # noqa: SIM115 (it stays open for later reads)
-            weakref.finalize(self, file.close)
+        if writer is not None:
+            name = f"{manifest.rank_file_stem(writer)}.safetensors"
+        file = self._open(name)
+        if name not in self._headers:
             length = int.from_bytes(file.read(8), "little")
-            self._open_files[name] = file, 8 + length, json.loads(file.read(length))
-        file, data_start, header = self._open_files[name]
-        start, end = header[key]["data_offsets"]
-        dtype = getattr(torch, entry["dtype"])
-        tensor = torch.empty(header[key]["shape"], dtype=dtype, device="cpu")
-        raw = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
-        file.seek(data_start + start)
-        if not file.readinto(raw.data) == end - start == tensor.nbytes:
+            self._headers[name] = 8 + length, json.loads(file.read(length))
+        data_start, header = self._headers[name]
+        (start, end), shape, dtype = (
+            header[key]["data_offsets"],
+            header[key]["shape"],
+            dtype_of(entry),
+        )
+        is_intact = end - start == math.prod(shape) * dtype.itemsize
+        tensor = torch.empty(
+            where.stop - where.start if where else shape, dtype=dtype, device="cpu"
+        )
+        file.seek(data_start + start + (where.start * dtype.itemsize if where else 0))
+        if not is_intact or file.readinto(as_bytes(tensor).data) != tensor.nbytes:
             raise DataError(f"{self.folder / name}: {key} is truncated or has another type")
         return tensor
+
+    def _open(self, name: str) -> BufferedReader:
+        if name not in self._open_files:
+            if len(self._open_files) == _MAX_OPEN_FILES:
+                self._open_files.pop(next(iter(self._open_files))).close()
+            self._open_files[name] = open(self.folder / name, "rb")  # noqa: SIM115 (for later reads)
+        return self._open_files[name]
+
+
+def _close_all(files: dict[str, BufferedReader]) -> None:
+    for file in files.values():
+        file.close()
+
+
+def dtype_of(entry: dict[str, Any]) -> torch.dtype:
+    """Return the dtype that a checkpointed tensor's metadata names. Local."""
+    dtype: torch.dtype = getattr(torch, entry["dtype"])
+    return dtype
+
+
+def as_bytes(tensor: Tensor) -> np.ndarray:
+    """View a contiguous host tensor as uint8, without a copy. Local."""
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 
 def read_checkpoint_index(path: Path) -> dict[str, Any]:
@@ -118,7 +136,7 @@ def read_checkpoint_index(path: Path) -> dict[str, Any]:
     """
     content: dict[str, Any] = json.loads(path.read_bytes())
     supported = (
-        manifest.VERSION_SHARDED_RULES if path.name == manifest.STATE_FILE else manifest.VERSION
+        manifest.VERSION_SHARED_WRITERS if path.name == manifest.STATE_FILE else manifest.VERSION
     )
     check_format_version(content.get("format"), supported, path)
     return content

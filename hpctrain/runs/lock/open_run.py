@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from hpctrain import errors
@@ -17,6 +18,7 @@ from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.lock import lease as leases
 from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, RunFolderLock, RunLockedError
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, SelectedRunFolder, select_run_folder
+from hpctrain.runs.lock.shared_verification import verify_on_all_ranks, verify_until_answer
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
@@ -58,9 +60,9 @@ def open_and_lock_run_folder(
 ) -> Iterator[LockedRunFolder]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
-    Rank 0 locks and searches, and broadcasts the result or its error. Leaving the block closes the
-    logs and releases the lease. A folder in which no run began is removed. The folder's path is
-    absolute, so the program may change its working directory.
+    Rank 0 locks and searches, all ranks verify, and rank 0 broadcasts the result or its error.
+    Leaving the block closes the logs and releases the lease. A folder in which no run began is
+    removed. The folder's path is absolute, so the program may change its working directory.
 
     Args:
         name: The name for a new folder.
@@ -77,7 +79,7 @@ def open_and_lock_run_folder(
         DataError: The folder has checkpoints, but none of them is valid.
     """
     with ExitStack() as stack:
-        payload = checkpoint = lease = None
+        checkpoint = lease = None
         if comm.rank == 0:
             with _sharing_errors(comm):
                 choice, lease = _select_and_lock_folder(name, out, resume, base)
@@ -87,9 +89,12 @@ def open_and_lock_run_folder(
                 for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                     leftover.unlink(missing_ok=True)
                 if choice.resumes:
-                    checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints)
+                    check = partial(verify_on_all_ranks, comm)
+                    checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints, check)
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
-        answer = comm.broadcast_json(payload)
+            answer = comm.broadcast_json(payload)
+        else:
+            answer = verify_until_answer(comm)
         if isinstance(answer, dict):
             raise _SHARED_ERRORS[answer["error"]](answer["message"])
         path, attempt, note = answer
@@ -116,13 +121,14 @@ def _sharing_errors(comm: Communicator) -> Iterator[None]:
 
 
 def find_and_broadcast_checkpoint(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
-    """Find and verify the checkpoint at a user-given path on rank 0, and broadcast it. Collective.
+    """Find and verify the checkpoint at a user-given path. Collective.
 
     Raises:
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    local = manifest.find_checkpoint_at_path(path) if comm.rank == 0 else None
+    check = partial(verify_on_all_ranks, comm)
+    local = manifest.find_checkpoint_at_path(path, check) if comm.rank == 0 else None
     checkpoint = _broadcast_checkpoint_info(local, comm)
     assert checkpoint is not None
     return checkpoint
@@ -133,7 +139,10 @@ def _broadcast_checkpoint_info(
 ) -> manifest.VerifiedCheckpoint | None:
     """Broadcast rank 0's checkpoint description (path, step, world size), or None. Collective."""
     pairs = [(entry.name, entry.reason) for entry in local.rejected] if local else []
-    payload = comm.broadcast_json(local and (str(local.path), local.step, local.size, pairs))
+    if comm.rank == 0:
+        payload = comm.broadcast_json(local and (str(local.path), local.step, local.size, pairs))
+    else:
+        payload = verify_until_answer(comm)
     if payload is None:
         return None
     path, step, size, pairs = payload

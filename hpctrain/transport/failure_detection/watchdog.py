@@ -11,6 +11,7 @@ holds the GIL for as long has the same effect.
 
 Before its first step a rank reads, compiles and connects. That may take hours without a call of
 `mark_progress`, so there any reading or computing counts as progress (`io_progress_detection.py`).
+The same holds while it writes the last checkpoint and exports the model.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ _EMPTY_POLLS = 50
 """Consecutive empty polls after which a large job's backlog of heartbeats counts as drained. A poll
 advances Open MPI's transport only once, which delivers no more than 16 or 32 messages.
 """
+_FILE_PHASES = ("checkpoint", "export")
 _GOODBYE = b"bye"
 _GOODBYE_TIMEOUT_S = 2.0
 _ABORT_TIMEOUT_S = 30.0
@@ -329,9 +331,10 @@ class Watchdog:
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._startup_phase()
-            # Waiting in MPI may spin on a CPU.
-            if self._activity.did_io_or_cpu_work() and not waits:
-                self._progress_at_s = time.monotonic()
+        counts_activity = step < 0 or phase in _FILE_PHASES
+        # Waiting in MPI may spin on a CPU.
+        if counts_activity and self._activity.did_io_or_cpu_work() and not waits:
+            self._progress_at_s = time.monotonic()
         bucket = self._bucket()
         bucket = self._bucket_index if bucket < 0 else bucket
         idle_s = time.monotonic() - self._progress_at_s

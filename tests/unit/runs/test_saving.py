@@ -140,7 +140,7 @@ def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
     assert content_of(run) == before
 
 
-@pytest.mark.parametrize(("name", "bump_format"), [("state.json", 5), ("rank-00000.json", 2)])
+@pytest.mark.parametrize(("name", "bump_format"), [("state.json", 6), ("rank-00000.json", 2)])
 def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, bump_format):
     run = tmp_path / "run"
     train(run)

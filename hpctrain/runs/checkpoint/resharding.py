@@ -1,0 +1,237 @@
+"""Redistributes checkpointed tensors over another number of ranks, groups or replicas.
+
+Each tensor follows its resize rule (hpctrain/state.py). Floats are added in float64 and rounded
+once. Every function is collective if its `SharedReads` is: for a mean, each rank then adds up the
+files that belong to it, and an all-reduce adds the rest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hpctrain.errors import DataError
+from hpctrain.models.vector_ops import iter_blocks
+from hpctrain.runs.checkpoint import flat_vectors
+from hpctrain.runs.checkpoint.flat_vectors import PieceSum, parse_flat_vector_layout
+from hpctrain.runs.checkpoint.shared_reads import SharedReads
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, dtype_of
+from hpctrain.runs.checkpoint.writers import digest
+from hpctrain.state import FlatVectorLayout, Placed, shard_bounds
+
+_Entries = dict[int, dict[str, Any]]
+"""One tensor's metadata, by old rank."""
+
+
+@dataclass(frozen=True)
+class Resharder:
+    """Loads this rank's tensors from a checkpoint that was written with another layout.
+
+    Attributes:
+        files: The checkpoint.
+        shared: Divides the reading among the ranks.
+        old_size: The world size that wrote the checkpoint.
+        rank: This rank.
+        size: The present world size.
+        replica_ratio: The number of new replicas divided by that of the old ones.
+        regrouped: True if the ranks form other replicas than before.
+    """
+
+    files: CheckpointReader
+    shared: SharedReads
+    old_size: int
+    rank: int
+    size: int
+    replica_ratio: float = 1.0
+    regrouped: bool = False
+
+    def load_tensors(self, only: str = "", part: str = "") -> dict[str, Placed]:
+        """Load the tensors with the placements "per_rank", "replica" and "shard".
+
+        `only` restricts the result to one placement, and `part` to one component.
+
+        Raises:
+            DataError: The old ranks' tensors are inconsistent. The message names the tensor.
+        """
+        own: dict[str, _Entries] = {}
+        for old in self.shared.own_writers(self.old_size):
+            for key, entry in self.files.tensor_metadata(old).items():
+                is_kept = entry["resize"] != "reset" and entry["placement"] != "pieces"
+                if is_kept and only in ("", entry["placement"]) and key.startswith(part):
+                    own.setdefault(key, {})[old] = entry
+        catalog = self.shared.merge({key: next(iter(e.values())) for key, e in own.items()})
+        rows = [_count_entries(own.get(key, {}), first) for key, first in catalog.items()]
+        counts = self.shared.sum(torch.tensor(rows, dtype=torch.int64, device="cpu")).tolist()
+        result = {}
+        for (key, first), (n_alike, n_other, n_writers) in zip(
+            catalog.items(), counts, strict=True
+        ):
+            is_mean = first["resize"] == "mean"
+            if first["placement"] == "shard":
+                tensor = self._resplit_shards(key, first)
+            elif n_other or (is_mean and n_alike < self.old_size):
+                raise DataError(
+                    f"{self.files.folder}: {key} differs in shape between the {self.old_size} "
+                    f"ranks that wrote it, so it has no {first['resize']}. Resume at "
+                    f"{self.old_size} ranks"
+                )
+            else:
+                tensor = self._sum_or_mean(key, first, own.get(key, {}), n_writers)
+            result[key] = Placed(tensor, first["placement"], first["resize"])
+        return result
+
+    def _gather_entries(self, key: str) -> _Entries:
+        """Return one tensor's metadata from all old ranks that have saved it."""
+        tables = {o: self.files.tensor_metadata(o) for o in self.shared.own_writers(self.old_size)}
+        own = [(old, table[key]) for old, table in tables.items() if key in table]
+        pairs = [pair for pairs in self.shared.gather(own) for pair in pairs]
+        return dict(sorted(pairs, key=lambda pair: pair[0]))
+
+    def _resplit_shards(self, key: str, first: dict[str, Any]) -> Tensor:
+        """Concatenate this rank's shard of a vector from the saved shards that overlap it."""
+        entries = self._gather_entries(key)
+        total = sum(entry["shape"][0] for entry in entries.values())
+        start, stop = shard_bounds(total, self.rank, self.size)
+        pieces, offset = [torch.empty(0, dtype=dtype_of(first), device="cpu")], 0
+        for old, entry in entries.items():
+            where = slice(max(start - offset, 0), min(stop - offset, entry["shape"][0]))
+            if where.start < where.stop:
+                pieces.append(self.files.read(old, key, entry, where))
+            offset += entry["shape"][0]
+        return torch.cat(pieces)
+
+    def _sum_or_mean(
+        self, key: str, first: dict[str, Any], own: _Entries, n_writers: int
+    ) -> Tensor:
+        """Return the mean over all writers, or the sum over those that map to this rank."""
+        is_mean, dtype = first["resize"] == "mean", dtype_of(first)
+        sources = [
+            old
+            for old, entry in own.items()
+            if entry.get("owner", old) == old and (is_mean or old % self.size == self.rank)
+        ]
+        if len(sources) == 1 and not is_mean:
+            return self.files.read(sources[0], key, first)
+        wide = torch.float64 if dtype.is_floating_point else torch.int64
+        total = torch.zeros(
+            first["shape"], dtype=torch.complex128 if dtype.is_complex else wide, device="cpu"
+        )
+        for old in sources:
+            values = self.files.read(old, key, first).view(-1)
+            for block, addend in iter_blocks(total.view(-1), values):
+                block += addend  # by blocks, since torch makes a float64 copy of the values
+        if is_mean:
+            for (block,) in iter_blocks(self.shared.sum(total).view(-1)):
+                block.copy_(block / n_writers)
+        return total.to(dtype)
+
+    def fits_as_saved(self, entry: dict[str, Any], target: Placed) -> bool:
+        """Return True if this rank's own saved piece of a flat vector is what it needs. Local."""
+        saved, wanted = parse_flat_vector_layout(entry), target.pieces
+        if saved is None or wanted is None:
+            return False
+        if target.resize == entry["resize"] == "keep":  # the groups hold equal copies
+            return saved.spans == wanted.spans
+        is_scaled = target.resize == "sum" and self.replica_ratio != 1.0
+        return saved == wanted and not (is_scaled or (self.regrouped and target.resize == "mean"))
+
+    def load_flat_vectors(self, targets: Mapping[str, Placed]) -> dict[str, Placed]:
+        """Load this rank's ranges of flat vectors, such as error-feedback residuals.
+
+        A replica's residual is a pending update of its own parameters. Since new replicas start
+        from the mean of the old ones, the residuals' sum grows with the number of replicas.
+
+        Args:
+            targets: The ranges that this rank needs now, by key. Ranks may ask for different keys.
+                Those that the checkpoint does not hold in pieces are left out of the result.
+        """
+        result = {}
+        for key in self.shared.merge(dict.fromkeys(targets)):
+            entries = self._gather_entries(key)
+            entries = {old: e for old, e in entries.items() if e["placement"] == "pieces"}
+            target = targets.get(key)
+            if entries and (tensor := self._load_flat_vector(key, entries, target)) is not None:
+                assert target is not None
+                result[key] = Placed(tensor, "pieces", target.resize, target.pieces)
+        return result
+
+    def _load_flat_vector(
+        self, key: str, entries: _Entries, target: Placed | None
+    ) -> Tensor | None:
+        """Return this rank's ranges of one vector; without a `target`, only help the others."""
+        first = next(iter(entries.values()))
+        wanted = target.pieces if target and target.pieces else FlatVectorLayout(0, 1, ())
+        spans = wanted.spans[: len(wanted.spans) - wanted.spare]
+        groups, factor = self._choose_old_groups(first, target) if target else ((), 1.0)
+        piece = torch.zeros(
+            flat_vectors.count_elements(wanted.spans), dtype=dtype_of(first), device="cpu"
+        )
+        is_over_all = groups is None and self.shared.is_collective
+        sources = {
+            old: entry
+            for old, entry in entries.items()
+            if groups is None or entry["pieces"]["party"] in groups
+        }
+        writers = [entry.get("owner", old) for old, entry in sources.items()]
+        claim = "all-reduce" if is_over_all else digest((writers, wanted.spans, spans, factor))
+        claims = self.shared.gather(claim)
+        if "all-reduce" in claims:
+            total = self._sum_of(key, entries, self.shared.own_writers(self.old_size))
+            stop = max(
+                (s["stop"] for e in entries.values() for s in e["pieces"]["spans"]), default=0
+            )
+            for block in flat_vectors.split_into_blocks(0, stop):
+                values = self.shared.sum(total.compute(block))
+                if is_over_all:
+                    flat_vectors.copy_block_to_piece(piece, spans, block, values.mul_(factor))
+        if is_over_all or target is None or not piece.numel():
+            return piece if target else None
+
+        def read() -> Tensor:
+            total = self._sum_of(key, sources, range(self.old_size))
+            for span in spans:
+                for block in flat_vectors.split_into_blocks(span.start, span.stop):
+                    values = total.compute(block).mul_(factor)
+                    flat_vectors.copy_block_to_piece(piece, spans, block, values)
+            return piece
+
+        among = [rank for rank, other in enumerate(claims) if other == claim]
+        like = piece.shape, piece.dtype
+        return self.shared.read_once(key, read, like, among, writers[0] if writers else 0)
+
+    def _choose_old_groups(self, first: dict[str, Any], target: Placed) -> tuple[Any, float]:
+        """Return the old groups whose vectors this rank's group adds (None: all), and a factor."""
+        wanted, n_old = target.pieces, first["pieces"]["parties"]
+        assert wanted is not None
+        if first["resize"] == "spread":
+            return None, self.replica_ratio / wanted.parties
+        resize = first["resize"] if target.resize == "keep" else target.resize
+        if resize == "sum":
+            ratio = self.replica_ratio if target.resize == "sum" else 1.0
+            return range(wanted.party, n_old, wanted.parties), ratio
+        if resize == "keep" or (n_old == wanted.parties and not self.regrouped):
+            return (wanted.party % n_old,), 1.0
+        return None, 1 / n_old
+
+    def _sum_of(self, key: str, entries: _Entries, writers: range) -> PieceSum:
+        """Return the sum of the pieces that `writers` have written, each as often as it is used."""
+        uses = Counter(entry.get("owner", old) for old, entry in entries.items())
+        by_writer = {entry.get("owner", old): entry for old, entry in entries.items()}
+        pieces = []
+        for writer, entry in by_writer.items():
+            if writer in writers and (layout := parse_flat_vector_layout(entry)):
+                read = partial(self.files.read, writer, key, entry)
+                pieces.append((layout.spans, read, uses[writer]))
+        return PieceSum(pieces)
+
+
+def _count_entries(own: _Entries, first: dict[str, Any]) -> tuple[int, int, int]:
+    """Count the entries with the shape and dtype of `first`, the others, and the written ones."""
+    alike = sum((e["shape"], e["dtype"]) == (first["shape"], first["dtype"]) for e in own.values())
+    return alike, len(own) - alike, sum(e.get("owner", old) == old for old, e in own.items())

@@ -1,0 +1,106 @@
+"""The collectives through which ranks share what each of them has read from a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.errors import DataError
+from hpctrain.runs.checkpoint.tensor_reader import as_bytes
+from hpctrain.transport.communicator import Communicator
+
+_READ_FAILED = -1
+
+
+class SharedReads:
+    """Divides the reading of a checkpoint among the ranks.
+
+    The files of the old rank r belong to rank r modulo the world size, which has also verified
+    them. Every method is collective, unless `comm` is None: then this rank reads all it needs.
+    """
+
+    def __init__(self, comm: Communicator | None) -> None:
+        self._comm = comm if comm is not None and comm.size > 1 else None
+        self.is_collective = self._comm is not None
+        self._rank, self._size = (self._comm.rank, self._comm.size) if self._comm else (0, 1)
+
+    def own_writers(self, old_size: int) -> range:
+        """Return the old ranks whose files belong to this rank. Local."""
+        return range(self._rank, old_size, self._size)
+
+    def gather(self, value: Any) -> list[Any]:
+        """All-gather a JSON value."""
+        return self._comm.allgather_json(value) if self._comm else [value]
+
+    def merge(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the union of the ranks' dictionaries, in which the lowest rank's value counts.
+
+        Only the keys that rank 0 lacks are gathered, so the cost does not grow with the ranks.
+        """
+        merged = dict(self._comm.broadcast_json(own) if self._comm else own)
+        for other in self.gather({key: v for key, v in own.items() if key not in merged}):
+            merged |= {key: value for key, value in other.items() if key not in merged}
+        return merged
+
+    def sum(self, tensor: Tensor) -> Tensor:
+        """Sum a contiguous host tensor over the ranks, in place."""
+        if self._comm and tensor.numel():
+            real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+            self._comm.allreduce(real.view(-1).numpy())
+        return tensor
+
+    def ranks_that_agree(self, claims: Mapping[str, str]) -> dict[str, list[int]]:
+        """Return, for each of this rank's claims, the ranks that make the same one."""
+        by_rank = self.gather(claims)
+        return {
+            label: [rank for rank, other in enumerate(by_rank) if other.get(label) == claim]
+            for label, claim in claims.items()
+        }
+
+    def read_once(
+        self,
+        key: str,
+        read: Callable[[], Tensor],
+        like: tuple[Sequence[int], torch.dtype],
+        among: Sequence[int],
+        writer: int,
+    ) -> Tensor:
+        """Read a tensor on one rank, and broadcast it. Collective over `among` only.
+
+        Args:
+            key: The tensor's name in the checkpoint.
+            read: Reads the tensor; only one rank calls it.
+            like: The tensor's shape and dtype.
+            among: The ranks that need the tensor.
+            writer: The old rank that has written it.
+
+        Raises:
+            DataError: The rank could not read it.
+        """
+        if self._comm is None or len(among) == 1:
+            return read()
+        reader = writer % self._size if writer % self._size in among else among[writer % len(among)]
+        name = crc32(key.encode())
+        header = np.array([name], np.int64)
+        if self._rank == reader:
+            try:
+                tensor = read()
+            except (OSError, DataError):
+                self._comm.broadcast(np.array([_READ_FAILED], np.int64), reader, among=among)
+                raise
+        else:
+            tensor = torch.empty(tuple(like[0]), dtype=like[1], device="cpu")
+        self._comm.broadcast(header, reader, among=among)
+        if header[0] == _READ_FAILED:
+            raise DataError(f"rank {reader} could not read {key} from the checkpoint; see its log")
+        if header[0] != name:
+            raise RuntimeError(
+                f"rank {self._rank} restores {key}, and rank {reader} another tensor"
+            )
+        self._comm.broadcast(as_bytes(tensor), reader, among=among)
+        return tensor

@@ -1,0 +1,142 @@
+"""Chooses which rank writes each tensor that several ranks hold.
+
+Such a tensor is written once. The first `FILE_BYTES` of a component stay with its first holder, and
+the rest is divided among all holders, one node after the other. Ranks count as holders only if
+their checksums agree, so that a resume is exact even where copies have drifted apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from xxhash import xxh3_64_hexdigest
+
+from hpctrain.models.checksum import checksum_each_tensor
+from hpctrain.state import EXTRA, LOCAL, Placed, State
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.topology import Topology
+
+FILE_BYTES = 1 << 26
+"""The bytes of a component after which the next rank takes over the writing."""
+
+_MAY_DIFFER = ("buffer.", f"{EXTRA}.", f"{LOCAL}.")
+_Group = tuple[str, str]
+"""A component, and what shares some of its tensors: "replicated", "replica" or "common"."""
+
+
+def digest(value: object) -> str:
+    """Return a short hash of a value's `repr`, by which ranks compare it. Local."""
+    return xxh3_64_hexdigest(repr(value).encode())
+
+
+def file_numbers(tensors: Mapping[str, Placed]) -> dict[str, int]:
+    """Number consecutive runs of tensors that fill about `FILE_BYTES` each, from 0. Local."""
+    numbers, number, filled = {}, 0, 0
+    for name, placed in tensors.items():
+        if filled >= FILE_BYTES:
+            number, filled = number + 1, 0
+        numbers[name] = number
+        filled += placed.tensor.nbytes
+    return numbers
+
+
+def spread_over_nodes(ranks: Sequence[int], topology: Topology) -> list[int]:
+    """Order ranks so that every node has its turn before any has a second one. Local."""
+    return sorted(ranks, key=lambda rank: topology.local_ranks[rank])
+
+
+def assign_writers(
+    comm: Communicator, parts: Mapping[str, State], checksums: Mapping[str, Mapping[str, str]]
+) -> tuple[dict[str, State], bool]:
+    """Name the writer of each shared tensor in `Placed.owner`. Collective.
+
+    Args:
+        comm: All ranks.
+        parts: The states that are being saved, by component.
+        checksums: The checksums that are known already, by component and tensor name.
+
+    Returns:
+        The states, and whether any rank has given up a tensor or taken one over.
+    """
+    groups = dict(_shared_groups(parts))
+    claims = {}
+    for (part, kind), numbers in groups.items():
+        tensors, known = parts[part].tensors, checksums.get(part, {})
+        unknown = [name for name in numbers if name not in known]
+        sums = dict(
+            zip(unknown, checksum_each_tensor(tensors[n].tensor for n in unknown), strict=True)
+        )
+        rows = [(n, at, sums.get(n) or known[n], _spans(tensors[n])) for n, at in numbers.items()]
+        claims[f"{part}/{kind}"] = digest(rows)
+    by_rank = comm.allgather_json(claims)
+    holders = {}
+    for part, kind in groups:
+        label = f"{part}/{kind}"
+        equal = [rank for rank, other in enumerate(by_rank) if other.get(label) == claims[label]]
+        if kind == "common":
+            holders[part, kind] = equal
+        elif set(equal).issuperset(expected := _ranks_with_copies(comm, parts, kind)):
+            holders[part, kind] = expected
+    pairs = [pair for other in by_rank for pair in other.items()]
+    return _with_owners(parts, groups, holders, comm.topology), len(set(pairs)) < len(pairs)
+
+
+def predict_own_tensors(comm: Communicator, parts: Mapping[str, State]) -> dict[str, State]:
+    """Return the states as `assign_writers` will, less the tensors it cannot foresee. Local."""
+    groups = dict(_shared_groups(parts))
+    holders = {
+        (part, kind): _ranks_with_copies(comm, parts, kind)
+        for part, kind in groups
+        if kind != "common"
+    }
+    return {
+        part: State({n: p for n, p in state.tensors.items() if not p.is_common}, state.counters)
+        for part, state in _with_owners(parts, groups, holders, comm.topology).items()
+    }
+
+
+def _shared_groups(parts: Mapping[str, State]) -> Iterator[tuple[_Group, dict[str, int]]]:
+    """Yield each group of tensors whose writer may change, with their file numbers."""
+    for part, state in parts.items():
+        if common := {name: p for name, p in state.tensors.items() if p.is_common}:
+            yield (part, "common"), file_numbers(common)
+        for kind in ("replicated", "replica"):
+            tensors = {
+                name: placed
+                for name, placed in state.tensors.items()
+                if placed.placement == kind
+                and not (placed.is_common or name.startswith(_MAY_DIFFER) or placed.tensor.is_meta)
+                and (kind == "replica" or placed.owner is None)
+            }
+            if later := {name: at for name, at in file_numbers(tensors).items() if at}:
+                yield (part, kind), later
+
+
+def _spans(placed: Placed) -> object:
+    return placed.pieces and placed.pieces.spans
+
+
+def _ranks_with_copies(comm: Communicator, parts: Mapping[str, State], kind: str) -> list[int]:
+    """Return the ranks that should hold this rank's "replicated" or "replica" tensors."""
+    if kind == "replicated":
+        return list(range(comm.size))
+    of_rank = str(parts["replicas"].counters["of_rank"]).split()
+    return [rank for rank, replica in enumerate(of_rank) if replica == of_rank[comm.rank]]
+
+
+def _with_owners(
+    parts: Mapping[str, State],
+    groups: Mapping[_Group, Mapping[str, int]],
+    holders: Mapping[_Group, Sequence[int]],
+    topology: Topology,
+) -> dict[str, State]:
+    """Return a copy of the states in which the holders of each group take turns as its writers."""
+    result = {part: State(dict(state.tensors), state.counters) for part, state in parts.items()}
+    for (part, kind), ranks in holders.items():
+        if len(ranks) == 1:
+            continue
+        order, tensors = spread_over_nodes(ranks, topology), result[part].tensors
+        for name, number in groups[part, kind].items():
+            tensors[name] = replace(tensors[name], owner=order[number % len(order)])
+    return result

@@ -1,0 +1,49 @@
+"""Divides the verification of a checkpoint among the ranks, while rank 0 directs the search."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import DataError
+from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.checkpoint.atomic_io import format_os_error
+from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.transport.communicator import Communicator
+
+
+def verify_on_all_ranks(comm: Communicator, folder: Path, files: dict[str, Any]) -> None:
+    """Check a checkpoint's files on rank 0 and on the ranks that are in `verify_until_answer`.
+
+    Raises:
+        DataError: A file is missing or damaged. The message names it.
+    """
+    if comm.size == 1:
+        manifest.check_files(folder, files)
+        return
+    comm.broadcast_json({"verify": str(folder.absolute()), "files": files})
+    for rank, problem in enumerate(_verify_own_files(comm, folder, files)):
+        if problem:
+            hosts = comm.topology.hosts
+            raise DataError(problem + (f" (on {hosts[rank]})" if hosts[rank] != hosts[0] else ""))
+
+
+def verify_until_answer(comm: Communicator) -> Any:
+    """Verify the checkpoints that rank 0 asks for, and return what it broadcasts next."""
+    while isinstance(message := comm.broadcast_json(None), dict) and "verify" in message:
+        with warn_if_slow(f"checking {message['verify']}"):
+            _verify_own_files(comm, Path(message["verify"]), message["files"])
+    return message
+
+
+def _verify_own_files(comm: Communicator, folder: Path, files: dict[str, Any]) -> list[str]:
+    """Check this rank's share of the files, and return each rank's problem or "". Collective."""
+    own = {n: f for n, f in files.items() if manifest.writer_of(n) % comm.size == comm.rank}
+    problem = ""
+    try:
+        manifest.check_files(folder, own)
+    except DataError as error:
+        problem = str(error)
+    except OSError as error:
+        problem = f"{error.filename or folder}: {format_os_error(error)}"
+    return comm.allgather_json(problem)

@@ -1,0 +1,248 @@
+"""Ranks write shared tensors once, verify a share each, and read each byte once."""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from hpctrain.clock import ProgressSnapshot
+from hpctrain.errors import DataError
+from hpctrain.runs.checkpoint import flat_vectors, manifest, tensor_reader, writers
+from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
+from hpctrain.runs.checkpoint.restore import load_checkpoint_states, load_unsharded_component
+from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader
+from hpctrain.runs.config import CheckpointConfig
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
+from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.trainer.run_manager import RunManager
+from hpctrain.transport.threads import run_threads
+
+N = 23
+LAZY = ("model", "table")
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    """Make tiny states behave like large ones."""
+    monkeypatch.setattr(writers, "FILE_BYTES", 40)
+    monkeypatch.setattr(flat_vectors, "BLOCK_ELEMENTS", 7)
+    monkeypatch.setattr(tensor_reader, "_MAX_OPEN_FILES", 2)
+
+
+def vector(seed: int) -> torch.Tensor:
+    return torch.randint(-99, 99, (N,), generator=torch.Generator().manual_seed(seed)) * 12.0
+
+
+def make_states(rank: int, size: int, width: int) -> dict[str, State]:
+    """Return a rank's states in a job whose replicas have `width` ranks each."""
+    of_rank = tuple(r // width for r in range(size))
+    layout = ReplicaLayout(of_rank, None, rank, (1,) * (size // width))
+    replica, own = of_rank[rank], slice(*shard_bounds(N, rank % width, width))
+    pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(own.start, own.stop),))
+    copies = FlatVectorLayout(replica, size // width, pieces.spans)
+    per_replica = {
+        "model": {f"param.{i}": Placed(vector(10 * replica + i)) for i in range(4)},
+        "exchange": {"residual": Placed(vector(100 + replica)[own], "pieces", "sum", pieces)},
+        "sync": {
+            "center": Placed(vector(200)[own], "pieces", "keep", pieces, is_common=True),
+            "memory": Placed(vector(300 + replica)[own], "pieces", "keep", pieces),
+            "leader": Placed(vector(400 + rank), "per_rank", "reset"),
+        },
+    }
+    return {part: layout.mark_state_per_replica(State(t)) for part, t in per_replica.items()} | {
+        "table": State({f"{i}": Placed(vector(500 + i)) for i in range(5)}),
+        "hybrid": State({"w": Placed(vector(600)[own], "pieces", "keep", copies, is_common=True)}),
+        "replicas": State(counters={"of_rank": " ".join(map(str, of_rank))}),
+    }
+
+
+def on_ranks(size: int, body):
+    return run_threads(size, body, node_of=[rank // 2 for rank in range(size)])
+
+
+def save(folder: Path, size: int, states, *, step: int = 1, compact: bool = False) -> Path:
+    def body(comm):
+        with ExitStack() as cleanup:
+            watchdog = SimpleNamespace(mark_step_phase=lambda phase: None)
+            manager = RunManager(
+                comm, None, CheckpointConfig(compact=compact), None, cleanup, watchdog
+            )
+            manager.checkpointer.folder = folder
+            parts, position = states(comm.rank), ProgressSnapshot(step, 0, 0)
+            manager.preallocate_host_buffers(parts)
+            manager.start_checkpoint(position, parts, {"table": RankConsistencySpec()})
+            manager.wait_for_checkpoint(position)
+            manager.checkpointer.raise_if_last_save_failed()
+
+    on_ranks(size, body)
+    return folder / manifest.step_folder_name(step)
+
+
+def values(parts: dict[str, State]) -> dict[str, list]:
+    return {f"{p}/{n}": t.tensor.tolist() for p, s in parts.items() for n, t in s.tensors.items()}
+
+
+def load(path: Path, size: int, states) -> list[dict[str, list]]:
+    return on_ranks(
+        size,
+        lambda c: values(load_checkpoint_states(path, c.rank, size, states(c.rank), LAZY, c)),
+    )
+
+
+def stored_elements(path: Path, prefix: str) -> dict[str, int]:
+    """Return how many elements each file holds of the tensors whose keys begin with `prefix`."""
+    counts = {
+        file.stem: sum(t.numel() for key, t in load_file(file).items() if key.startswith(prefix))
+        for file in sorted(path.glob("*.safetensors"))
+    }
+    return {name: count for name, count in counts.items() if count}
+
+
+@pytest.fixture
+def read_elements(monkeypatch) -> list[int]:
+    counts, real = [], CheckpointReader.read
+
+    def counting(*args):
+        tensor = real(*args)
+        counts.append(tensor.numel())
+        return tensor
+
+    monkeypatch.setattr(CheckpointReader, "read", counting)
+    return counts
+
+
+def test_equal_tensors_are_written_once_by_different_nodes_and_read_once(tmp_path, read_elements):
+    def states(rank):
+        return make_states(rank, 6, 2)
+
+    path = save(tmp_path, 6, states)
+    for key in ("sync/center", "hybrid/w"):
+        assert sum(stored_elements(path, key).values()) == N
+    writers_in_turn = ["replicated", "rank-00002", "rank-00004", "rank-00001", "rank-00003"]
+    assert stored_elements(path, "table/") == dict.fromkeys(writers_in_turn, N)
+    assert list(stored_elements(path, "model/").values()) == [2 * N] * 6
+    assert json.loads((path / "state.json").read_text())["format"] == 5
+    assert load(path, 6, states) == [values(states(rank)) for rank in range(6)]
+    assert sum(read_elements) == sum(stored_elements(path, "").values())
+
+
+@pytest.mark.parametrize("key", ["hybrid/w", "sync/center", "table/0", "table/3"])
+@pytest.mark.parametrize("odd_rank", [0, 3])
+def test_a_copy_that_has_drifted_is_still_restored_exactly(tmp_path, key, odd_rank):
+    def states(rank):
+        parts = make_states(rank, 6, 2)
+        part, name = key.split("/")
+        parts[part].tensors[name].tensor.add_(rank == odd_rank)
+        return parts
+
+    path = save(tmp_path, 6, states)
+    assert load(path, 6, states) == [values(states(rank)) for rank in range(6)]
+
+
+@pytest.mark.parametrize(("size", "width"), [(6, 2), (8, 4), (3, 3), (2, 1), (12, 3), (1, 1)])
+def test_another_layout_gets_means_and_sums_and_reads_each_byte_once(
+    tmp_path, read_elements, size, width
+):
+    path = save(tmp_path, 8, lambda rank: make_states(rank, 8, 2))
+    loaded = load(path, size, lambda rank: make_states(rank, size, width))
+    assert sum(read_elements) <= sum(stored_elements(path, "").values())
+    for rank, found in enumerate(loaded):
+        own = slice(*shard_bounds(N, rank % width, width))
+        groups = range(rank // width, 4, size // width)
+        expected = {
+            "model/param.3": sum(vector(10 * replica + 3) for replica in range(4)) / 4,
+            "table/4": vector(504),
+            "hybrid/w": vector(600)[own],
+            "sync/center": vector(200)[own],
+            "sync/memory": sum(vector(300 + replica) for replica in range(4))[own] / 4,
+            "exchange/residual": sum((vector(100 + g) for g in groups), torch.zeros(N))[own]
+            * (size // width / 4),
+        }
+        assert {key: found[key] for key in expected} == {k: t.tolist() for k, t in expected.items()}
+        alone = load_checkpoint_states(path, rank, size, make_states(rank, size, width))
+        assert values(alone) == found
+
+
+@pytest.mark.parametrize(("size", "width"), [(8, 2), (6, 3), (1, 1)])
+def test_a_compact_checkpoint_holds_each_vector_once(tmp_path, size, width):
+    def states(rank):
+        return make_states(rank, 8, 2)
+
+    exact, path = save(tmp_path / "a", 8, states), save(tmp_path / "b", 8, states, compact=True)
+    assert sum(stored_elements(path, "").values()) == (4 + 1 + 2 + 5 + 1) * N
+    resized = load(exact, 1, lambda rank: make_states(rank, 1, 1))[0]
+    assert "sync/leader" not in resized
+    for rank, found in enumerate(load(path, size, lambda rank: make_states(rank, size, width))):
+        own = slice(*shard_bounds(N, rank % width, width))
+        assert found == {
+            key: whole if key.startswith(LAZY) else whole[own] for key, whole in resized.items()
+        }
+    models = [values({"": load_unsharded_component(p, "model")}) for p in (exact, path)]
+    assert models[0] == models[1]
+
+
+def test_strided_and_overlapping_pieces_add_up_in_any_block():
+    rng = random.Random(0)
+    for _ in range(50):
+        spans = []
+        for _ in range(3):
+            start, block = rng.randrange(N), rng.randint(1, 4)
+            spans.append(
+                StridedRange(start, rng.randint(start, N), block, block + rng.randrange(3))
+            )
+        indices = torch.cat([span.indices() for span in spans])
+        piece = torch.arange(len(indices), dtype=torch.float64)
+        expected = torch.zeros(N, dtype=torch.float64).index_add_(0, indices, piece) * 2
+        total, back = flat_vectors.PieceSum([(spans, piece.__getitem__, 2)]), piece * 0
+        for block in flat_vectors.split_into_blocks(0, N):
+            assert total.compute(block).equal(expected[block])
+            flat_vectors.copy_block_to_piece(back, spans, block, expected[block])
+        assert back.equal(expected[indices])
+
+
+@pytest.mark.parametrize("size", [4, 3])
+@pytest.mark.parametrize(
+    "name",
+    ["manifest.json", "state.json", "replicated.safetensors", "rank-00003.json",
+     "rank-00002.safetensors"],
+)  # fmt: skip
+def test_all_ranks_fall_back_to_the_same_checkpoint(tmp_path, name, size):
+    for step in (1, 2):
+        newest = save(tmp_path, 4, lambda rank: make_states(rank, 4, 2), step=step)
+    content = bytearray((newest / name).read_bytes())
+    content[-3] ^= 1
+    (newest / name).write_bytes(content)
+    found = on_ranks(size, lambda comm: find_and_broadcast_checkpoint(tmp_path, comm))
+    assert found == [found[0]] * size
+    assert found[0].step == 1
+    assert f"{name}: is damaged" in found[0].rejected[0].reason
+
+
+def test_every_rank_learns_that_a_shared_tensor_could_not_be_read(tmp_path):
+    path = save(tmp_path, 4, lambda rank: make_states(rank, 4, 2))
+    file = path / "replicated.safetensors"
+    file.write_bytes(file.read_bytes()[:-1])
+
+    def body(comm):
+        parts = load_checkpoint_states(path, comm.rank, 4, make_states(comm.rank, 4, 2), LAZY, comm)
+        with pytest.raises(DataError, match="table/0") as caught:
+            _ = parts["table"].tensors["0"].tensor
+        return "truncated" in str(caught.value)
+
+    assert on_ranks(4, body) == [True, False, False, False]
+
+
+@pytest.mark.parametrize(
+    ("exact", "compact", "advises"), [(5e12, 2e10, True), (5e9, 2e7, False), (6e10, 2e10, False)]
+)
+def test_a_compact_checkpoint_is_suggested_only_where_it_saves_much(exact, compact, advises):
+    assert ("checkpoint.compact = true" in CheckpointSize(exact, compact).advice()) == advises
