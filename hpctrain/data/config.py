@@ -462,22 +462,30 @@ class Text(OnDisk):
     kind: Literal["text"] = "text"
     """The dataset type."""
     train: str
-    """Text file, plain or .gz, .bz2, .xz."""
+    """Text file, plain or .gz, .bz2, .xz; or a file of token ids."""
     test: str = ""
     """Validation text file; by default the last part of the training file."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
     """Fraction at the end of the training file held out for validation; by default 0.1 without
     `test`.
     """
-    tokens: Literal["byte", "char", "tokenizer"] = "byte"
+    tokens: Literal["byte", "char", "tokenizer", "uint16", "uint32"] = "byte"
     """The vocabulary. "byte" has 256 tokens. "char" has the sorted distinct characters of the
     training file (UTF-8). "tokenizer" uses the vocabulary of the key `tokenizer`, and is the
-    default if that key is set.
+    default if that key is set. With "uint16" or "uint32", the files hold token ids of that type,
+    raw or as .npy, and are memory-mapped.
     """
+    vocabulary_size: int | None = Field(default=None, ge=2)
+    """The number of distinct tokens, for files of token ids. `tokenizer` can give it instead."""
     tokenizer: Annotated[str, Field(min_length=1)] | None = None
     """A Hugging Face tokenizer, as the name or folder that AutoTokenizer.from_pretrained takes."""
     context: int = Field(default=64, ge=1)
     """Sequence length, in tokens."""
+
+    @property
+    def has_token_ids(self) -> bool:
+        """True if the files hold token ids instead of text."""
+        return self.tokens in ("uint16", "uint32")
 
     @model_validator(mode="before")
     @classmethod
@@ -487,6 +495,18 @@ class Text(OnDisk):
 
     @model_validator(mode="after")
     def _check_tokenizer(self) -> Text:
+        if self.has_token_ids:
+            if (self.vocabulary_size is None) == (self.tokenizer is None):
+                raise ValueError(
+                    f'tokens = "{self.tokens}" needs either vocabulary_size, such as 50257, or the '
+                    "tokenizer that made the ids"
+                )
+            return self
+        if self.vocabulary_size is not None:
+            raise ValueError(
+                f'tokens = "{self.tokens}" has its own vocabulary: drop vocabulary_size, or write '
+                'tokens = "uint16" or "uint32" for a file of token ids'
+            )
         if self.tokenizer and self.tokens != "tokenizer":
             raise ValueError(
                 f'tokens = "{self.tokens}" uses no tokenizer: write tokens = "tokenizer", or drop '

@@ -5,6 +5,8 @@
     shards:  rank r owns a fixed part of the samples and shuffles it afresh each epoch;
              of positions c = 0, 1, 2, ... of an epoch, rank c mod P takes its next sample
 
+Above `MAX_SHUFFLED` samples, the entries of the iid permutation are computed when they are needed.
+
 The last batch of an epoch is short, never padded, and no batch spans two epochs. Under iid the
 sequence does not depend on the number of ranks. Under shards a rank that has used up its own part
 waits for the others: the true size of such a batch is smaller, and every rank can compute it.
@@ -29,9 +31,13 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.data.index_permutation import IndexPermutation
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State
+
+MAX_SHUFFLED = 1 << 24
+"""The most samples whose order every rank keeps in memory, at 4 bytes each."""
 
 _Bounds = tuple[int, int]
 """The (start, stop) offsets of a global batch in the epoch's sample order."""
@@ -135,6 +141,7 @@ class GlobalBatchSampler:
             self._local_shard = shards[rank]
             for shard in shards:
                 self._shards_crc32 = crc32(shard.tobytes(), self._shards_crc32)
+        self._computes_order = shards is None and n_samples > MAX_SHUFFLED
         self._shuffled: tuple[int, np.ndarray] | None = None
 
     @property
@@ -312,6 +319,8 @@ class GlobalBatchSampler:
         """
         epoch, cursor = self.position.epoch, self.position.cursor
         counters = {"epoch": epoch, "cursor": cursor, **self._settings_to_match_on_resume()}
+        if self._computes_order:
+            counters["computes_order"] = True
         if not self.asynchronous:
             return State(counters=counters)
         return State({"own": Placed(torch.tensor([epoch, cursor]), "per_rank", "reset")}, counters)
@@ -328,6 +337,7 @@ class GlobalBatchSampler:
         for name, current in self._settings_to_match_on_resume().items():
             if saved[name] != current:
                 raise ConfigError(_format_resume_mismatch(name, saved[name], current))
+        self._computes_order = bool(saved.get("computes_order"))  # never up to release 0.3.0
         self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())
@@ -358,8 +368,11 @@ class GlobalBatchSampler:
             passed_P = np.where(last_two_P, self._counts_P, passed_P)
         return passed_P
 
-    def _epoch_permutation(self, epoch: int) -> np.ndarray:
+    def _epoch_permutation(self, epoch: int) -> np.ndarray | IndexPermutation:
         """Return the epoch's shuffled sample indices; only the latest epoch is cached."""
+        if self._computes_order:
+            rng = make_seeded_generator(RngPurpose.ORDER, self._seed, epoch)
+            return IndexPermutation(self.n_samples, rng)
         if self._shuffled is None or self._shuffled[0] != epoch:
             self._shuffled = None  # free the old permutation first: it can be large
             if self._counts_P is None:

@@ -1,7 +1,8 @@
-"""Loads a text file for language modeling, as bytes, characters or tokenizer tokens.
+"""Loads a text file for language modeling, as bytes, characters, tokenizer tokens or token ids.
 
-A plain file taken by bytes is mapped into memory; the system reads what is used, and all ranks of a
-node share it. Other texts are unpacked and encoded once per node into shared memory.
+A file of token ids, or a plain file taken by bytes, is mapped into memory; the system reads what is
+used, and all ranks of a node share it. Other texts are unpacked and encoded once per node into
+shared memory.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import numpy as np
 from hpctrain.data.file_io import DecompressingReader, is_compressed, strip_bom
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources.text_corpus import CharVocabulary, ChunkedTextCorpus, TokenWindowDataset
+from hpctrain.data.sources.token_id_file import MappedTokenFile, open_token_id_file
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 
 _TEST_FRACTION = 0.1
 """Held out when neither `test` nor `test_fraction` is given."""
+_CHECKED_AT_START = 1 << 20
 
 
 def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
@@ -42,11 +45,14 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
         if split in shared.arrays:
             parts[split] = shared.arrays[split]
         else:
-            path, start, stop = shared.metadata["mapped"][split]
-            parts[split] = np.memmap(path, np.uint8, "r", start, (stop - start,))
+            path, dtype, offset, count = shared.metadata["mapped"][split]
+            parts[split] = np.memmap(path, dtype, "r", offset, (count,))
     spec = Spec("language", (config.context,), "int64", shared.metadata["n_tokens"])
-    train = TokenWindowDataset(parts["train"], config.context, seed)
-    test = TokenWindowDataset(parts["test"], config.context)
+    limit = spec.n_outputs if config.has_token_ids else None
+    train = TokenWindowDataset(parts["train"], config.context, seed, limit)
+    test = TokenWindowDataset(parts["test"], config.context, None, limit)
+    for dataset in (train, test):
+        dataset.check_ids(dataset.tokens[:_CHECKED_AT_START])
     return DataSets(train, test, spec, windows=shared.windows)
 
 
@@ -79,11 +85,13 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
         raise DataError(f"{train.path}: {n_tokens} distinct characters; the limit is 65536")
     if tokenizer is not None:
         n_tokens = vocabulary_size(tokenizer)
+    n_tokens = config.vocabulary_size or n_tokens
     dtype = np.min_scalar_type(n_tokens - 1)
     mapped, shapes = {}, {}
     for split, part in parts.items():
-        if isinstance(part.file, _MemoryMappedTextFile):
-            mapped[split] = [str(part.file.path), part.start, part.stop]
+        if isinstance(part.file, MappedTokenFile):
+            offset = part.file.offset + part.start * np.dtype(part.file.dtype).itemsize
+            mapped[split] = [str(part.file.path), part.file.dtype, offset, part.stop - part.start]
         else:
             shapes[split] = ((part.stop - part.start,), dtype)
 
@@ -99,13 +107,15 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
 
 
 def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
+    if config.has_token_ids:
+        return open_token_id_file(path, config.tokens)
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
     if config.tokens == "char" or is_compressed(path):
         return ChunkedTextCorpus.read(path, by_character=config.tokens == "char")
     with DecompressingReader(path) as stream:
         strip_bom(path, stream.read(4))  # fail early, with the path, if it is unreadable
-    return _MemoryMappedTextFile(path, path.stat().st_size)
+    return MappedTokenFile(path, path.stat().st_size)
 
 
 def _validation_start_position(config: Text, file: _TextFile) -> int:
@@ -127,7 +137,7 @@ def _token_range(config: Text, split: str, file: _TextFile, start: int, stop: in
         stop = min(stop, start + most)
     least = TokenWindowDataset.tokens_for_windows(1, config.context, shifted=shifted)
     if stop - start < least:
-        unit = "token" if config.tokenizer else config.tokens
+        unit = "token" if config.tokenizer or config.has_token_ids else config.tokens
         raise DataError(
             f"{file.path}: {stop - start} {unit}s for the {split} part; one window with "
             f"data.context = {config.context} needs {least}. Use a longer text or a shorter "
@@ -136,15 +146,7 @@ def _token_range(config: Text, split: str, file: _TextFile, start: int, stop: in
     return _TokenRange(file, start, stop)
 
 
-@dataclass(frozen=True)
-class _MemoryMappedTextFile:
-    """An uncompressed text file whose bytes are the tokens, so that it can be memory-mapped."""
-
-    path: Path
-    count: int
-
-
-_TextFile = _MemoryMappedTextFile | ChunkedTextCorpus | TokenizedText
+_TextFile = MappedTokenFile | ChunkedTextCorpus | TokenizedText
 
 
 @dataclass(frozen=True)

@@ -144,11 +144,13 @@ class TokenWindowDataset:
         tokens: (n,) unsigned integers.
         context: tokens in a window.
         shift_seed: None = all epochs cut at multiples of `context`.
+        vocabulary_size: If given, every batch is checked for ids beyond it.
     """
 
     tokens: np.ndarray
     context: int
     shift_seed: int | None = None
+    vocabulary_size: int | None = None
 
     def __len__(self) -> int:
         spare = 1 if self.shift_seed is None else self.context
@@ -164,9 +166,19 @@ class TokenWindowDataset:
         starts_B = self.first_window_offset(epoch) + indices.astype(np.int64) * self.context
         windows = np.lib.stride_tricks.sliding_window_view(self.tokens, self.context + 1)
         tokens_BT = windows[starts_B]
+        self.check_ids(tokens_BT)
         inputs_BT = tokens_BT[:, :-1].astype(np.int64, order="C")
         targets_BT = tokens_BT[:, 1:].astype(np.int64, order="C")
         return torch.from_numpy(inputs_BT), torch.from_numpy(targets_BT)
+
+    def check_ids(self, tokens: np.ndarray) -> None:
+        """Raise `DataError` if an id lies beyond the vocabulary, which a GPU would not explain."""
+        if self.vocabulary_size and (largest := int(tokens.max(initial=0))) >= self.vocabulary_size:
+            raise DataError(
+                f"{getattr(self.tokens, 'filename', 'the data')}: holds the token id {largest}, "
+                f"but the vocabulary has {self.vocabulary_size} tokens; check data.tokens and "
+                "data.vocabulary_size or data.tokenizer"
+            )
 
     def labels(self) -> np.ndarray | None:
         return None
