@@ -101,7 +101,7 @@ class TrainingLoopWatchdog(Watchdog):
 
     def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn that some ranks make no progress, or abort the job once a timeout has expired."""
-        positions = [position for position, _ in self._statuses if position is not None]
+        positions = [position for position, _ in self._routes.statuses if position is not None]
         if self.replica_handle_name and len(positions) == self._comm.size:  # on rank 0 only
             self.detect_uneven_step_deadlock(positions)
         if stall is None:
@@ -120,7 +120,9 @@ class TrainingLoopWatchdog(Watchdog):
         if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
         timeout_s = self._group_timeout_s
-        waiting = [p for p, _ in self._statuses if p and p.waits and p.phase == NEXT_BATCH_PHASE]
+        waiting = [
+            p for p, _ in self._routes.statuses if p and p.waits and p.phase == NEXT_BATCH_PHASE
+        ]
         if timeout_s and any(position.idle_s >= timeout_s for position in waiting):
             return f"{timeout_s:g} s (the timeout of the script's process group)"
         return None

@@ -65,7 +65,9 @@ _RESTART_IN_PLACE_LINES = (
     "timeout 5 scancel --signal=KILL $steps 2>/dev/null  # leftover job steps",
     "mapfile -t healthy < <({",
     '    for node in "${all_nodes[@]}"; do',
-    '        timeout -k 1 10 "${helper[@]}" --nodelist="$node" true 2>/dev/null && echo "$node" &',
+    '        [ "$(jobs -pr | wc -l)" -lt "$max_probes" ] || wait -n',
+    '        timeout -k 1 "$probe_s" "${helper[@]}" --nodelist="$node" true 2>/dev/null &&',
+    '            echo "$node" &',
     "    done",
     "    wait",
     "} | sort -V)",
@@ -93,6 +95,8 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
     node_counts = (
         f"nodes={job.nodes}  # nodes that train; the others are spares",
         f"min_nodes={job.min_nodes or job.nodes}  # fewest nodes to continue on after failures",
+        "probe_s=10  # time for a node to answer after a failure; raise it if SLURM is busy",
+        "max_probes=32  # nodes that are asked at a time",
     )
     task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_job_array else ""
     job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_job_array else "$SLURM_JOB_ID"

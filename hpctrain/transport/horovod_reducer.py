@@ -4,10 +4,11 @@ Horovod's background thread negotiates which buckets are ready on all ranks, and
 on its own duplicate of the world communicator, so the algorithm selected by `mpi.start()` applies
 here too. With fusion, equal inputs gave several bit patterns at 3 ranks.
 
-All reducers of a process share one Horovod runtime. An all-reduce over a subset of the ranks runs
-in a process set. Each set negotiates its own tensors, so sets may run different numbers of
-all-reduces. All ranks must register the sets together (`add_process_sets`). A reducer that finds
-Horovod not running starts it on its own ranks only, because the others may never call hpctrain.
+All reducers of a process share one Horovod runtime. A reducer that finds Horovod not running starts
+it on its own ranks only. So each node or group of a job has a Horovod of its own, whose polling
+never crosses the slow links. On a single node, where polling is cheap and Horovod may be unable to
+restart, a subset of the ranks is a process set of one Horovod instead. All ranks must register
+those sets together (`add_process_sets`).
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class HorovodReducer:
     """All-reduces gradient buckets with Horovod, which it imports and initializes. Collective.
 
     Implements `DenseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are sent
-    as bytes over MPI and Horovod is not started.
+    as bytes over MPI and Horovod is not started. MPI also serves if another exchange keeps Horovod
+    running on fewer ranks.
 
     Args:
         comm: The participating ranks: a process set, or all ranks of this Horovod.
@@ -118,9 +120,13 @@ class HorovodReducer:
                 "where the CUDA toolkit is loaded (`hpctrain horovod`), or set "
                 'exchange.dense_backend = "auto", which takes NCCL or MPI'
             )
-        gathered = comm.allgather_json((_world_comm().rank, _HorovodState.next_id))
-        launched, numbers = zip(*gathered, strict=True)
+        own = _world_comm().rank, _HorovodState.next_id, len(_HorovodState.ranks)
+        launched, numbers, running = zip(*comm.allgather_json(own), strict=True)
         ranks = tuple(sorted(launched))
+        if any(0 < size < comm.size for size in running):
+            self._fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
+            self.algorithm = f"{self._fallback.algorithm} (by mpi4py: Horovod runs on fewer ranks)"
+            return
         self._id = max(numbers)
         _HorovodState.next_id = self._id + 1
         if not self._hvd.is_initialized():
@@ -137,6 +143,8 @@ class HorovodReducer:
         self.algorithm = comm.algorithm
         if ranks in _HorovodState.sets:
             self.algorithm += f", in a process set of {comm.size} ranks"
+        elif comm.size < _world_comm().size:
+            self.algorithm += f", in a Horovod of {comm.size} ranks"
         if (fusion := os.environ.get(_FUSION_ENV, "0")) != "0":
             self.algorithm += f", {_FUSION_ENV}={fusion} kept: sums may differ between runs"
 
@@ -206,7 +214,8 @@ class HorovodReducer:
 def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
     """Register a Horovod process set for each group of two or more ranks. Collective.
 
-    Starts Horovod if necessary, and does nothing if no such group is smaller than `comm`.
+    Starts Horovod if necessary. It does nothing if no such group is smaller than `comm`, nor on
+    several nodes, unless the user has asked for dynamic process sets.
 
     Args:
         comm: All ranks, including those that are alone in their group.
@@ -216,6 +225,8 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
     Raises:
         BackendError: Horovod cannot be loaded, or is running and accepts no further sets.
     """
+    if comm.topology.n_nodes > 1 and os.environ.get(_DYNAMIC_SETS_ENV) != "1":
+        return
     groups: dict[Hashable, list[int]] = {}
     for label, rank in zip(labels, comm.allgather_json(_world_comm().rank), strict=True):
         groups.setdefault(label, []).append(rank)

@@ -5,10 +5,12 @@ Settings that the site has made always take precedence.
 For large all-reduces, Open MPI does not select a ring between nodes, and takes up to 2.1 times the
 link's limit (docs/development/architecture.md). Its `tuned` component reads a rules file at
 initialization, which selects the ring from `RING_FROM_BYTES` on and leaves smaller sizes to the
-library. In Open MPI 5, the hierarchical component `han` would keep inter-node all-reduces away from
-`tuned`, so a second rules file passes large all-reduces of the whole communicator on to `tuned`.
-When Open MPI 4 launches an Open MPI 5 program (a container on an older host), `han` hangs in the
-first inter-node collective, so it is disabled there.
+library. The ring needs two steps per rank, so the library also chooses where a rank's piece would
+be tiny, and on a fast fabric, where the ring is not known to win. In Open MPI 5, the hierarchical
+component `han` would keep inter-node all-reduces away from `tuned`, so a second rules file passes
+large all-reduces of the whole communicator on to `tuned`. When Open MPI 4 launches an Open MPI 5
+program (a container on an older host), `han` hangs in the first inter-node collective, so it is
+disabled there.
 
 Bridges created by container engines and virtual machines have the same address on every node. Open
 MPI takes them for routes between nodes and hangs, so they are excluded.
@@ -30,14 +32,18 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, UsageError
 from hpctrain.transport.private_tmpdir import make_private_dir
 
 RING_FROM_BYTES = 1 << 20
+RING_ENV = "HPCTRAIN_RING"
+"""Environment variable that chooses where the ring is forced: "auto", "always" or "never"."""
+_MIN_PIECE_BYTES = 1 << 16
+_MAX_RULE_RANKS = 1 << 14
 EAGER_BYTES = 2 << 20
 _HEADER_BYTES = 4096
 _RING_DESCRIPTION = f"ring from {RING_FROM_BYTES >> 20} MiB on, library default below"
@@ -66,39 +72,56 @@ class OpenMpiTuning:
 _HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
 
 
-def coll_tuned_rules_file(ring_from_bytes: int = RING_FROM_BYTES) -> str:
+def _ring_thresholds(*, always: bool) -> dict[int, int]:
+    """Return the bytes from which the ring is used, by the ranks from which that applies."""
+    thresholds = {2: RING_FROM_BYTES}
+    ranks = 2 * RING_FROM_BYTES // _MIN_PIECE_BYTES
+    while ranks <= _MAX_RULE_RANKS and not always:
+        thresholds[ranks] = ranks * _MIN_PIECE_BYTES
+        ranks *= 2
+    return thresholds
+
+
+def coll_tuned_rules_file(*, always: bool = False) -> str:
     """Return the text of an Open MPI rules file that selects the ring for large all-reduces.
 
     It is for the `coll/tuned` component of Open MPI 4.x and 5.0, where algorithm 4 is the ring and
-    0 leaves the choice to the library. Local.
+    0 leaves the choice to the library. With `always`, the number of ranks does not matter. Local.
     """
-    return (
-        "1  # one collective\n"
-        "2  # all-reduce\n"
-        "1  # one rule by number of ranks\n"
-        "2  # from 2 ranks on\n"
+    thresholds = _ring_thresholds(always=always)
+    rules = (
+        f"{ranks}  # from this many ranks on\n"
         "2  # two rules by message size\n"
         "0 0 0 0  # from 0 bytes: the library's decision\n"
-        f"{ring_from_bytes} 4 0 0  # ring, no fan-out, no segments\n"
+        f"{nbytes} 4 0 0  # ring, no fan-out, no segments\n"
+        for ranks, nbytes in thresholds.items()
     )
+    header = (
+        f"1  # one collective\n2  # all-reduce\n{len(thresholds)}  # rules by number of ranks\n"
+    )
+    return header + "".join(rules)
 
 
-def coll_han_rules_file(ring_from_bytes: int = RING_FROM_BYTES) -> str:
+def coll_han_rules_file(*, always: bool = False) -> str:
     """Return the text of a rules file that lets Open MPI 5 use the ring for large all-reduces.
 
     It makes the hierarchical `coll/han` component pass them on to `coll/tuned`. Local.
     """
+    thresholds = _ring_thresholds(always=always)
+    rules = (
+        f"{1 if ranks == 2 else ranks}  # from this many ranks on\n"
+        "2  # two rules by message size\n"
+        "0 han  # from 0 bytes: as without this file\n"
+        f"{nbytes} tuned\n"
+        for ranks, nbytes in thresholds.items()
+    )
     return (
         "1  # one collective\n"
         "allreduce\n"
         "1  # one topologic level\n"
         "2  # the whole communicator\n"
-        "1  # one rule by number of nodes or ranks\n"
-        "1  # from 1 on\n"
-        "2  # two rules by message size\n"
-        "0 han  # from 0 bytes: as without this file\n"
-        f"{ring_from_bytes} tuned\n"
-    )
+        f"{len(thresholds)}  # rules by number of ranks\n"
+    ) + "".join(rules)
 
 
 def choose_mca_params(
@@ -107,6 +130,8 @@ def choose_mca_params(
     conf_files: Sequence[Path],
     bridges: Sequence[str] = (),
     memory: Path | None = None,
+    *,
+    has_fabric: bool = False,
 ) -> OpenMpiTuning:
     """Select the Open MPI parameters for this library version, keeping the site's settings.
 
@@ -118,7 +143,13 @@ def choose_mca_params(
         conf_files: Open MPI's parameter files, from `find_mca_param_files`.
         bridges: Network interfaces that lead to no other node, from `find_virtual_bridges`.
         memory: Directory for shared-memory files, from `private_shm_dir`.
+        has_fabric: The result of `has_fast_fabric`.
+
+    Raises:
+        UsageError: HPCTRAIN_RING has an unknown value.
     """
+    if (ring := environ.get(RING_ENV) or "auto") not in ("auto", "always", "never"):
+        raise UsageError(f"{RING_ENV}={ring}: give auto, always or never")
     version = re.search(r"Open MPI v?(\d+)\.(\d+)", library)
     if version is None:
         return OpenMpiTuning({}, {}, _describe_non_ompi_allreduce(library, environ))
@@ -137,25 +168,57 @@ def choose_mca_params(
     for path in conf_files:
         if line := _find_mca_param_line(r"coll(_\w+)?", path):
             return OpenMpiTuning({}, others, f"as the site set it ({title}: {line} in {path})")
-    files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": coll_tuned_rules_file()}
+    is_under_open_mpi_4 = version[1] == "5" and _OPEN_MPI_4_LAUNCH_ENV in environ
+    if is_under_open_mpi_4:
+        others["OMPI_MCA_coll_han_priority"] = "0"
+    if ring == "never" or (has_fabric and ring == "auto"):
+        reason = f"{RING_ENV}=never" if ring == "never" else "on a fast fabric"
+        return OpenMpiTuning({}, others, f"library default ({title}, {reason})")
+    always = ring == "always"
+    files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": coll_tuned_rules_file(always=always)}
     variables = {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | others
-    if version[1] == "5" and _OPEN_MPI_4_LAUNCH_ENV in environ:
-        variables["OMPI_MCA_coll_han_priority"] = "0"
-    elif version[1] == "5":
-        files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file()
+    if version[1] == "5" and not is_under_open_mpi_4:
+        files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file(always=always)
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
     return OpenMpiTuning(files, variables, f"{_RING_DESCRIPTION} ({title} tuned)")
 
 
-def is_ring_over_tcp(description: str, devices: Path = Path("/sys/class")) -> bool:
-    """Return True if the all-reduce is the ring that hpctrain selects, and can only use TCP. Local.
+def has_fast_fabric(environ: Mapping[str, str], devices: Path = Path("/sys/class")) -> bool:
+    """Return True if MPI can use InfiniBand, RoCE, Omni-Path or Slingshot on this node. Local.
+
+    Ports that are down do not count, and neither does a fabric that the environment rules out.
 
     Args:
-        description: The result of `describe_mpi_allreduce`.
-        devices: Lists this node's InfiniBand, RoCE, Omni-Path and Slingshot adapters.
+        environ: The environment in which MPI is initialized.
+        devices: The folder that lists this node's adapters.
     """
-    has_fabric = any(any(devices.glob(f"{kind}/*")) for kind in ("infiniband", "cxi"))
-    return description.startswith(_RING_DESCRIPTION) and not has_fabric
+    transports = set(environ.get("OMPI_MCA_btl", "^").split(","))
+    if environ.get("OMPI_MCA_pml") == "ob1" and transports <= {"self", "sm", "vader", "tcp"}:
+        return False
+    for state in devices.glob("infiniband/*/ports/*/state"):
+        with suppress(OSError):
+            if "ACTIVE" in state.read_text():
+                return True
+    return any(devices.glob("cxi/*"))
+
+
+def is_forced_ring(description: str) -> bool:
+    """Return True if `describe_mpi_allreduce` names the ring that hpctrain selects. Local."""
+    return description.startswith(_RING_DESCRIPTION)
+
+
+def check_same_allreduce(rings: Sequence[bool], hosts: Sequence[str]) -> None:
+    """Check that all ranks force the ring or none, since mixed algorithms hang. Local.
+
+    Raises:
+        BackendError: The ranks differ.
+    """
+    if len(set(rings)) > 1:
+        raise BackendError(
+            f"{hosts[rings.index(True)]} would all-reduce with the ring and "
+            f"{hosts[rings.index(False)]} would not, because their networks or MPI settings "
+            f"differ; give all ranks {RING_ENV}=always or {RING_ENV}=never"
+        )
 
 
 @contextmanager

@@ -63,7 +63,7 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     for text in (
         "8 ranks on 4 nodes (2+2+2+2)",
         "dense, horovod:",
-        "in a process set of 2 ranks",
+        "in a Horovod of 2 ranks",
         "leader over group",
         "sparse all-gather",
         "gradient diversity",

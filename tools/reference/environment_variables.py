@@ -32,6 +32,11 @@ VARIABLES: dict[str, dict[str, str]] = {
         "hpctrain aborts the run, such as `90` (seconds) or `30m`. The default is 90 seconds, and "
         "`0` disables the limit. Increase the limit if your code holds the GIL during one long "
         "call, or if you pause a rank in a debugger.",
+        "HPCTRAIN_NODE_TIMEOUT": "The time for which a node may not answer on the network before "
+        "hpctrain aborts the run, such as `2m`. The default is 20 seconds.",
+        "HPCTRAIN_RING": "Where Open MPI must use the ring for all-reduces of 1 MiB or more: "
+        "`always`, `never`, or by default `auto`, which means over TCP and unless a rank's piece "
+        "would be tiny.",
         "HPCTRAIN_CACHES": "A node-local folder in which hpctrain creates its private cache "
         "directory, `hpctrain-caches-UID`, for compiled kernels. The default is the system's "
         "temporary folder. If this variable is set, the compiler caches that libraries keep in "

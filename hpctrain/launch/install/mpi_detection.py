@@ -52,12 +52,14 @@ def remove_from_path(folder: Path, search_path: str) -> str:
 def find_system_mpi(venv: Path, search_path: str) -> tuple[SystemMpiInstallation | None, str]:
     """Find the system's mpirun and mpicxx on PATH, ignoring those in the virtual environment.
 
+    Where there is no mpirun, as on Cray systems, srun serves as the launcher.
+
     Returns that MPI installation or None, and a note for the user if only one of the two was found.
     """
     path = remove_from_path(venv, search_path)
     mpirun, mpicxx = find_executable(MPI_LAUNCHERS, path), find_executable(MPI_COMPILERS, path)
-    if mpirun and mpicxx:
-        return SystemMpiInstallation(Path(mpirun), Path(mpicxx)), ""
+    if mpicxx and (launcher := mpirun or find_executable(("srun",), path)):
+        return SystemMpiInstallation(Path(launcher), Path(mpicxx)), ""
     if mpirun:
         return None, (
             f"note: {mpirun} has no mpicxx beside it (on Debian: package libopenmpi-dev or\n"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import secrets
 import selectors
 import socket
@@ -18,18 +19,35 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from hpctrain.errors import UsageError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.rendezvous_address import find_rank0_address
+from hpctrain.units import parse_duration_s
 
-NODE_TIMEOUT_S = 20
-"""Time without a keepalive reply after which a node counts as lost."""
-_KEEPALIVE_S = 5
+NODE_TIMEOUT_ENV = "HPCTRAIN_NODE_TIMEOUT"
+"""Environment variable for the time without a keepalive reply after which a node is lost."""
+_NODE_TIMEOUT_S = 20
+_TIMEOUT_RANGE_S = 4, 86_400
+_KEEPALIVE_INTERVALS = 4
 _CONNECT_TIMEOUT_S = 5.0
 _HANDSHAKE_TIMEOUT_S = 1.0
 """Time within which a new connection must send its token and rank."""
 _HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 """Errors for a host that does not respond; a connection reset comes from a live host."""
 _ACK = b"+"
+
+
+def read_node_timeout_s() -> int:
+    """Return the seconds after which a silent node counts as lost. Local.
+
+    Raises:
+        UsageError: HPCTRAIN_NODE_TIMEOUT is not a duration in the allowed range.
+    """
+    value = os.environ.get(NODE_TIMEOUT_ENV) or _NODE_TIMEOUT_S
+    with contextlib.suppress(ValueError):
+        if _TIMEOUT_RANGE_S[0] <= (timeout_s := parse_duration_s(value)) <= _TIMEOUT_RANGE_S[1]:
+            return round(timeout_s)
+    raise UsageError(f"{NODE_TIMEOUT_ENV}={value}: give a duration from 4 s to 24h, such as 2m")
 
 
 class NodeFailureDetector:
@@ -50,6 +68,7 @@ class NodeFailureDetector:
         self.note = ""
         """Reason why a lost node would be detected late, or "" if all nodes are monitored."""
         self._on_loss = on_loss
+        self._keepalive_s = -(-read_node_timeout_s() // _KEEPALIVE_INTERVALS)
         self._peers: dict[socket.socket, str] = {}
         self._closed = False
         hosts, nodes = comm.topology.hosts, comm.topology.n_nodes
@@ -115,9 +134,9 @@ class NodeFailureDetector:
         """Enable TCP keepalive on a connection, and add it to the monitored ones."""
         peer.settimeout(None)
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
-        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, NODE_TIMEOUT_S // _KEEPALIVE_S - 1)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, self._keepalive_s)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, self._keepalive_s)
+        peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_INTERVALS - 1)
         self._peers[peer] = host
 
     def _monitor_peers(self) -> None:

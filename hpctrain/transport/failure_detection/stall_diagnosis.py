@@ -5,10 +5,9 @@ This is the part of the stall watchdog that needs no threads and no communicatio
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from hpctrain.transport.topology import format_ranks
 
@@ -45,15 +44,6 @@ class RankProgressStatus:
         if self.step < 0:
             return f"in the start ({self.phase})" if self.phase else "in the start"
         return f"in {self.phase} of step {self.step}"
-
-    def to_json_bytes(self) -> bytes:
-        """Serialize the status as JSON bytes for a heartbeat message. Local."""
-        return json.dumps(asdict(self)).encode()
-
-    @staticmethod
-    def from_json_bytes(payload: bytes) -> RankProgressStatus:
-        """Parse a status from the JSON bytes of a heartbeat message. Local."""
-        return RankProgressStatus(**json.loads(payload))
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,8 @@
 
 A thread on every rank periodically sends rank 0 a heartbeat with the position of its main thread,
 read from its Python stack (`thread_stacks.py`). Rank 0 compares the positions and reports each
-stall once. It also sends a heartbeat to every rank, so a stalled rank that gets none from rank 0
-reports for itself.
+stall once. Its own heartbeat reaches every rank, so a stalled rank that gets none from rank 0
+reports for itself. `heartbeat_routes.py` carries the messages.
 
 A rank without heartbeats is stopped, frozen or cut off. Once training has begun, that aborts all
 ranks with exit code 71, which job scripts retry. The heartbeat needs the GIL, so a native call that
@@ -20,14 +20,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from weakref import WeakSet
 
-import numpy as np
-
 from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
-from hpctrain.transport.communicator import AsyncMailbox, Communicator, TrafficCounter
+from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.failure_detection.heartbeat_routes import HeartbeatRoutes
 from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.failure_detection.stall_diagnosis import (
     MAX_MISSED_BEATS,
@@ -45,13 +44,7 @@ HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 """Environment variable that sets how long a rank may be unresponsive; 0 means no limit."""
 _HEARTBEAT_TIMEOUT_S = 90.0
 
-_EMPTY_POLLS = 50
-"""Consecutive empty polls after which a large job's backlog of heartbeats counts as drained. A poll
-advances Open MPI's transport only once, which delivers no more than 16 or 32 messages.
-"""
 _FILE_PHASES = ("checkpoint", "export")
-_GOODBYE = b"bye"
-_GOODBYE_TIMEOUT_S = 2.0
 _ABORT_TIMEOUT_S = 30.0
 """Time after which an aborting rank exits by itself, in case its log is on a hung file system."""
 _JOIN_TIMEOUT_S = 5.0
@@ -122,10 +115,7 @@ class Watchdog:
         self._heartbeat_timeout_s = _read_heartbeat_timeout()
         self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
-        no_heartbeat: tuple[RankProgressStatus | None, float] = (None, self._progress_at_s)
-        self._statuses = [no_heartbeat] * comm.size
-        self._root_beat_at_s = self._progress_at_s
-        self._departed: set[int] = set()
+        self._routes = HeartbeatRoutes(None, comm.topology, comm.rank, heartbeat_s)
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         if comm.size == 1:
@@ -138,7 +128,9 @@ class Watchdog:
         else:
             duplicate = comm.duplicate()
             duplicate.ledger = TrafficCounter()
-            self._mailbox: AsyncMailbox = duplicate.mailbox()
+            self._routes = HeartbeatRoutes(
+                duplicate.mailbox(), comm.topology, comm.rank, heartbeat_s
+            )
         self._start_thread()
 
     def _start_thread(self) -> None:
@@ -194,7 +186,7 @@ class Watchdog:
             self.stop_without_waiting()
             self._thread = None
             if not stopped:
-                self._drain_heartbeat_messages()
+                self._routes.say_goodbye()
 
     def stop_without_waiting(self) -> None:
         """Stop the watchdog thread without waiting for other ranks, as after an exception.
@@ -216,14 +208,7 @@ class Watchdog:
             status = self._main_thread_status()
             if self._ends_at_first_step and status.step >= 0:
                 return  # a single rank is monitored only during startup
-            if self._comm.rank == 0:
-                self._statuses[0] = (status, time.monotonic())
-                for rank in range(1, self._comm.size):
-                    self._send_heartbeat_message(rank, b"")
-            else:
-                self._send_heartbeat_message(0, status.to_json_bytes())
-            if self._comm.size > 1:
-                self._receive_heartbeats()
+            self._routes.beat(status)
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
                 self._report_and_abort(EXIT_PROCESS_LOST, lost)
             elif self._comm.rank == 0:
@@ -238,14 +223,16 @@ class Watchdog:
         rank, now_s = self._comm.rank, time.monotonic()
         limit_s = max(self._heartbeat_timeout_s, MAX_MISSED_BEATS * self._heartbeat_s)
         if rank == 0:
-            beat_at_s = {other: at_s for other, (_, at_s) in enumerate(self._statuses) if other}
+            beat_at_s = {
+                other: at_s for other, (_, at_s) in enumerate(self._routes.statuses) if other
+            }
         else:
-            beat_at_s = {0: self._root_beat_at_s}
+            beat_at_s = {0: self._routes.root_beat_at_s}
             limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
         lost = [
             f"rank {other} ({self._comm.topology.hosts[other]})"
             for other, at_s in beat_at_s.items()
-            if now_s - at_s >= limit_s and other not in self._departed
+            if now_s - at_s >= limit_s and other not in self._routes.departed
         ]
         if not lost:
             return None
@@ -262,8 +249,7 @@ class Watchdog:
         A job that the batch scheduler paused and resumed is then not mistaken for a hung one.
         """
         self._progress_at_s = min(self._progress_at_s + asleep_s, time.monotonic())
-        self._root_beat_at_s += asleep_s
-        self._statuses = [(status, at_s + asleep_s) for status, at_s in self._statuses]
+        self._routes.extend(asleep_s)
 
     def _detect_stall_on_any_rank(self) -> StallReport | None:
         """Check the latest heartbeats of all ranks for a hang, and return a report or None.
@@ -272,7 +258,7 @@ class Watchdog:
         """
         now_s = time.monotonic()
         return diagnose_stall(
-            [LastHeartbeat(status, now_s - at_s) for status, at_s in self._statuses],
+            [LastHeartbeat(status, now_s - at_s) for status, at_s in self._routes.statuses],
             hosts=self._comm.topology.hosts,
             bucket_names=self._bucket_names,
             warn_s=self._warn_s,
@@ -285,7 +271,7 @@ class Watchdog:
 
         Rank 0 normally reports hangs for all ranks, so the others do so only when it cannot.
         """
-        silent_s = time.monotonic() - self._root_beat_at_s
+        silent_s = time.monotonic() - self._routes.root_beat_at_s
         if silent_s <= MAX_MISSED_BEATS * self._heartbeat_s or status.idle_s < self._warn_s:
             return None
         message = (
@@ -339,45 +325,6 @@ class Watchdog:
         bucket = self._bucket_index if bucket < 0 else bucket
         idle_s = time.monotonic() - self._progress_at_s
         return RankProgressStatus(step, phase, bucket, idle_s, waits, at)
-
-    def _send_heartbeat_message(self, rank: int, payload: bytes) -> None:
-        self._mailbox.post(rank, np.frombuffer(payload, np.uint8))
-
-    def _receive_heartbeats(self) -> None:
-        for source, payload in self._drain_backlog():
-            message, now_s = payload.tobytes(), time.monotonic()
-            if message == _GOODBYE:
-                self._departed.add(source)
-            elif self._comm.rank == 0:
-                self._statuses[source] = (RankProgressStatus.from_json_bytes(message), now_s)
-            if source == 0:
-                self._root_beat_at_s = now_s
-
-    def _drain_backlog(self) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield all waiting heartbeats, also if the main thread has not advanced MPI for long."""
-        senders = self._comm.size - 1 if self._comm.rank == 0 else 1
-        deadline_s = time.monotonic() + self._heartbeat_s  # new ones may never cease to arrive
-        empty = 0
-        while empty < min(senders, _EMPTY_POLLS):
-            messages = self._mailbox.poll()
-            yield from messages
-            empty = 0 if messages else empty + 1
-            if time.monotonic() >= deadline_s:
-                return
-
-    def _drain_heartbeat_messages(self) -> None:
-        """At shutdown, receive the heartbeat messages that are still on their way.
-
-        MPI libraries complain about unreceived messages. The ranks send each other a final message,
-        and wait for it with a timeout, because a rank does not get here while an exception unwinds.
-        """
-        partners = range(1, self._comm.size) if self._comm.rank == 0 else range(1)
-        for rank in partners:
-            self._send_heartbeat_message(rank, _GOODBYE)
-        deadline_s = time.monotonic() + _GOODBYE_TIMEOUT_S
-        while not self._departed.issuperset(partners) and time.monotonic() < deadline_s:
-            self._receive_heartbeats()
-            time.sleep(0.001)
 
 
 def _read_heartbeat_timeout() -> float | None:

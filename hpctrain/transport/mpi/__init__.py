@@ -21,7 +21,10 @@ from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
-from hpctrain.transport.failure_detection.node_heartbeat import NODE_TIMEOUT_S, NodeFailureDetector
+from hpctrain.transport.failure_detection.node_heartbeat import (
+    NodeFailureDetector,
+    read_node_timeout_s,
+)
 from hpctrain.transport.failure_detection.watchdog import stop_all_watchdogs
 from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.transport.mpi.communicator import MpiCommunicator
@@ -68,6 +71,7 @@ def start() -> MpiCommunicator:
         return _MpiState.world
     use_private_compile_caches()
     raise_open_file_limit()
+    read_node_timeout_s()  # refuses a wrong value before any rank can wait for this one
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
     if not MPI.Is_initialized():
@@ -77,7 +81,14 @@ def start() -> MpiCommunicator:
         bridges = openmpi_tuning.find_virtual_bridges()
         openmpi_tuning.check_session_dir_owner(os.environ)
         memory = openmpi_tuning.private_shm_dir()
-        choice = openmpi_tuning.choose_mca_params(library, os.environ, files, bridges, memory)
+        choice = openmpi_tuning.choose_mca_params(
+            library,
+            os.environ,
+            files,
+            bridges,
+            memory,
+            has_fabric=openmpi_tuning.has_fast_fabric(os.environ),
+        )
         with openmpi_tuning.set_mca_params_in_env(choice):
             MPI.Init_thread(MPI.THREAD_MULTIPLE)
         if launch.family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
@@ -93,8 +104,11 @@ def start() -> MpiCommunicator:
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
     node_leader = node.bcast(comm.Get_rank())
     node.Free()
-    local = node_leader, socket.gethostname(), openmpi_tuning.is_ring_over_tcp(_MpiState.allreduce)
-    leaders, hosts, over_tcp = zip(*comm.allgather(local), strict=True)
+    is_ring = openmpi_tuning.is_forced_ring(_MpiState.allreduce)
+    is_tcp_ring = is_ring and not openmpi_tuning.has_fast_fabric(os.environ)
+    local = node_leader, socket.gethostname(), is_ring, is_tcp_ring
+    leaders, hosts, rings, over_tcp = zip(*comm.allgather(local), strict=True)
+    openmpi_tuning.check_same_allreduce(rings, hosts)
     topology = Topology.from_node_labels(leaders, hosts)
     world = MpiCommunicator(comm, topology, TrafficCounter(), _MpiState.allreduce, all(over_tcp))
     exit_comm = comm.Dup()
@@ -145,7 +159,9 @@ def get_mpi_info() -> dict[str, str]:
         MPI.THREAD_MULTIPLE: "multiple",
     }
     note = _MpiState.heartbeat.note if _MpiState.heartbeat else ""
-    lost_node = f"noticed by the launcher alone: {note}" if note else f"after {NODE_TIMEOUT_S} s"
+    lost_node = (
+        f"noticed by the launcher alone: {note}" if note else f"after {read_node_timeout_s()} s"
+    )
     return {
         "lost_node": lost_node,
         "mpi_library": MPI.Get_library_version().splitlines()[0].strip(" \0"),

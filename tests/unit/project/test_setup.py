@@ -75,6 +75,12 @@ def test_compiler_without_launcher_is_reported(tmp_path):
     assert "neither mpirun nor mpiexec beside it" in note
 
 
+def test_a_site_that_launches_only_with_srun_keeps_its_mpi(tmp_path):
+    srun, mpicxx = program(tmp_path / "bin", "srun"), program(tmp_path / "bin", "mpicxx")
+    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert (site, note) == (mpi_detection.SystemMpiInstallation(srun, mpicxx), "")
+
+
 def test_broken_mpi_compiler_is_refused(tmp_path):
     broken = program(tmp_path / "bin", "mpicxx", "echo no licence >&2; exit 3")
     with pytest.raises(SetupError, match="no licence"):

@@ -57,6 +57,13 @@ if part.size == 2:  # without the third rank
     assert mean_gradient(Dense(dense_backend="horovod"), part) == (2.0, 2)
 topk = Topk(gives="gradient", dense_backend="horovod")
 assert mean_gradient(topk, world) == (3.0, (2, 2, 0)[world.rank])
+node = HorovodReducer(part, names=["a"]) if part.size == 2 else None
+everyone = HorovodReducer(world, names=["a"])
+assert "by mpi4py: Horovod runs on fewer ranks" in everyone.algorithm
+everyone.close()
+if node:
+    assert "in a Horovod of 2 ranks" in node.algorithm
+    node.close()
 for labels, totals in (((0, 0, 1), (1, 1, 2)), ((0, 1, 1), (0, 3, 3)), ((0, 0, 0), (3, 3, 3))):
     add_process_sets(world, labels, 60.0)
     inside, bucket = world.split_by(labels), torch.tensor([float(world.rank)])

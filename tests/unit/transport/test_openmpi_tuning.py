@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, UsageError
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.openmpi_tuning import (
     RING_FROM_BYTES,
@@ -17,7 +17,8 @@ from hpctrain.transport.openmpi_tuning import (
     describe_mpi_allreduce,
     find_mca_param_files,
     find_virtual_bridges,
-    is_ring_over_tcp,
+    has_fast_fabric,
+    is_forced_ring,
     set_mca_params_in_env,
 )
 
@@ -38,8 +39,18 @@ def numbers(text: str) -> list[str]:
 def test_rules_leave_small_sizes_to_the_library() -> None:
     # collectives, all-reduce, sizes of communicators, from 2 ranks, sizes of messages, and then
     # from bytes, algorithm, fan-out, segment
-    assert " ".join(numbers(coll_tuned_rules_file(4096))) == "1 2 1 2 2 0 0 0 0 4096 4 0 0"
-    assert " ".join(numbers(coll_han_rules_file(4096))) == "1 allreduce 1 2 1 1 2 0 han 4096 tuned"
+    tuned, han = coll_tuned_rules_file(always=True), coll_han_rules_file(always=True)
+    assert " ".join(numbers(tuned)) == "1 2 1 2 2 0 0 0 0 1048576 4 0 0"
+    assert " ".join(numbers(han)) == "1 allreduce 1 2 1 1 2 0 han 1048576 tuned"
+
+
+def test_the_ring_is_not_forced_where_a_rank_would_get_a_tiny_piece() -> None:
+    tuned, han = numbers(coll_tuned_rules_file()), numbers(coll_han_rules_file())
+    assert len(tuned[3:]) == 10 * int(tuned[2])
+    assert len(han[5:]) == 6 * int(han[4])
+    thresholds = dict(zip(map(int, tuned[3::10]), map(int, tuned[9::10]), strict=True))
+    assert (thresholds[2], thresholds[32], thresholds[1024]) == (1 << 20, 2 << 20, 64 << 20)
+    assert han[9::6] == tuned[9::10]
 
 
 def test_open_mpi_gets_rules() -> None:
@@ -218,11 +229,29 @@ def test_a_launcher_in_a_folder_that_somebody_else_made_is_refused(tmp_path, mon
         openmpi_tuning.check_session_dir_owner(environ)
 
 
-def test_a_fast_fabric_or_a_site_setting_keeps_the_all_reduce_of_the_library(tmp_path):
-    ring = choose_mca_params(OPEN_MPI_5, {}, []).description
-    (tmp_path / "infiniband").mkdir()
-    assert is_ring_over_tcp(ring, tmp_path)
+@pytest.mark.parametrize(
+    ("ring", "has_fabric", "forced"),
+    [("", False, True), ("", True, False), ("always", True, True), ("never", False, False)],
+)
+def test_a_fast_fabric_keeps_the_all_reduce_of_the_library_unless_asked(ring, has_fabric, forced):
+    choice = choose_mca_params(OPEN_MPI_5, {"HPCTRAIN_RING": ring}, [], has_fabric=has_fabric)
+    assert is_forced_ring(choice.description) == bool(choice.files) == forced
     for library, environ in ((MPICH, {}), (OPEN_MPI_5, {"OMPI_MCA_coll": "^han"})):
-        assert not is_ring_over_tcp(choose_mca_params(library, environ, []).description, tmp_path)
-    (tmp_path / "infiniband" / "mlx5_0").mkdir()
-    assert not is_ring_over_tcp(ring, tmp_path)
+        assert not is_forced_ring(choose_mca_params(library, environ, []).description)
+
+
+def test_an_unknown_or_mixed_choice_of_the_ring_is_refused():
+    with pytest.raises(UsageError, match="HPCTRAIN_RING=yes: give auto, always or never"):
+        choose_mca_params(OPEN_MPI_5, {"HPCTRAIN_RING": "yes"}, [])
+    with pytest.raises(BackendError, match="b would all-reduce with the ring and a would not"):
+        openmpi_tuning.check_same_allreduce((False, True), ("a", "b"))
+
+
+def test_only_an_active_port_that_mpi_may_use_is_a_fast_fabric(tmp_path):
+    state = tmp_path / "infiniband/mlx5_0/ports/1/state"
+    state.parent.mkdir(parents=True)
+    state.write_text("1: DOWN\n")
+    assert not has_fast_fabric({}, tmp_path)
+    state.write_text("4: ACTIVE\n")
+    assert has_fast_fabric({}, tmp_path)
+    assert not has_fast_fabric({"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp"}, tmp_path)

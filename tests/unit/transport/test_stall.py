@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.heartbeat_routes import HeartbeatRoutes
 from hpctrain.transport.failure_detection.stall_diagnosis import (
     LastHeartbeat,
     RankProgressStatus,
@@ -20,6 +23,7 @@ from hpctrain.transport.failure_detection.stall_diagnosis import (
 from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
+from hpctrain.transport.topology import Topology
 
 WAITS = RankProgressStatus(
     step=12, phase="exchange", bucket=1, idle_s=64.0, waits=True, at="train.py:9 step"
@@ -106,17 +110,28 @@ def test_a_report_stays_short_and_names_unresponsive_ranks_first() -> None:
     assert last == "  missing: 96 more ranks at 96 other places"
 
 
-def test_a_backlog_of_heartbeats_is_read_although_some_polls_are_empty(monkeypatch) -> None:
+def test_a_backlog_of_heartbeats_is_read_although_some_polls_are_empty() -> None:
     """The mailbox delivers one heartbeat at every third poll, as a transport that lags does."""
     ranks = 200
-    beat = np.frombuffer(WAITS.to_json_bytes(), np.uint8)
-    polls = (messages for rank in range(1, ranks) for messages in ([], [], [(rank, beat)]))
-    comm = SimpleNamespace(rank=0, size=ranks, any_thread=True, duplicate=lambda: comm)
-    comm.mailbox = lambda: SimpleNamespace(poll=lambda: next(polls, []))
-    monkeypatch.setattr(Watchdog, "_start_thread", lambda _: None)
-    dog = Watchdog(comm, [], 60.0, None, print, print, heartbeat_s=3600.0)
-    dog._receive_heartbeats()
-    assert [status for status, _ in dog._statuses[1:]] == [WAITS] * (ranks - 1)
+    beats = [json.dumps([(rank, asdict(WAITS))]).encode() for rank in range(ranks)]
+    arrivals = [[(rank, np.frombuffer(beats[rank], np.uint8))] for rank in range(1, ranks)]
+    polls = (messages for arrival in arrivals for messages in ([], [], arrival))
+    mailbox = SimpleNamespace(poll=lambda: next(polls, []), post=lambda rank, payload: None)
+    routes = HeartbeatRoutes(mailbox, Topology.from_node_labels(range(ranks)), 0, 3600.0)
+    routes.beat(WAITS)
+    assert [status for status, _ in routes.statuses] == [WAITS] * ranks
+
+
+@pytest.mark.parametrize(("phase", "counts"), [("checkpoint", 1), ("export", 1), ("compute", 0)])
+def test_file_activity_is_progress_while_a_run_saves_and_exports(phase, counts) -> None:
+    def idle_s(comm: Communicator) -> float:
+        dog = Watchdog(comm, [], 60.0, None, print, print)
+        dog.mark_progress(3, phase)
+        dog._progress_at_s -= 1e6
+        dog._activity = SimpleNamespace(did_io_or_cpu_work=lambda: True)
+        return dog._main_thread_status().idle_s
+
+    assert (run_threads(1, idle_s)[0] < 1e6) == counts
 
 
 def test_all_ranks_waiting_blames_the_network() -> None:
@@ -177,10 +192,6 @@ def test_the_key_stays_while_nothing_moves() -> None:
     assert other is not None
     assert first.key == later.key
     assert first.key != other.key
-
-
-def test_a_status_survives_serialization() -> None:
-    assert RankProgressStatus.from_json_bytes(WAITS.to_json_bytes()) == WAITS
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
