@@ -91,4 +91,5 @@ def _positions(span: StridedRange, block: slice) -> slice | Tensor:
     if span.block == span.stride:
         return slice(max(span.start - block.start, 0), span.stop - block.start)
     nth = torch.arange(span.count_below(block.start), span.count_below(block.stop), device="cpu")
-    return nth // span.block * span.stride + nth % span.block + (span.start - block.start)
+    offsets: Tensor = nth // span.block * span.stride + nth % span.block
+    return offsets.add_(span.start - block.start)

@@ -187,7 +187,8 @@ def _apply_rank_overrides(
         layout = own.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None)
         if stored := layout or own.pop("text", None):  # releases up to 0.2.0 wrote "text"
             text = files.read(stored.writer, stored.key, stored.entry).numpy().tobytes().decode()
-            content = json.loads(text) if layout else {"counters": {CONTENT: text}, "tensors": []}
+            old_content = {"counters": {CONTENT: text}, "tensors": []}
+            content: Any = json.loads(text) if layout else old_content
             state.counters, layouts[part] = content["counters"], text
             kept = {f"{part}/{name}" for name in content["tensors"]}
             for key in [k for k in saved if k.startswith(f"{part}/") and k not in kept]:
