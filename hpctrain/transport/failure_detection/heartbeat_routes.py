@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 
 import numpy as np
@@ -34,6 +34,7 @@ class HeartbeatRoutes:
         topology: The placement of all ranks.
         rank: This rank.
         heartbeat_s: The interval between two calls of `beat`.
+        clock: Returns the watchdog's time in seconds.
 
     Attributes:
         statuses: On rank 0, each rank's last status and the time at which it arrived.
@@ -42,15 +43,20 @@ class HeartbeatRoutes:
     """
 
     def __init__(
-        self, mailbox: AsyncMailbox | None, topology: Topology, rank: int, heartbeat_s: float
+        self,
+        mailbox: AsyncMailbox | None,
+        topology: Topology,
+        rank: int,
+        heartbeat_s: float,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._mailbox, self._rank, self._heartbeat_s = mailbox, rank, heartbeat_s
-        self._size = topology.size
+        self._size, self._clock = topology.size, clock
         self._relay, *others = topology.ranks_on_node(topology.node_of[rank])
         self._members = others if rank == self._relay else []
         self._relays = {r for r, local in enumerate(topology.local_ranks) if r and not local}
         self._is_first_beat = True
-        self.root_beat_at_s = time.monotonic()
+        self.root_beat_at_s = self._clock()
         no_status: tuple[RankProgressStatus | None, float] = (None, self.root_beat_at_s)
         self.statuses = [no_status] * self._size
         self.departed: set[int] = set()
@@ -60,7 +66,7 @@ class HeartbeatRoutes:
         heard_root_at_s = self.root_beat_at_s
         senders, statuses = self._receive()
         if self._rank == 0:
-            self.statuses[0] = (status, time.monotonic())
+            self.statuses[0] = (status, self._clock())
             for rank in sorted({*self._members, *self._relays, *senders} - self.departed):
                 self._post(rank, _ROOT_IS_ALIVE)
             return
@@ -104,7 +110,7 @@ class HeartbeatRoutes:
         """Record all waiting messages; return their senders, and the statuses in them by rank."""
         senders, statuses = set(), {}
         for source, payload in self._drain_backlog():
-            message, now_s = payload.tobytes(), time.monotonic()
+            message, now_s = payload.tobytes(), self._clock()
             senders.add(source)
             if source == 0 or message == _ROOT_IS_ALIVE:
                 self.root_beat_at_s = now_s
@@ -119,11 +125,11 @@ class HeartbeatRoutes:
     def _drain_backlog(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield all waiting messages, also if the main thread has not advanced MPI for long."""
         n_senders = self._size - 1 if self._rank == 0 else 1 + len(self._members)
-        deadline_s = time.monotonic() + self._heartbeat_s  # new ones may never cease to arrive
+        deadline_s = self._clock() + self._heartbeat_s  # new ones may never cease to arrive
         empty = 0
         while self._mailbox is not None and empty < min(n_senders, _EMPTY_POLLS):
             messages = self._mailbox.poll()
             yield from messages
             empty = 0 if messages else empty + 1
-            if time.monotonic() >= deadline_s:
+            if self._clock() >= deadline_s:
                 return

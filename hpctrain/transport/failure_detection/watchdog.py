@@ -115,7 +115,7 @@ class Watchdog:
         self._heartbeat_timeout_s = _read_heartbeat_timeout()
         self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
-        self._routes = HeartbeatRoutes(None, comm.topology, comm.rank, heartbeat_s)
+        self._routes = HeartbeatRoutes(None, comm.topology, comm.rank, heartbeat_s, time.monotonic)
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
         if comm.size == 1:
@@ -129,7 +129,7 @@ class Watchdog:
             duplicate = comm.duplicate()
             duplicate.ledger = TrafficCounter()
             self._routes = HeartbeatRoutes(
-                duplicate.mailbox(), comm.topology, comm.rank, heartbeat_s
+                duplicate.mailbox(), comm.topology, comm.rank, heartbeat_s, time.monotonic
             )
         self._start_thread()
 

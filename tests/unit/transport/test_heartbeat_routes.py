@@ -22,14 +22,15 @@ SIZE = 12
 class Job:
     """Three nodes of four ranks, whose clock advances by one second with each beat."""
 
-    def __init__(self, monkeypatch, order) -> None:
+    def __init__(self, order) -> None:
         self.now_s, self.order = 0.0, order
         self.inboxes = [[] for _ in range(SIZE)]
         self.messages = Counter()
-        monkeypatch.setattr(heartbeat_routes, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         topology = Topology.from_node_labels([rank // 4 for rank in range(SIZE)])
         self.routes = [
-            heartbeat_routes.HeartbeatRoutes(self.mailbox(rank), topology, rank, 1.0)
+            heartbeat_routes.HeartbeatRoutes(
+                self.mailbox(rank), topology, rank, 1.0, lambda: self.now_s
+            )
             for rank in range(SIZE)
         ]
 
@@ -61,8 +62,8 @@ class Job:
 
 
 @pytest.fixture(params=[range(SIZE), range(SIZE - 1, -1, -1)], ids=["ascending", "descending"])
-def job(request, monkeypatch):
-    job = Job(monkeypatch, request.param)
+def job(request):
+    job = Job(request.param)
     job.beat(6)
     return job
 
