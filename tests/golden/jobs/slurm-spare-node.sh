@@ -23,6 +23,8 @@ limit_s=172800  # the time limit above, in seconds
 ranks_per_node=2
 nodes=4  # nodes that train; the others are spares
 min_nodes=4  # fewest nodes to continue on after failures
+probe_s=10  # time for a node to answer after a failure; raise it if SLURM is busy
+max_probes=32  # nodes that are asked at a time
 max_attempts=20  # limit on attempts, the first included
 max_failures=2  # limit on retries without a new checkpoint
 out=runs/fashion-cnn  # the run folder
@@ -200,7 +202,9 @@ if [ -n "${restart_in_place-}" ]; then
     timeout 5 scancel --signal=KILL $steps 2>/dev/null  # leftover job steps
     mapfile -t healthy < <({
         for node in "${all_nodes[@]}"; do
-            timeout -k 1 10 "${helper[@]}" --nodelist="$node" true 2>/dev/null && echo "$node" &
+            [ "$(jobs -pr | wc -l)" -lt "$max_probes" ] || wait -n
+            timeout -k 1 "$probe_s" "${helper[@]}" --nodelist="$node" true 2>/dev/null &&
+                echo "$node" &
         done
         wait
     } | sort -V)

@@ -417,8 +417,8 @@ def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
     run_threads(1, lambda comm: run(Script(), comm, tmp_path, 6))
     read, real = [], tensor_reader.CheckpointReader._read_from_file
 
-    def noting(self, rank, key, entry):
-        tensor = real(self, rank, key, entry)
+    def noting(self, rank, key, *rest):
+        tensor = real(self, rank, key, *rest)
         if key.startswith(("model.", "optimizer.")):
             read.append(torch.multiprocessing.reductions.StorageWeakRef(tensor.untyped_storage()))
         alive.append(sum(not item.expired() for item in read))

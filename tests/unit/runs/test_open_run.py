@@ -91,7 +91,7 @@ def test_an_old_request_to_stop_does_not_stop_the_next_start(tmp_path):
 def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
-        manifest, "find_latest_checkpoint", lambda folder: None
+        manifest, "find_latest_checkpoint", lambda folder, check: None
     )  # the checkpoints are empty
     for name in ("x-001", "x-002"):
         make_run(Path("runs") / name)
