@@ -145,6 +145,7 @@ def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
     assert (parts.sync_metrics, parts.evaluations) == (serial.sync_metrics, serial.evaluations)
 
 
+@pytest.mark.slow
 def test_parser_processes_exit_when_the_report_is_killed():
     """They wait for work that nobody gives them any more."""
     code = (

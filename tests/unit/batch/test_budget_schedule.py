@@ -76,6 +76,7 @@ def simulate_run(seed, batch=512):
     raise AssertionError("never ends")
 
 
+@pytest.mark.slow
 def test_runs_end_with_their_budget_whatever_happens_to_their_jobs():
     runs = [simulate_run(seed) for seed in range(50)]
     good = [abs(part - 1) < 0.02 and height < 0.02 for part, height, _ in runs]

@@ -275,6 +275,7 @@ def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
     raise AssertionError("the target was not reached")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("b_half", [30.0, 300.0, 3000.0])
 def test_goodput_comes_near_the_best_fixed_batch_and_beats_the_start(b_half):
     line = make_times(b_half)

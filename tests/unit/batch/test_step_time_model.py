@@ -113,6 +113,7 @@ def test_both_numbers_are_positive_or_there_is_no_line(rows):
     assert line is None or (0 < line.fixed_s < math.inf and 0 < line.per_sample_s < math.inf)
 
 
+@pytest.mark.slow
 @given(ROWS, ROWS)
 def test_a_restored_estimator_continues_identically(before, after):
     uninterrupted, half = fitted(before), fitted(before)

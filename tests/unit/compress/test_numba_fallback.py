@@ -84,6 +84,7 @@ def test_small_models_are_quantized_by_the_kernel_too():
     assert make_int4_codec(100_000).kernel == "numba"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "expected"),
     [

@@ -43,6 +43,7 @@ def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chu
     assert len(np.unique(np.abs(read))) <= chunks * (levels.max_quantization_level + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", LENGTHS)
 def test_signs_are_those_of_the_formula(n):
     x = random_for(n).standard_normal(n).astype(np.float32)
@@ -53,6 +54,7 @@ def test_signs_are_those_of_the_formula(n):
         np.testing.assert_allclose(read[start : start + 64], expected, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4, 8])
 @pytest.mark.parametrize("n", LENGTHS)
 def test_levels_are_those_of_the_formula(bits, n):

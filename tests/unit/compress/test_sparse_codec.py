@@ -81,6 +81,7 @@ def test_decode_returns_what_encode_returned(coding):
                 assert (error <= worst_error(coding, picked.values_K)).all()
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     values=st.lists(

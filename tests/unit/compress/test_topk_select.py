@@ -60,6 +60,7 @@ def test_ties_and_zeros(kernel, x_N, k, block):
     np.testing.assert_array_equal(picked.indices_K, expected(x_N, k))
 
 
+@pytest.mark.slow
 def test_every_step_of_a_drifting_stream_has_exactly_k_entries():
     n, k = 50_000, 500
     rng = np.random.default_rng(3)

@@ -243,6 +243,7 @@ def test_data(data, name):
     use(sample)
 
 
+@pytest.mark.slow
 def test_libsvm_text_is_never_misread(data):
     """What is taken in spite of its mistakes has the numbers that stand there."""
     root, cases = data
@@ -421,6 +422,7 @@ SOME = network_hierarchy.HardwareHierarchy(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", OPTIONS)
 def test_options(option):
     sample, parse = OPTIONS[option]

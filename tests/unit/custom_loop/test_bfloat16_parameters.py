@@ -53,6 +53,7 @@ def test_the_mean_is_computed_in_float32_and_rounded_once():
         torch.testing.assert_close(gradients, expected, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",
     [

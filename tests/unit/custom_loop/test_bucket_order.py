@@ -62,6 +62,7 @@ def device(request, monkeypatch):
         yield "cuda"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_buckets_follow_the_backward_pass_and_keep_their_sums(name, device, monkeypatch):
     orders = [(3, 0, 1, 2), (3, 1, 0, 2)]
@@ -71,6 +72,7 @@ def test_buckets_follow_the_backward_pass_and_keep_their_sums(name, device, monk
     assert train(EXCHANGES[name], device, orders) == ([0, 0, 0], weights)
 
 
+@pytest.mark.slow
 def test_no_bucket_is_in_flight_while_sync_batchnorm_may_use_nccl(device):
     norm = nn.SyncBatchNorm(16, affine=False)
     started, _ = train(EXCHANGES["int4"], device, [range(4)] * 2, norm)

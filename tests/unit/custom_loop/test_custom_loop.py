@@ -289,6 +289,7 @@ def misuse_two_updates(comm, sync, model, optimizer):
     sync.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "message"),
     [

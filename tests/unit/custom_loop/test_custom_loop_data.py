@@ -129,6 +129,7 @@ def test_loaders_without_a_length_or_without_batches_can_be_tracked(tmp_path, lo
     assert run_threads(1, rank_program) == [expected]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=15, deadline=None)
 def test_update_bn_gives_all_ranks_the_statistics_of_all_samples(size, samples, batch, synced):

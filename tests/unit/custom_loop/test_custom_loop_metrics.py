@@ -15,6 +15,7 @@ from hpctrain.transport.threads import RankError, run_threads
 from tests.recorded import lines
 
 
+@pytest.mark.slow
 def test_rows_report_the_full_batch_size_and_no_samples_without_a_loader(tmp_path):
     """The last batch of an epoch is smaller, which is no change of the batch."""
 
@@ -85,6 +86,7 @@ def test_a_value_appears_at_its_step_and_no_row_spans_two_epochs(batches, replic
         assert (line["loss"], line["lr"]) == (epoch + 0.5, 0.5**epoch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [3, 4])
 def test_a_resumed_run_has_each_value_once(stop_at, tmp_path):
     with pytest.raises(RankError):

@@ -118,6 +118,7 @@ def muon_and_adamw(comm, out, entry, stop_at=None):
     return [p.tolist() for p in model.parameters()]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 @pytest.mark.parametrize(("entry", "ranks"), [(attach, 2), (track, 1)])
 def test_two_optimizers_of_a_model_resume(tmp_path, capfd, entry, ranks):
@@ -148,6 +149,7 @@ class Prefetcher:
         self.batch = torch.as_tensor(state["batch"], dtype=torch.float64)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_text", [False, True])
 def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as_text):
     """Each rank has its own. With other ranks than wrote it, all begin with that of rank 0."""
@@ -228,6 +230,7 @@ def test_an_untracked_optimizer_causes_a_warning(tmp_path, capfd):
     assert capfd.readouterr().err.count("SGD, is not saved") == 1
 
 
+@pytest.mark.slow
 def test_relaunching_a_finished_script_tolerates_unset_loop_variables(tmp_path):
     """A job that is requeued by mistake exits with 0, even with `print(loss)` after its loop."""
 

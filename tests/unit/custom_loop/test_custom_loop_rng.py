@@ -314,6 +314,7 @@ def drawn_in(folder, stop_at=None):
     return script
 
 
+@pytest.mark.slow
 def test_a_resumed_run_continues_its_random_sequences(tmp_path):
     expected = run_threads(2, drawn_in(tmp_path / "whole"))
     for parts in ("as many ranks", "more"):

@@ -126,6 +126,7 @@ def test_discarded_backward_passes_change_no_bit(algorithm):
         assert torch.equal(result[1], plain[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["the loop itself", "another optimizer"])
 def test_manual_updates_and_other_optimizers_keep_the_residual(who):
     """The unsent part of their gradients is sent later, as with the attached optimizer."""

@@ -85,6 +85,7 @@ def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
     assert isinstance(caught.value.__cause__, UsageError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "moves"),
     [

@@ -67,6 +67,7 @@ def test_gpus_give_the_result_of_a_loss_with_no_weight(gpu, wire_dtype, idle):
     assert all(torch.equal(results, expected) for results in train(exchange, "cuda", idle, steps=2))
 
 
+@pytest.mark.slow
 def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
     results = []
     for patience_s in (60.0, -1.0):

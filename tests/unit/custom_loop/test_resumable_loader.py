@@ -288,6 +288,7 @@ def test_consumed_samples_are_not_loaded_again(tmp_path):
     assert read == list(range(N)) * EPOCHS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shuffled", "endless"])
 def test_a_prefetched_batch_is_repeated_after_a_resume(tmp_path, kind):
     """A trainer fetches the second batch of an epoch before it trains on the first."""

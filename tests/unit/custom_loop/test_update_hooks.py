@@ -289,6 +289,7 @@ def test_a_second_optimizer_cannot_train_what_the_rules_do_not_know():
     run_threads(2, rank_program)
 
 
+@pytest.mark.slow
 def test_scripts_get_the_warnings_of_their_rules(capfd):
     def rank_program(comm):
         model, (optimizer, _) = two_weights()

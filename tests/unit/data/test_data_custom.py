@@ -248,6 +248,7 @@ def test_a_module_that_does_not_exist():
         load(CustomData(kind="no_such_module:f"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_an_unreadable_item_is_named_with_a_remedy(workers, tmp_path, monkeypatch):
     (tmp_path / "with_files.py").write_text(

@@ -201,6 +201,7 @@ def test_keys_that_do_not_fit_the_images(tmp_path, keys, wrong):
         load_on(2, Idx(root=str(tmp_path), **keys))
 
 
+@pytest.mark.slow
 @pytest.mark.data
 @pytest.mark.parametrize(
     ("folder", "mean", "std"), [("mnist", 0.1307, 0.3081), ("fashion-mnist", 0.2860, 0.3530)]

@@ -71,6 +71,7 @@ def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
     assert "cat" not in str(calls)
 
 
+@pytest.mark.slow
 def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
     """Also with a damaged image, and where a notebook leaves a folder between two jobs."""
     images = shutil.copytree(folder / "train", tmp_path / "train")

@@ -27,6 +27,7 @@ def decode(data, vocabulary: str) -> str:
     return "".join(vocabulary[token] for token in tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["", ".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("tokens", ["byte", "char"])
 @pytest.mark.parametrize("piece_bytes", [7, 1 << 20])

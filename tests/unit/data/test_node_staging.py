@@ -161,6 +161,7 @@ def test_other_data_stay_where_they_are():
     assert stage_data_to_local_disk(Digits(), None, print) == Digits()
 
 
+@pytest.mark.slow
 def test_staging_does_not_change_the_losses(arrays, tmp_path):
     data = {"kind": "arrays", "root": str(arrays / "shared"), "inputs": "x.npy"}
     data |= {"targets": "set.npz:y"}

@@ -120,6 +120,7 @@ def test_resume_anywhere_at_another_number_of_ranks(n, before, after, batches, s
     assert got == expected
 
 
+@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batch_global=st.integers(1, 40), left=st.integers(1, 200))
 def test_samples_left_ends_a_run_exactly(n, size, batch_global, left):
     ranks, remaining = make_samplers(n, size), left

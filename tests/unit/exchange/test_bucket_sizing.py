@@ -125,6 +125,7 @@ def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path):
         assert limits[-1] == 2 * PER_RANK
 
 
+@pytest.mark.slow
 @EXCHANGES
 def test_a_script_of_an_earlier_release_keeps_its_buckets(exchange, limits, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
@@ -142,6 +143,7 @@ def test_a_configured_run_keeps_its_buckets_on_other_ranks(limits, tmp_path):
     assert set(limits) == {2 * PER_RANK}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "optimizer", "mib"),
     [({"kind": "topk"}, "sgd", 16), ({"kind": "auto", "bucket_mib": 16.0}, "adamw", 4)],

@@ -116,6 +116,7 @@ def test_exactly_k(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", topk.AUTO, ids=str)
 def test_a_dense_step_between_sparse_ones(row: ExchangeCase) -> None:
     run(topk.a_dense_step_sends_the_residual, row, [0, 1, 1, 2])

@@ -79,6 +79,7 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
 def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits):
     """Nor does the time limit cut the job off before it has asked for the next one."""
@@ -147,6 +148,7 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lives", "job", "again"), [(True, "8", 0), (False, "8", 1), (True, "7", 1)]
 )

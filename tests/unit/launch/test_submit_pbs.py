@@ -129,6 +129,7 @@ def test_no_follow_up_job_after_a_manual_stop_or_permanent_error(step, pbs, fake
     assert len(pbs.jobs()) == 1
 
 
+@pytest.mark.slow
 def test_killed_ranks_are_tried_again(pbs, fakes, submit):
     fakes.plan("kill", "kill", "kill", 0)
     submit()
@@ -136,6 +137,7 @@ def test_killed_ranks_are_tried_again(pbs, fakes, submit):
     assert statuses(pbs) == [137, 137, 137]
 
 
+@pytest.mark.slow
 def test_qdel_ends_the_chain(pbs, fakes, submit):
     fakes.plan("qdel")
     submit()
@@ -169,6 +171,7 @@ def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     assert Path("runs/digits-seed-5").is_dir()
 
 
+@pytest.mark.slow
 def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queued(pbs):
     script = 'if [ "$PBS_ARRAY_INDEX" = 1 ]; then touch ~/second; exec sleep 30; fi\n'
     command("qsub", "-N", "seeds", "-J", "0-1", text=script)
@@ -265,6 +268,7 @@ def test_dependencies_after_75_and_after_0(pbs):
     assert pbs.job("3")["state"] == "F"
 
 
+@pytest.mark.slow
 def test_a_walltime_ends_a_job_and_a_user_cannot_rerun_one(pbs):
     command("qsub", "-l", "walltime=00:00:01", text="sleep 20\n")
     command("qsub", text="qrerun $PBS_JOBID; exit $?\n")
@@ -324,6 +328,7 @@ def test_the_script_may_run_on_another_node(tmp_path):
     assert (done.returncode, statuses(server)) == (0, [75])
 
 
+@pytest.mark.slow
 def test_timeouts_do_not_end_the_chain(pbs, fakes, submit):
     fakes.plan("fresh:71", 71, 0)
     assert submit()[0] == 0

@@ -359,6 +359,7 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     assert fakes.recorded_argv("scontrol") == ["requeue", "7"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "mpi", "container"),
     [("srun", "openmpi", "x.sif"), ("mpirun", "openmpi", "x.sif"), ("mpirun", "mpich", "")],
@@ -666,6 +667,7 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
 
 
+@pytest.mark.slow
 def test_the_time_to_unpack_an_image_counts_towards_the_walltime(fakes, tmp_path):
     fakes.plan(0)
     fakes.add("apptainer", APPTAINER.replace("then\n", "then\n    sleep 2\n"))

@@ -91,6 +91,7 @@ def test_stale_rendezvous_file_does_not_block(start, tmp_path):
         assert start(0, 2).result(timeout=30)["MASTER_PORT"] == other.result()["MASTER_PORT"]
 
 
+@pytest.mark.slow
 def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed_env, "WARN_AFTER_S", 0.0)
     monkeypatch.setattr(torch_distributed_env, "_STARTUP_TIMEOUT_S", 1.5)

@@ -91,6 +91,7 @@ def test_recomputed_layers_leave_the_same_statistics(momentum):
     assert all(map(torch.equal, *result))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
 @pytest.mark.parametrize("make", [Block, lambda: nn.Sequential(Block(), nn.ReLU())])
 @pytest.mark.skipif(not hasattr(torch.compiler, "set_stance"), reason="needs torch 2.6 or later")

@@ -48,6 +48,7 @@ def train(folder, ranks, steps, resume="never", **options):
     )[0]
 
 
+@pytest.mark.slow
 def test_the_average_is_resumed_and_exported(tmp_path):
     uninterrupted = train(tmp_path / "whole", 2, 20)
     train(tmp_path / "parts", 2, 8)

@@ -98,6 +98,7 @@ def test_sampling_without_replacement_estimates_the_population_moments():
         assert np.mean(result, 0) == pytest.approx((s2 * 4 / 3, mu2 - s2 / 3), rel=1e-12)
 
 
+@pytest.mark.slow
 def test_unequal_groups_are_unbiased():
     rng = np.random.default_rng(0)
     sizes, trials, dimension = (3, 5, 8, 16), 10_000, 12
@@ -361,6 +362,7 @@ def test_a_growing_batch_counts_for_more():
     assert late.low < b_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("b_s", "dimension", "groups", "steps"),
     [(60.0, 100, 2, 30), (300.0, 100, 4, 200), (3000.0, 1000, 8, 400), (60.0, 8, 4, 300)],

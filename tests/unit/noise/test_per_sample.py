@@ -52,6 +52,7 @@ def one_by_one(module: nn.Module, loss, inputs: Tensor, targets: Tensor) -> list
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_equal_to_a_backward_for_each_sample(case):
     model, spec = CASES[case]

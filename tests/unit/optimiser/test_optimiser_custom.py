@@ -61,6 +61,7 @@ def train(folder, steps, ranks=2, apart=True, **table):
     ].results
 
 
+@pytest.mark.slow
 def test_its_counters_continue_after_a_resume(tmp_path):
     uninterrupted = train(tmp_path / "whole", 12)
     train(tmp_path / "parts", 6)
@@ -207,6 +208,7 @@ def test_muon_matches_torch_except_for_its_iteration(nesterov, torchs_muon):
     torch.testing.assert_close(flat.params_P.view(4, 8), reference.weight.data, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_distributed_muon_matches_a_single_rank(tmp_path, monkeypatch):
     both = {"kind": "adamw", "apart": False}
     both["group"] = [{"kind": "muon", "match": ["hidden*.weight"]}]

@@ -39,6 +39,7 @@ def test_own_data_and_an_own_model_train(folder):
     assert train(folder / "mine.toml", "train.epochs=2")["accuracy"] > 0.85
 
 
+@pytest.mark.slow
 def test_a_table_is_learnt(folder):
     draw = np.random.default_rng(0)
     rows = draw.normal(size=(400, 3)) * [1, 100, 0.01]

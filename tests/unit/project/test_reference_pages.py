@@ -81,6 +81,7 @@ def test_every_hpctrain_variable_is_listed_or_internal(code):
     assert set(re.findall(r"HPCTRAIN_[A-Z][A-Z0-9_]*", code)) == listed | internal
 
 
+@pytest.mark.slow
 def test_every_listed_variable_occurs_in_the_code(code):
     names = environment_variables.listed_names()
     assert len(names) == len(set(names))

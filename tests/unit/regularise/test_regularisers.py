@@ -92,6 +92,7 @@ def spectral_penalty(flat: FlatModel, params_P: Tensor, k: int) -> Tensor:
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_spectral_is_the_gradient_by_singular_values(k):
     flat = make_flat()
@@ -235,6 +236,7 @@ def test_resumes_bitwise(name, tmp_path):
     assert again[0].results == uninterrupted.outcomes[0].results
 
 
+@pytest.mark.slow
 def test_resumes_with_another_world_size(tmp_path):
     kinds = [KINDS["spectral"], KINDS["wasserstein"], KINDS["noise"]]
     tree = BASE | {"regulariser": kinds}
@@ -294,6 +296,7 @@ def test_the_exchange_sees_the_gradient_of_the_data_alone(tmp_path):
     assert not torch.equal(data, uninterrupted)
 
 
+@pytest.mark.slow
 def test_spectral_pulls_singular_values_to_one(tmp_path):
     tree = BASE | {"regulariser": [{"kind": "spectral", "strength": 1.0}]}
     tree |= {"train": {"steps": 150, "dtype": "float64"}, "lr": {"base": 0.02}}

@@ -236,6 +236,7 @@ def wait_for(condition, limit_s: float = 30) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "at_once"),
     [
@@ -268,6 +269,7 @@ def test_which_jobs_take_over_at_once_on_another_host(
     first.release()
 
 
+@pytest.mark.slow
 def test_the_owner_itself_notices_without_writing(tmp_path, messages, other_host):
     first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
@@ -319,6 +321,7 @@ def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
     second.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("purged", [["owner.json"], ["owner.json", "ended.json"]])
 def test_a_lease_whose_files_were_purged_has_ended(
     tmp_path, messages, other_host, purged, monkeypatch

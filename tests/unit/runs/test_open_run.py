@@ -103,6 +103,7 @@ def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
     assert start(None) == tmp_path / "runs/x-002"
 
 
+@pytest.mark.slow
 def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):
     def lose(run: LockedRunFolder) -> None:
         next(run.folder.path.glob("claims/*/heartbeat")).unlink()

@@ -46,6 +46,7 @@ def assert_reported(summary, folder):
     assert totals["samples_per_s"] == summary.samples / summary.duration_s
 
 
+@pytest.mark.slow
 def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
     stopped = train(40, walltime_s=0.001)
     assert 0 < stopped.steps < 40

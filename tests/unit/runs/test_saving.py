@@ -55,6 +55,7 @@ def content_of(folder: Path) -> dict[str, bytes]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_end", [True, False])
 def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_end):
     real = checkpoint.write_snapshot

@@ -172,6 +172,7 @@ def test_another_layout_gets_means_and_sums_and_reads_each_byte_once(
         assert values(alone) == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "width"), [(8, 2), (6, 3), (1, 1)])
 def test_a_compact_checkpoint_holds_each_vector_once(tmp_path, size, width):
     def states(rank):

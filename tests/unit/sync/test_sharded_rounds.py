@@ -104,6 +104,7 @@ def train(rules, replica_of, node_of=None, **options):
     return np.array(run_threads(len(replica_of), program, node_of=node_of or replica_of))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replica_of", [PAIRS, [0, 1, 1, 0, 1], [0, 1, 1]], ids=str)
 @pytest.mark.parametrize("name", RULES)
 def test_replicas_of_several_ranks_end_as_those_of_one(name, replica_of):
@@ -152,6 +153,7 @@ def test_a_replica_with_nan_in_one_shard_takes_the_whole_leader():
     assert len(set(run_threads(4, program))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule",
     [
@@ -176,6 +178,7 @@ def test_rounding_to_bfloat16_is_no_change_at_a_learning_rate_of_zero(rule):
     run_threads(4, program, node_of=PAIRS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_bfloat16_stays_near_float32(name):
     expected = train(RULES[name], PAIRS)

@@ -119,6 +119,7 @@ def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
     assert short - sent(node_of) * SHORT * 8 < 512
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
     rule, chunks = Average(every=1, wire_dtype="int4"), 16
@@ -126,6 +127,7 @@ def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
     assert long - short == full_vectors(2)(node_of) * chunks * (SCALE_BYTES + CODE_BYTES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["direction", "projection"])
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
@@ -137,6 +139,7 @@ def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
     assert long - short == vectors * (LONG - SHORT) * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
     """Every replica's picked entries pass all edges of a ring but one, 4 bytes each."""
@@ -146,6 +149,7 @@ def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
     assert short - rows * (SHORT // 10 * 4 + HEADER_BYTES) < 256
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", ["leader", "elastic", "downpour"])
 def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> None:

@@ -122,6 +122,7 @@ def test_one_peer_rounds_average_exactly(size):
     np.testing.assert_allclose(product, 1.0 / size)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 6), st.integers(1, 5), st.integers(0, 2**32 - 1))
 def test_least_norm_is_optimal(count, dimension, seed):

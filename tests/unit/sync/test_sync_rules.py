@@ -25,6 +25,7 @@ def test_rules_match_their_textbook_formulas(name, size):
         run_threads(size, lambda comm: rules.equals_textbook(comm, case), node_of=nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 8])
 def test_two_levels(size):
     run_threads(
@@ -39,6 +40,7 @@ def test_one_rank_is_a_no_op(name):
         run_threads(2, lambda comm: rules.one_rank_is_a_no_op(comm, case.rule, case.dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", rules.CASES)
 def test_a_restored_rule_continues_identically(name):
     case = rules.CASES[name]

@@ -30,6 +30,7 @@ def train(folder, ranks, tree):
     )[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
 def test_asynchronous_sample_count_survives_a_change_of_world_size(tmp_path, before, after):
     rule = {"kind": "elastic", "every": 3, "asynchronous": True}
@@ -66,6 +67,7 @@ def test_a_synchronous_run_resumes_asynchronously():
     assert (again.step, again.samples) == (2, 128)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("short", "long", "expected"),
     [
@@ -83,6 +85,7 @@ def test_a_resumed_run_evaluates_at_its_new_interval(tmp_path, short, long, expe
     assert logged == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [16, 64, 200])
 def test_the_schedule_ends_with_the_run_after_a_resume_with_another_batch_size(tmp_path, batch):
     tree = {"lr": {"base": 0.1, "schedule": "cosine"}}

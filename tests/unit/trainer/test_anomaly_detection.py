@@ -32,6 +32,7 @@ def slow_warnings(node_of, speed, steps=300):
     return warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_of", "named"),
     [
@@ -125,6 +126,7 @@ def test_warnings_of_spikes_become_rarer():
     assert "(2 more since the last warning)" in warnings[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "draw",
     [

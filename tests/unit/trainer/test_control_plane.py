@@ -40,6 +40,7 @@ def run_control_plane(comm: Communicator, step_s: float) -> tuple[int, float, li
     return stopped_at, losses, steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_s", "late"), [(0.001, 2 * REDUCE_EVERY_STEPS), (1.0, 6), (60.0, 2)])
 def test_a_stop_reaches_all_replicas_within_seconds_or_two_steps(step_s, late):
     results = run_threads(3, lambda comm: run_control_plane(comm, step_s))
@@ -84,6 +85,7 @@ def test_sums_that_are_pending_at_a_stop_are_logged_after_the_resume(left_at, tm
     assert logged(run) == logged(uninterrupted.folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [APART, {}], ids=["replicas", "one model"])
 def test_a_run_that_ends_early_has_a_line_for_its_last_step(rules):
     config = tree(60, **rules, evaluate=ENDS_EARLY, record={"every_steps": 50, "progress": "none"})

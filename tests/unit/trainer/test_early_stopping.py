@@ -116,6 +116,7 @@ def test_metrics_take_what_a_model_predicts(tmp_path):
         train(tmp_path / "unequal", 1, **keys)
 
 
+@pytest.mark.slow
 def test_the_best_model_is_kept_across_a_resume(tmp_path):
     uninterrupted, rows = train(tmp_path / "whole", 2, 40, lr=1.5, keep_best="loss")
     best = min(rows, key=lambda line: line["loss"])

@@ -52,6 +52,7 @@ def held_out_loss(model: nn.Module, tree) -> float:
         return nn.functional.cross_entropy(model.eval()(inputs.double()), targets).item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [False, True], ids=["one model", "replicas"])
 def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
     run = tmp_path / "run"

@@ -144,6 +144,7 @@ def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
     assert ending.startswith("  ending all ranks after")
 
 
+@pytest.mark.slow
 def test_a_slow_read_is_not_aborted(fifo, monkeypatch):
     clock = WatchdogClock(monkeypatch, np.zeros(2))
 

@@ -63,6 +63,7 @@ def test_reducer_contract(check: Callable[..., None], node_of: list[int]) -> Non
     run_threads(len(node_of), lambda comm: check(comm, ThreadReducer), node_of=node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
 def test_reducer_contract_without_worker_threads(check: Callable[..., None]) -> None:
     """`MpiReducer` where MPI lacks MPI_THREAD_MULTIPLE: sums run in `wait_for_all_buckets`."""
