@@ -121,12 +121,12 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         if lock.run.checkpoint is None:
             return
         path = lock.run.checkpoint.path
-        names = restore.load_checkpoint_scalars(path).keys()
-        if COMPONENT_NAME not in names:
+        stored = restore.load_checkpoint_scalars(path)
+        if COMPONENT_NAME not in stored:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            parts = restore.load_checkpoint_states(path, comm.rank, comm.size, lazy=names)
+            parts = restore.load_checkpoint_states(path, comm.rank, comm.size, stored, lazy=stored)
             state.call_load_hooks(parts)
 
         def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes

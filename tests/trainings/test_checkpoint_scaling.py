@@ -13,6 +13,7 @@ from hpctrain.cli.main import run_command_line
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
 from hpctrain.launch.job_validation import find_job_warnings
+from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states
 from hpctrain.sync import SparseLoCo
 from hpctrain.trainer import startup_banner
@@ -101,3 +102,11 @@ def test_a_script_resumes_from_a_compact_checkpoint_with_the_mean_of_its_replica
         assert optimizer.tensors["0"].tensor.tolist() == [[2.25, 2.25]]
     after = run_threads(2, lambda comm: script(comm, 4))
     assert after[1][0][0] - after[0][0][0] < 1.875  # the difference of an exact resume
+
+
+@pytest.mark.parametrize("case", ["4 bits", "top-k", "full"])
+def test_training_continues_from_a_compact_checkpoint_on_other_nodes(tmp_path, case):
+    for steps, ranks in ((1, 8), (2, 8), (3, 4)):
+        sections = scaling.CASES[case] | {"train": {"steps": steps, "device": "cpu"}}
+        scaling.start(scaling.configure(sections, compact=True), ranks, tmp_path, train=True)
+        assert find_latest_checkpoint(tmp_path / "checkpoints").step == steps
