@@ -38,7 +38,7 @@ OTHER_METHODS = {
 
 @pytest.mark.parametrize("case", scaling.CASES)
 def test_the_busiest_rank_reads_no_more_in_a_larger_job(tmp_path, case):
-    small, large = (scaling.measure(case, ranks, tmp_path / str(ranks)) for ranks in (8, 12))
+    small, large = (scaling.measure(case, ranks, tmp_path / str(ranks)) for ranks in (12, 20))
     for resume in ("same nodes", "one fewer"):
         assert large[resume]["busiest"] <= 1.05 * small[resume]["busiest"]
         assert large[resume]["total"] <= 2.05 * large["exact"]
