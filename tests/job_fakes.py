@@ -6,6 +6,7 @@
     fresh:137   the same, before it began to train
     says:NAME:139  the same, and leaves the file $FAKE/NAME as its status.json
     stop:75     the same, and somebody asked with a STOP file
+    lost:NODE   reports that NODE was lost, and exits 71
     kill        dies of SIGKILL in mid-training
     wait        trains until SIGUSR1 asks it to stop, then saves for a while and exits 75
     file        the same, asked by a STOP file; dies of SIGUSR1
@@ -35,6 +36,7 @@ rm -f "$out/STOP"
 case "$step" in
 says:*) IFS=: read -r _ name code <<<"$step"; cp "$FAKE/$name" "$out/status.json"; exit "$code" ;;
 stop:*) touch "$out/STOP"; exit "${step#stop:}" ;;
+lost:*) echo "${step#lost:}" >>"$HPCTRAIN_FAILED_NODES"; exit 71 ;;
 kill) kill -9 $$ ;;
 wait) trap 'asked=yes' USR1 ;;
 file) ;;

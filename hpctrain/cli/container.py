@@ -59,6 +59,9 @@ def build(
         bool,
         _contents("--cuda", help="Build an image for NVIDIA GPUs, in which Horovod uses NCCL."),
     ] = False,
+    rocm: Annotated[
+        bool, _contents("--rocm", help="Build an image for AMD GPUs, which use PyTorch's RCCL.")
+    ] = False,
     requirements: Annotated[
         Path | None,
         _contents(
@@ -82,6 +85,8 @@ def build(
 
     if out.exists():
         raise UsageError(f"{out} exists: remove it, or give another name.")
+    if cuda and rocm:
+        raise UsageError("--cuda or --rocm, not both: an image holds one build of torch.")
     if bad := [argument for argument in build_arg or [] if "=" not in argument]:
         raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME= for an empty value).")
     if not os.access(out.absolute().parent, os.W_OK):
@@ -91,12 +96,13 @@ def build(
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
     packages = requirements_build_args(requirements, binds) if requirements else []
     runtime = apptainer.find_container_runtime(program, required=not dry_run)
+    gpu_args = definitions.ROCM_ARGS_FILE if rocm else definitions.CUDA_ARGS_FILE
     argv = apptainer.apptainer_build_argv(
         definitions.DEFINITION_FILES[mpi.value],
         str(out.absolute()),
         program=runtime,
         arguments=[*files.build_args, *packages, *(build_arg or [])],
-        argument_file=definitions.CUDA_ARGS_FILE if cuda else None,
+        argument_file=gpu_args if cuda or rocm else None,
         binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )

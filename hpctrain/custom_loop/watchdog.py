@@ -110,7 +110,7 @@ class TrainingLoopWatchdog(Watchdog):
             self._last_key = None
         elif limit := self._describe_expired_timeout(stall):
             message = f"{stall.message}\n  ending all ranks after {limit}"
-            self._report_and_abort(EXIT_PROCESS_LOST, message)
+            self._report_and_abort(EXIT_PROCESS_LOST, message, stall.missing)
         elif stall.duration_s >= self._report_from_s:
             self._reported_s = stall.duration_s
             self._report_stall_if_new(stall)

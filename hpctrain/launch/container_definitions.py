@@ -13,6 +13,7 @@ DEFINITION_FILES: dict[MpiFamily, str] = {
     "mpich": "containers/hpctrain-mpich.def",
 }
 CUDA_ARGS_FILE = "containers/cuda.args"
+ROCM_ARGS_FILE = "containers/rocm.args"
 
 _PACKAGE_DIR = Path(__file__).absolute().parents[1]
 _WHEEL_IMAGE_SOURCE = _PACKAGE_DIR / "launch" / "image_source"
@@ -24,8 +25,7 @@ class ContainerBuildContext:
     """The source files that a container image is built from."""
 
     folder: Path
-    """Working directory of the build; `DEFINITION_FILES` and `CUDA_ARGS_FILE` are relative to it.
-    """
+    """Working directory of the build; the definition and argument files are relative to it."""
     build_args: tuple[str, ...] = ()
     """Build arguments that give the path of the package, if it is not inside `folder`."""
 

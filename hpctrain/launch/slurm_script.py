@@ -11,7 +11,8 @@ The design follows from behavior measured on SLURM 22.05 and 24.11:
   of the batch shell too, so the ranks always receive it. container_job_script.py and
   mpirun_session_dir.py keep the processes around them alive while they write a checkpoint. Those
   of MPICH survive by themselves.
-- `scontrol requeue` ends the running job at once, so it is the last thing a script does.
+- `scontrol requeue` sends the script SIGTERM at once and SIGKILL after KillWait, so it comes last.
+  Only the excluded nodes are set after it, because SLURM changes them only for a pending job.
 - From 24.05 on, SLURM restarts a preempted job once more after it ends. That is harmless: the run
   is complete and exits with 0. With Requeue=0, SLURM would show the job as PREEMPTED for ever.
 - srun gets the cores per rank on its command line, because whether it inherits them changed twice.
@@ -33,6 +34,7 @@ from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_scrip
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
 from hpctrain.launch.site_profile import Site
+from hpctrain.transport.failure_detection.failed_nodes import FAILED_NODES_ENV
 from hpctrain.units import format_hms
 
 _FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
@@ -72,11 +74,44 @@ _RESTART_IN_PLACE_LINES = (
     "    wait",
     "} | sort -V)",
     'echo "job $job: allocated nodes: ${all_nodes[*]}; responding: ${healthy[*]}"',
+    "mapfile -t others < <(printf '%s\\n' \"${healthy[@]}\" |",
+    f'    grep -vxFf <(cat "${FAILED_NODES_ENV}" 2>/dev/null))',
+    '[ "${#others[@]}" -lt "$nodes" ] || healthy=("${others[@]}")  # a hung node may still respond',
     'if [ "${#healthy[@]}" -ge "$min_nodes" ] && [ -z "$cancelled" ]; then',
     "    export HPCTRAIN_ATTEMPT=$((attempt + 1 - ${SLURM_RESTART_COUNT:-0}))",
     '    export HPCTRAIN_SPENT_S="$SECONDS" HPCTRAIN_WELL="${healthy[*]}"',
     '    exec bash "$0"',
     "fi",
+)
+_TRACK_FAILED_NODES_LINES = (
+    f'export {FAILED_NODES_ENV}=$(realpath -m "$failure_file.nodes")  # the ranks list them here',
+    f'rm -f "${FAILED_NODES_ENV}"',
+)
+_CHOOSE_EXCLUDED_NODES_LINES = (
+    "# Avoid the nodes that made this attempt fail, if the job can run without them.",
+    "excluded=$(squeue -h -j \"$job\" -o %x | grep -vxF '(null)')",
+    f'failed=$([ ! -s "${FAILED_NODES_ENV}" ] || scontrol show hostnames "$SLURM_JOB_NODELIST" |',
+    f'    grep -xFf "${FAILED_NODES_ENV}" | paste -sd,)',
+    'if [ -n "$failed" ]; then',
+    '    if reply=$(sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0" 2>&1); then',
+    "        excluded=${excluded:+$excluded,}$failed",
+    '        echo "job $job: the next attempt avoids $excluded"',
+    "    else",
+    '        echo "job $job: the next attempt cannot do without $failed: $reply"',
+    "        failed=",
+    "    fi",
+    "fi",
+)
+_REQUEUE_LINES = (
+    *_CHOOSE_EXCLUDED_NODES_LINES,
+    "requeue() { # SLURM then kills this script, and accepts excluded nodes only afterwards",
+    "    (",
+    "        trap '' TERM",
+    '        scontrol requeue "$job" || exit',
+    '        [ -z "$failed" ] || scontrol update JobId="$job" ExcNodeList="$excluded" || :',
+    "    )",
+    "}",
+    "retry requeue",
 )
 
 
@@ -120,6 +155,7 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
             "unset HPCTRAIN_ATTEMPT" + (" HPCTRAIN_SPENT_S" if elastic else ""),
             "export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE",
             'unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job',
+            *(_TRACK_FAILED_NODES_LINES if job.after_stop != "exit" else ()),
         ),
         job_id='"$SLURM_JOB_ID"',
         node_count="$SLURM_JOB_NUM_NODES",
@@ -142,11 +178,13 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
         ),
         stop_file_condition=' && [ -z "$made_stop_file" ]' if stops_via_file else "",
         restart_in_place=_RESTART_IN_PLACE_LINES if elastic else (),
-        requeue=('retry scontrol requeue "$job"  # must come last: SLURM kills this script',),
+        requeue=_REQUEUE_LINES,
         chain=(
+            *_CHOOSE_EXCLUDED_NODES_LINES,
             "unset SLURM_RESTART_COUNT  # the next job would inherit it",
             'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$SLURM_JOB_ID"',
-            f'retry sbatch --export=ALL,"$next_env" {task}"$script"',
+            f'retry sbatch --export=ALL,"$next_env" {task}'
+            '${excluded:+--exclude="$excluded"} "$script"',
         ),
         find_preemptible=(
             'preempt_mode=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)',

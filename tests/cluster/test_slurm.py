@@ -149,6 +149,20 @@ def test_a_lost_node_requeues_the_job_and_it_resumes(
     assert losses(run) == expected
 
 
+def test_a_requeued_job_avoids_the_node_that_hung(site: Site, slurm: Slurm) -> None:
+    run = site.folder / "runs/job"
+    options = ("--nodes", "3", "--time", "10m", "--env", "HPCTRAIN_HEARTBEAT_TIMEOUT=20")
+    job = site.submit(site.config(STEPS, SLOW_S), *options)
+    reach(slurm, job, run, 25)
+    hung = slurm.call("scontrol", "show", "hostnames", slurm.job(job)["NodeList"]).split()[1]
+    slurm.cluster.on(hung, ["bash", "-c", "pkill -STOP --ns $$ --nslist uts -f 'hpctrain trai[n]'"])
+    at_once(slurm, job)
+    table, log = slurm.wait(job), site.log("runs/job", job)
+    assert (table["JobState"], table["ExcNodeList"]) == ("COMPLETED", hung), log
+    assert hung not in slurm.call("scontrol", "show", "hostnames", table["NodeList"]).split()
+    assert f"the next attempt avoids {hung}" in log
+
+
 def test_a_spare_node_takes_the_place_of_a_lost_one(site: Site, slurm: Slurm) -> None:
     run = site.folder / "runs/job"
     job = site.submit(site.config(STEPS, SLOW_S), "--nodes", "3", "--spare", "1", "--time", "10m")

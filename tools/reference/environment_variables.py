@@ -104,6 +104,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "holds the lock on the run folder, the follow-up job takes over the lock immediately.",
         "HPCTRAIN_ALLOCATION": "The job ID, the number of nodes and the Unix time at which the job "
         "started, separated by spaces. hpctrain uses these values to count node-hours.",
+        "HPCTRAIN_FAILED_NODES": "The file in which the ranks list a lost or hung node, so that "
+        "the next attempt of a SLURM job can avoid it.",
         "PYTHONUNBUFFERED": "Set to `1`, so that output appears in the job's log immediately.",
     },
 }

@@ -69,7 +69,7 @@ set(CMAKE_CUDA_COMPILER NOTFOUND)
 set(CMAKE_DISABLE_FIND_PACKAGE_CUDAToolkit ON)
 set(CMAKE_DISABLE_FIND_PACKAGE_NVTX ON)
 """
-TORCH_HAS_CUDA = "(torch.version.cuda is not None)"
+TORCH_GPU_CHECKS = ("(torch.version.cuda is not None)", "(torch.version.hip is not None)")
 
 VERIFY_SCRIPT = """
 import horovod.torch as hvd
@@ -145,7 +145,8 @@ def patch_horovod_source(source: Path, venv_mpi: bool, gpus: bool, standard: int
     replace_once(source / "CMakeLists.txt", CMAKE_PROJECT_LINE, patched)
     if not gpus:
         find_torch = source / "cmake" / "Modules" / "FindPytorch.cmake"
-        replace_once(find_torch, TORCH_HAS_CUDA, "False")
+        for check in TORCH_GPU_CHECKS:
+            replace_once(find_torch, check, "False")
 
 
 def extract_source_archive(archive: Path, folder: Path) -> Path:

@@ -67,11 +67,14 @@ class NodeFailureDetector:
     ) -> None:
         self.note = ""
         """Reason why a lost node would be detected late, or "" if all nodes are monitored."""
+        self.lost_hosts: list[str] = []
+        """The hosts that have stopped responding."""
         self._on_loss = on_loss
         self._keepalive_s = -(-read_node_timeout_s() // _KEEPALIVE_INTERVALS)
         self._peers: dict[socket.socket, str] = {}
         self._closed = False
-        hosts, nodes = comm.topology.hosts, comm.topology.n_nodes
+        self.n_nodes = nodes = comm.topology.n_nodes
+        hosts = comm.topology.hosts
         if nodes == 1:
             return
         leaders = [comm.topology.ranks_on_node(node)[0] for node in range(1, nodes)]
@@ -164,5 +167,6 @@ class NodeFailureDetector:
         except OSError as error:
             if error.errno in _HOST_DOWN_ERRNOS and not self._closed:
                 self._closed = True
+                self.lost_hosts.append(self._peers[peer])
                 self._on_loss(f"{self._peers[peer]} does not answer any more ({error.strerror})")
             return False

@@ -73,6 +73,8 @@ class StallReport:
     """Seconds for which the run has made no progress."""
     key: tuple[object, ...]
     """Identity of the stall: it stays equal while the same ranks are stuck at the same points."""
+    missing: tuple[int, ...] = ()
+    """The ranks that the others wait for."""
 
 
 def diagnose_stall(
@@ -135,7 +137,7 @@ def diagnose_stall(
     elif not waiting and len(heartbeats) > 1:
         lines.append("  no rank is seen waiting for another")
     key = (tuple(missing), tuple((status, tuple(ranks)) for status, ranks in waiting.items()))
-    return StallReport("\n".join(lines), stalled_s, key)
+    return StallReport("\n".join(lines), stalled_s, key, tuple(missing))
 
 
 def _describe_missing(

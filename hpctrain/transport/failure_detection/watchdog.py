@@ -26,6 +26,7 @@ from weakref import WeakSet
 
 from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
 from hpctrain.transport.failure_detection.heartbeat_routes import HeartbeatRoutes
 from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.failure_detection.stall_diagnosis import (
@@ -210,14 +211,14 @@ class Watchdog:
                 return  # a single rank is monitored only during startup
             self._routes.beat(status)
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
-                self._report_and_abort(EXIT_PROCESS_LOST, lost)
+                self._report_and_abort(EXIT_PROCESS_LOST, *lost)
             elif self._comm.rank == 0:
                 self._report_stall_or_abort(self._detect_stall_on_any_rank())
             else:
                 self._report_stall_or_abort(self._detect_stall_without_rank0(status))
 
-    def _find_unresponsive_ranks(self) -> str | None:
-        """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
+    def _find_unresponsive_ranks(self) -> tuple[str, list[int]] | None:
+        """Return the ranks whose heartbeat has timed out, if any, after a message about them."""
         if self._heartbeat_timeout_s is None:
             return None
         rank, now_s = self._comm.rank, time.monotonic()
@@ -230,18 +231,20 @@ class Watchdog:
             beat_at_s = {0: self._routes.root_beat_at_s}
             limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
         lost = [
-            f"rank {other} ({self._comm.topology.hosts[other]})"
+            other
             for other, at_s in beat_at_s.items()
             if now_s - at_s >= limit_s and other not in self._routes.departed
         ]
         if not lost:
             return None
         suffix = f" and {len(lost) - 4} more" if len(lost) > 4 else ""
-        return (
-            f"no heartbeat for {limit_s:.0f} s from {', '.join(lost[:4])}{suffix}: ending all "
+        names = ", ".join(f"rank {r} ({self._comm.topology.hosts[r]})" for r in lost[:4])
+        message = (
+            f"no heartbeat for {limit_s:.0f} s from {names}{suffix}: ending all "
             "ranks; the run can resume from its last checkpoint. If the process was only busy in "
             f"one long native call, allow more time: {HEARTBEAT_TIMEOUT_ENV}=30m"
         )
+        return message, lost
 
     def _extend_timeouts_after_suspend(self, asleep_s: float) -> None:
         """Extend all hang timeouts by the time for which the job was suspended.
@@ -279,7 +282,7 @@ class Watchdog:
             f"  this rank {self._comm.rank} is {status.phase_and_step_text}, at {status.at}\n"
             f"  rank 0 ({self._comm.topology.hosts[0]}) does not answer since {silent_s:.0f} s"
         )
-        return StallReport(message, status.idle_s, (status.step, status.phase))
+        return StallReport(message, status.idle_s, (status.step, status.phase), (0,))
 
     def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn once about a detected hang, or abort all ranks if it has lasted too long.
@@ -290,7 +293,7 @@ class Watchdog:
             self._last_key = None
         elif self._abort_s is not None and stall.duration_s >= self._abort_s:
             ending = f"ending all ranks after {self._abort_s:.0f} s"
-            self._report_and_abort(EXIT_PROCESS_LOST, f"{stall.message}\n  {ending}")
+            self._report_and_abort(EXIT_PROCESS_LOST, f"{stall.message}\n  {ending}", stall.missing)
         else:
             self._report_stall_if_new(stall)
 
@@ -299,13 +302,15 @@ class Watchdog:
             self._last_key = stall.key
             self._report(stall.message)
 
-    def _report_and_abort(self, exit_code: int, message: str) -> None:
+    def _report_and_abort(self, exit_code: int, message: str, lost: Sequence[int] = ()) -> None:
         last_resort = threading.Timer(_ABORT_TIMEOUT_S, os._exit, [exit_code])
         last_resort.daemon = True
         with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
             last_resort.start()
         self._report(message)
         log.info("%s", message)
+        topology = self._comm.topology
+        record_failed_nodes((topology.hosts[rank] for rank in lost), topology.n_nodes)
         self._abort(exit_code)
         last_resort.cancel()
         self._stop.set()

@@ -21,6 +21,7 @@ from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
+from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
 from hpctrain.transport.failure_detection.node_heartbeat import (
     NodeFailureDetector,
     read_node_timeout_s,
@@ -181,6 +182,8 @@ def _abort_on_node_loss(reason: str) -> None:
     """
     devnull = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_ABORT_TIMEOUT_S, exit=True, file=devnull)
+    if detector := _MpiState.heartbeat:
+        record_failed_nodes(detector.lost_hosts, detector.n_nodes)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
     get_abort_guard().abort_all_ranks(EXIT_PROCESS_LOST, text)
 

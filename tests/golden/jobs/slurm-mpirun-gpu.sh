@@ -44,6 +44,8 @@ attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
 unset HPCTRAIN_ATTEMPT
 export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
 unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
+export HPCTRAIN_FAILED_NODES=$(realpath -m "$failure_file.nodes")  # the ranks list them here
+rm -f "$HPCTRAIN_FAILED_NODES"
 export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $(($(date +%s) - SECONDS))"  # to count node-hours
 export HPCTRAIN_CACHES="${TMPDIR:-/tmp}"  # keep compiler caches out of $HOME
 export OMP_NUM_THREADS="$SLURM_CPUS_PER_TASK"
@@ -228,7 +230,20 @@ retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond
     done
     echo "job $job: not requeued, $1 failed: submit the script again to resume"
 }
+# Avoid the nodes that made this attempt fail, if the job can run without them.
+excluded=$(squeue -h -j "$job" -o %x | grep -vxF '(null)')
+failed=$([ ! -s "$HPCTRAIN_FAILED_NODES" ] || scontrol show hostnames "$SLURM_JOB_NODELIST" |
+    grep -xFf "$HPCTRAIN_FAILED_NODES" | paste -sd,)
+if [ -n "$failed" ]; then
+    if reply=$(sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0" 2>&1); then
+        excluded=${excluded:+$excluded,}$failed
+        echo "job $job: the next attempt avoids $excluded"
+    else
+        echo "job $job: the next attempt cannot do without $failed: $reply"
+        failed=
+    fi
+fi
 unset SLURM_RESTART_COUNT  # the next job would inherit it
 next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$SLURM_JOB_ID"
-retry sbatch --export=ALL,"$next_env" "$script"
+retry sbatch --export=ALL,"$next_env" ${excluded:+--exclude="$excluded"} "$script"
 exit "$rc"

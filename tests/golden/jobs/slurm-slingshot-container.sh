@@ -44,6 +44,8 @@ attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
 unset HPCTRAIN_ATTEMPT
 export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
 unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
+export HPCTRAIN_FAILED_NODES=$(realpath -m "$failure_file.nodes")  # the ranks list them here
+rm -f "$HPCTRAIN_FAILED_NODES"
 export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $(($(date +%s) - SECONDS))"  # to count node-hours
 export HPCTRAIN_CACHES="/tmp"  # keep compiler caches out of $HOME
 export OMP_NUM_THREADS="$SLURM_CPUS_PER_TASK"
@@ -238,5 +240,25 @@ retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond
     done
     echo "job $job: not requeued, $1 failed: submit the script again to resume"
 }
-retry scontrol requeue "$job"  # must come last: SLURM kills this script
+# Avoid the nodes that made this attempt fail, if the job can run without them.
+excluded=$(squeue -h -j "$job" -o %x | grep -vxF '(null)')
+failed=$([ ! -s "$HPCTRAIN_FAILED_NODES" ] || scontrol show hostnames "$SLURM_JOB_NODELIST" |
+    grep -xFf "$HPCTRAIN_FAILED_NODES" | paste -sd,)
+if [ -n "$failed" ]; then
+    if reply=$(sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0" 2>&1); then
+        excluded=${excluded:+$excluded,}$failed
+        echo "job $job: the next attempt avoids $excluded"
+    else
+        echo "job $job: the next attempt cannot do without $failed: $reply"
+        failed=
+    fi
+fi
+requeue() { # SLURM then kills this script, and accepts excluded nodes only afterwards
+    (
+        trap '' TERM
+        scontrol requeue "$job" || exit
+        [ -z "$failed" ] || scontrol update JobId="$job" ExcNodeList="$excluded" || :
+    )
+}
+retry requeue
 exit "$rc"

@@ -388,6 +388,9 @@ def test_build_prints_the_exact_command(tools, capsys):
     assert "containers/cuda.args" in argv
     assert "wheels=/mnt" in argv
     assert "/w:/mnt" in argv
+    assert run_command_line([*command, "--rocm"]) == 2
+    assert run_command_line(["container", "build", "out.sif", "--rocm", "--dry-run"]) == 0
+    assert "containers/rocm.args" in printed_argv(capsys)
 
 
 @pytest.mark.parametrize(

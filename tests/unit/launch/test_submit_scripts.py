@@ -199,6 +199,39 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     assert not {"HPCTRAIN_ATTEMPT", "HPCTRAIN_WELL", "HPCTRAIN_SPENT_S"} & set(environment)
 
 
+@pytest.mark.parametrize("has_other_nodes", [True, False])
+def test_a_requeued_job_avoids_the_failed_node_if_it_can(has_other_nodes, fakes, tmp_path):
+    fakes.add("squeue", '#!/bin/bash\n[[ $* != *%x ]] || echo "old[1-2]"')
+    (fakes.folder / "scontrol-says").write_text("n1\nn10\n")
+    (fakes.folder / "sbatch-code").write_text("0" if has_other_nodes else "1")
+    script = render_job_script(JOB, SLURM)
+    fakes.plan("lost:n1", 75)
+    _, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1,10]")
+    update = ["update", "JobId=7", "ExcNodeList=old[1-2],n1"] if has_other_nodes else []
+    assert fakes.recorded_argv("scontrol")[3:] == ["requeue", "7", *update], output
+    assert ("cannot do without n1" in output) == (not has_other_nodes)
+    fakes.run(script, tmp_path, SLURM_RESTART_COUNT=1)
+    assert fakes.recorded_argv("scontrol")[5 + len(update) :] == ["requeue", "7"]
+
+
+def test_a_chain_passes_on_the_excluded_nodes(fakes, tmp_path):
+    fakes.add("squeue", "#!/bin/bash\n[[ $* != *%x ]] || echo old")
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
+    fakes.plan("lost:n2", 75)
+    for excluded in ("old,n2", "old"):
+        fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]")
+        assert fakes.recorded_argv("sbatch")[-2:] == [f"--exclude={excluded}", JOB.script]
+
+
+def test_a_spare_node_replaces_a_hung_node_that_still_responds(fakes, tmp_path):
+    fakes.add("scancel")
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
+    fakes.plan("lost:n2", 0)
+    script = render_job_script(replace(JOB, nodes=2, spare=1), SLURM)
+    assert fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")[0] == 0
+    assert "--nodelist=n1,n3" in fakes.recorded_argv("launcher")
+
+
 OF_AN_ARRAY = """#!/bin/bash
 case "$*" in *"-j 5_2"*) tasks=2 ;; *"-j 5"*) tasks="0 1 2" ;; esac
 for task in $tasks; do

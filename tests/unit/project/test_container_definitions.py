@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.launch.container_definitions import CUDA_ARGS_FILE, DEFINITION_FILES
+from hpctrain.launch.container_definitions import CUDA_ARGS_FILE, DEFINITION_FILES, ROCM_ARGS_FILE
 from hpctrain.launch.container_image import LABEL_MPI
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -183,3 +183,14 @@ def test_cuda_variant():
     assert "-devel-" in build.header["from"]
     assert "-runtime-" in final.header["from"]
     assert "HOROVOD_GPU_OPERATIONS=NCCL" in build.sections["post"]
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
+def test_rocm_variant_has_the_pinned_torch_for_the_rocm_of_its_base(file):
+    arguments = argument_file(ROOT / ROCM_ARGS_FILE)
+    build, final = stages(file.read_text())
+    assert set(arguments) <= {*build.arguments, *final.arguments}
+    torch, version = arguments["torch"].split("+rocm")
+    assert torch == build.arguments["torch"]
+    assert arguments["torch_index"].endswith(f"/rocm{version}")
+    assert all(f":{version}-" in arguments[name] for name in ("from", "build_from"))

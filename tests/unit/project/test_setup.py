@@ -148,7 +148,7 @@ def source_tree(folder: Path, standard: str) -> Path:
         path.write_text(f"project(horovod CXX)\nset(CMAKE_CXX_STANDARD {standard})\n")
     torch = folder / "cmake" / "Modules" / "FindPytorch.cmake"
     torch.parent.mkdir(parents=True, exist_ok=True)
-    torch.write_text("print(True if ((torch.version.cuda is not None) and ...) else False)")
+    torch.write_text("print((torch.version.cuda is not None) or (torch.version.hip is not None))")
     return folder
 
 
