@@ -19,6 +19,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from hpctrain.compress.quantised_allreduce import CombinedRequest
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from tests.fake_gpu import on_gpu
@@ -180,11 +181,29 @@ class FakeDistributed:
         return self._begin(work, group.stream.launch("all-gather", part, full), async_op)
 
     def all_to_all_single(
-        self, recv: Tensor, send: Tensor, *, group: Group, async_op: bool = False
+        self,
+        recv: Tensor,
+        send: Tensor,
+        output_split_sizes: list[int] | None = None,
+        input_split_sizes: list[int] | None = None,
+        *,
+        group: Group,
+        async_op: bool = False,
     ) -> Work | None:
-        group.use("all-to-all", send)
-        result = np.empty_like(to_numpy_copy(recv))
-        work = Work(group.comm.ialltoall(to_numpy_copy(send), result), recv, result)
+        group.use("all-to-all", send if input_split_sizes is None else send[:0])
+        sent, result = to_numpy_copy(send), np.empty_like(to_numpy_copy(recv))
+        if input_split_sizes is None:
+            handle = group.comm.ialltoall(sent, result)
+        else:
+            handles = []
+            for start, array, sizes in (
+                (group.comm.irecv, result, output_split_sizes),
+                (group.comm.isend, sent, input_split_sizes),
+            ):
+                parts = np.split(array.reshape(sum(sizes), -1), np.cumsum(sizes)[:-1])
+                handles += [start(part.reshape(-1), r) for r, part in enumerate(parts) if part.size]
+            handle = CombinedRequest(handles)
+        work = Work(handle, recv, result)
         return self._begin(work, group.stream.launch("all-to-all", send, recv), async_op)
 
     def broadcast(

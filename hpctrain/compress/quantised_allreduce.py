@@ -6,56 +6,69 @@ Each rank owns one slice of the vector:
     S is quantized and sent to all ranks
 
 All ranks end with bitwise identical results. Each sends 2 (N-1)/N times the quantized vector.
+With groups, a slice is first summed at its leader in each group, which quantizes that sum once more
+(`slice_routes.py`). The all-gather only forwards messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 from torch import Tensor
 
 from hpctrain.compress.int4 import Codec
+from hpctrain.compress.slice_routes import Hop, plan_hops
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
-_SCATTER_TAG, _GATHER_TAG = range(2)
-"""Message tags of the two phases."""
 
+def quantized_allreduce(
+    comm: Communicator, codec: Codec, vector_N: Tensor, hops: Sequence[Hop] | None = None
+) -> None:
+    """All-reduce a vector in place in quantized form, without error feedback. Collective.
 
-def quantized_allreduce(comm: Communicator, codec: Codec, vector_N: Tensor) -> None:
-    """All-reduce a host vector in place in quantized form, without error feedback. Collective.
-
-    An inf or NaN on any rank reaches all ranks.
+    An inf or NaN on any rank reaches all ranks. `hops` is the result of `plan_hops`.
     """
     if comm.size == 1 or not len(vector_N):
         return
+    hops = hops or plan_hops(comm.size, comm.rank)
     slices = split_into_rank_slices(vector_N, comm.size)
-    for handle in reduce_scatter(comm, codec, slices):
+    for handle in reduce_scatter(comm, codec, slices, hops):
         handle.wait()
-    messages = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
-    all_gather(comm, codec, slices, messages).wait()
-    for message, part in zip(messages, slices, strict=True):
-        codec.decode_and_add(message, part, overwrite=True)
+    all_gather(comm, codec, slices, hops)
 
 
 def reduce_scatter(
-    comm: Communicator, codec: Codec, slices: Sequence[Tensor]
+    comm: Communicator, codec: Codec, slices: Sequence[Tensor], hops: Sequence[Hop]
 ) -> Iterator[AsyncOpHandle]:
     """Reduce-scatter a vector in quantized form: rank r receives the sum of slice r. Collective.
 
-    Yields a handle to wait on. The other slices are left holding their rounding errors.
+    Yields a handle to wait on for each hop. The other slices are left holding their rounding
+    errors.
     """
-    rank = comm.rank
-    outgoing = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
-    incoming = [np.empty_like(outgoing[rank]) for _ in slices]
-    for owner, message in enumerate(outgoing):
-        if owner != rank:
-            codec.encode(slices[owner], message)
-    yield _start_all_to_all(comm, _SCATTER_TAG, outgoing, incoming)
-    for source, message in enumerate(incoming):
-        if source != rank:
-            codec.decode_and_add(message, slices[rank])
+    nbytes = [codec.message_bytes(len(part)) for part in slices]
+    for tag, hop in enumerate(hops):
+        outgoing = {index: np.empty(nbytes[index], np.uint8) for index in hop.destinations}
+        incoming = {i: np.empty((len(r), nbytes[i]), np.uint8) for i, r in hop.sources.items()}
+        for index, message in outgoing.items():
+            codec.encode(slices[index], message)
+        yield _start_hop(comm, tag, hop, outgoing, incoming)
+        for index, received_MB in incoming.items():
+            for message in received_MB:
+                codec.decode_and_add(message, slices[index])
+
+
+def all_gather(
+    comm: Communicator, codec: Codec, slices: Sequence[Tensor], hops: Sequence[Hop]
+) -> None:
+    """Overwrite every slice of a vector with its owner's quantized values. Collective."""
+    messages = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
+    codec.encode(slices[comm.rank], messages[comm.rank])
+    for handle in _forward_messages(comm, hops, messages):
+        handle.wait()
+    for message, part in zip(messages, slices, strict=True):
+        codec.decode_and_add(message, part, overwrite=True)
 
 
 class BucketMessages:
@@ -65,21 +78,27 @@ class BucketMessages:
         codec: The format of the messages.
         n: The length of the vector.
         size: The number of ranks; each owns one slice of the vector.
-        rank: This rank; None if it only reads the result.
+        hops: This rank's result of `plan_hops`; empty if it only reads the result.
     """
 
-    def __init__(self, codec: Codec, n: int, size: int, rank: int | None) -> None:
+    def __init__(self, codec: Codec, n: int, size: int, hops: Sequence[Hop]) -> None:
         bounds = (shard_bounds(n, owner, size) for owner in range(size))
         self._codec, self._lengths = codec, [stop - start for start, stop in bounds]
         nbytes = [codec.message_bytes(length) for length in self._lengths]
         self.sums = np.empty(sum(nbytes), np.uint8)
         """The quantized sums of all slices, in the order of their owners."""
         self._sums_by_owner = np.split(self.sums, np.cumsum(nbytes)[:-1])
-        if rank is not None:
-            self._outgoing = [np.empty_like(message) for message in self._sums_by_owner]
-            self._received_MB = np.empty((size - 1, nbytes[rank]), np.uint8)
-            self._incoming = [*self._received_MB]
-            self._incoming.insert(rank, self._outgoing[rank])  # never used
+        self._hops = hops
+        self._outgoing = {i: np.empty(nbytes[i], np.uint8) for h in hops for i in h.destinations}
+        self._received: list[np.ndarray] = []
+        """For each slice, the (M, bytes) messages that arrive in all hops."""
+        self._incoming: list[dict[int, np.ndarray]] = [{} for _ in hops]
+        for index in range(size if hops else 0):
+            counts = [len(hop.sources.get(index, ())) for hop in hops]
+            self._received.append(np.empty((sum(counts), nbytes[index]), np.uint8))
+            by_hop = np.split(self._received[-1], np.cumsum(counts)[:-1])
+            for incoming, rows in zip(self._incoming, by_hop, strict=True):
+                incoming[index] = rows
 
     def allreduce_with_feedback(
         self,
@@ -91,39 +110,29 @@ class BucketMessages:
     ) -> Iterator[AsyncOpHandle]:
         """Sum residual + factor * gradient over the ranks into `sums`. Collective.
 
-        Yields two handles to wait on. `error_N` gets all rounding errors that this rank makes.
+        Yields two handles to wait on for each hop. `error_N` gets all rounding errors that this
+        rank makes.
         """
-        codec, rank = self._codec, comm.rank
         vectors = residual_N, gradient_N, error_N
         slices = list(zip(*(v.split_with_sizes(self._lengths) for v in vectors), strict=True))
-        for owner, (residual, gradient, error) in enumerate(slices):
-            if owner != rank:
-                message = self._outgoing[owner]
-                nothing_received = message[None][:0]
-                codec.encode_sum(residual, gradient, factor, nothing_received, error, message)
-        yield _start_all_to_all(comm, _SCATTER_TAG, self._outgoing, self._incoming)
-        (residual, gradient, error), message = slices[rank], self._sums_by_owner[rank]
-        codec.encode_sum(residual, gradient, factor, self._received_MB, error, message)
-        yield _start_all_to_all(comm, _GATHER_TAG, [message] * comm.size, self._sums_by_owner)
+
+        def encode(index: int, message: np.ndarray) -> None:
+            residual, gradient, error = slices[index]
+            received_MB = self._received[index]
+            self._codec.encode_sum(residual, gradient, factor, received_MB, error, message)
+
+        for tag, hop in enumerate(self._hops):
+            for index in hop.destinations:
+                encode(index, self._outgoing[index])
+            yield _start_hop(comm, tag, hop, self._outgoing, self._incoming[tag])
+        encode(comm.rank, self._sums_by_owner[comm.rank])
+        yield from _forward_messages(comm, self._hops, self._sums_by_owner)
 
     def decode_sums(self, out_N: Tensor) -> None:
         """Overwrite a vector with the decoded `sums`."""
         parts = out_N.split_with_sizes(self._lengths)
         for message, part in zip(self._sums_by_owner, parts, strict=True):
             self._codec.decode_and_add(message, part, overwrite=True)
-
-
-def all_gather(
-    comm: Communicator, codec: Codec, slices: Sequence[Tensor], messages: Sequence[np.ndarray]
-) -> AsyncOpHandle:
-    """Quantize this rank's slice of a vector, and start an all-gather of it. Collective.
-
-    The quantized slices of all ranks arrive in `messages`.
-
-    This rank's slice is left holding its rounding error.
-    """
-    codec.encode(slices[comm.rank], messages[comm.rank])
-    return _start_all_to_all(comm, _GATHER_TAG, [messages[comm.rank]] * comm.size, messages)
 
 
 def split_into_rank_slices(vector_N: Tensor, count: int) -> list[Tensor]:
@@ -151,13 +160,36 @@ class CombinedRequest:
         self._pending = []
 
 
-def _start_all_to_all(
-    comm: Communicator, tag: int, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]
+def _start_hop(
+    comm: Communicator,
+    tag: int,
+    hop: Hop,
+    outgoing: Mapping[int, np.ndarray],
+    incoming: Mapping[int, np.ndarray],
 ) -> AsyncOpHandle:
-    """Start sending `outgoing[r]` to each rank r and receiving `incoming[r]`. Collective."""
-    handles: list[AsyncOpHandle] = []
-    for step in range(1, comm.size):
-        source, dest = (comm.rank - step) % comm.size, (comm.rank + step) % comm.size
-        handles.append(comm.irecv(incoming[source], source, tag))
-        handles.append(comm.isend(outgoing[dest], dest, tag))
-    return CombinedRequest(handles)
+    """Start one phase of the reduce-scatter; `incoming` has a row for each source. Collective."""
+    handles = [
+        comm.irecv(message, source, tag)
+        for index, sources in hop.sources.items()
+        for message, source in zip(incoming[index], sources, strict=True)
+    ]
+    sends = [(dest, outgoing[index]) for index, dest in hop.destinations.items()]
+    return CombinedRequest(handles + _start_sends(comm, tag, sends))
+
+
+def _forward_messages(
+    comm: Communicator, hops: Sequence[Hop], messages: Sequence[np.ndarray]
+) -> Iterator[AsyncOpHandle]:
+    """Fill each slice's message from its owner, yielding a handle for each hop. Collective."""
+    for tag, hop in enumerate(reversed(hops), len(hops)):
+        handles = [comm.irecv(messages[i], leader, tag) for i, leader in hop.destinations.items()]
+        sends = [(dest, messages[i]) for i, members in hop.sources.items() for dest in members]
+        yield CombinedRequest(handles + _start_sends(comm, tag, sends))
+
+
+def _start_sends(
+    comm: Communicator, tag: int, sends: list[tuple[int, np.ndarray]]
+) -> list[AsyncOpHandle]:
+    """Send (destination, message) pairs, beginning with the next rank, so that none is flooded."""
+    sends.sort(key=lambda send: (send[0] - comm.rank) % comm.size)
+    return [comm.isend(message, dest, tag) for dest, message in sends]

@@ -11,6 +11,7 @@ from hpctrain.exchange import config as exchanges
 from hpctrain.optimiser.config import Sgd
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
 from hpctrain.sync import config as rules
+from hpctrain.sync.outer_optimiser import Orthogonal
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 
@@ -41,7 +42,8 @@ def estimate_bytes_per_parameter(
         vectors += _rule_vectors(rule, len(set(replica_of)), len(set(group_of)))
     exact = sum(count * copies for count, copies in vectors)
     itemsize = 8 if run.train.dtype == "float64" else 4
-    return CheckpointSize(exact, sum(count for count, _ in vectors)).times(itemsize)
+    dropped = sum(isinstance(getattr(rule, "outer", None), Orthogonal) for rule in run.sync)
+    return CheckpointSize(exact, sum(count for count, _ in vectors) - dropped).times(itemsize)
 
 
 def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) -> _Vectors:

@@ -19,7 +19,7 @@ from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
 from hpctrain.sync.config import expand_preset, is_preset
-from hpctrain.sync.rule_order import check_rule_order
+from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
 IS_SAVED_CONFIG = "of a run"
@@ -185,7 +185,7 @@ class Run(Table):
 
         Local.
         """
-        return {self.exchange.scope, *(rule.scope for rule in self.sync)}
+        return scopes_in_use([self.exchange, *self.sync])
 
     def _check_optimizer_metric(self) -> None:
         """Reject settings that leave no second moments to measure the gradient noise by."""

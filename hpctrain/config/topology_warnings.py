@@ -12,6 +12,7 @@ from functools import partial
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Dense, ExchangeConfig, Topk
+from hpctrain.sync.config import RuleTable
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.topology import Topology
@@ -91,7 +92,24 @@ def ineffective_comm_warnings(
     warnings = ineffective_exchange_warnings(
         run.exchange, topology, replica_of, on_cpu=on_cpu, share_gpus=run.train.share_gpus
     )
-    return [*warnings, *_useless_param_sync_warnings(run, topology, replica_of, by_rule)]
+    return [
+        *warnings,
+        *_useless_param_sync_warnings(run, topology, replica_of, by_rule),
+        *sync_traffic_warnings(run.sync, topology, replica_of, by_rule),
+    ]
+
+
+def sync_traffic_warnings(
+    rules: Sequence[RuleTable],
+    topology: Topology,
+    replica_of: Sequence[int],
+    by_rule: Sequence[Sequence[int]],
+) -> Iterator[str]:
+    """Yield a warning for each rule whose traffic between these nodes is needlessly high."""
+    for rule, group_of in zip(rules, by_rule, strict=True):
+        counts = (max(_count_group_members(of, group_of)) for of in (replica_of, topology.node_of))
+        if warning := rule.traffic_warning(min(counts)):
+            yield warning
 
 
 def ineffective_exchange_warnings(

@@ -81,14 +81,22 @@ class LoopExchange:
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
         hooks: Those of the model's optimizers.
+        group: See `ExchangeContext`.
     """
 
     flat: FlatModel
     _entry_point: str
     """The function to which the script passes its `GradScaler`, for messages."""
 
-    def __init__(self, config: ExchangeConfig, comm: Communicator, hooks: UpdateHooks) -> None:
+    def __init__(
+        self,
+        config: ExchangeConfig,
+        comm: Communicator,
+        hooks: UpdateHooks,
+        group: int | None = None,
+    ) -> None:
         self.comm = comm
+        self._network_group = group
         self._aux_comm = comm.duplicate()
         self._config = config
         self._update_hooks = hooks
@@ -172,7 +180,12 @@ class LoopExchange:
 
                 stack.enter_context(warn_on_numba_fallback(self._aux_comm, prints=prints))
             context = ExchangeContext(
-                flat, self.comm, reducers, divisor=divisor, run_sizing=self._bucket_sizing
+                flat,
+                self.comm,
+                reducers,
+                divisor=divisor,
+                run_sizing=self._bucket_sizing,
+                group=self._network_group,
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))

@@ -15,7 +15,7 @@ from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange.config import ExchangeSettings
 from hpctrain.sync import RuleTable
 from hpctrain.sync.config import expand_preset
-from hpctrain.sync.rule_order import check_rule_order
+from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 
 RankGroups = str | list[list[int]]
 """The groups that scope "group" refers to, as in `topology.groups`."""
@@ -84,11 +84,11 @@ def check_rules(rules: Any) -> tuple[RuleTable, ...]:
     return tuple(map(expand_preset, listed))
 
 
-def check_groups(groups: Any, scopes: list[str]) -> RankGroups:
+def check_groups(groups: Any, methods: Sequence[ExchangeSettings | RuleTable]) -> RankGroups:
     """Return the groups of ranks, by default the nodes. Local.
 
     Raises:
-        UsageError: They have another type, or none of the `scopes` in use is "group".
+        UsageError: They have another type, or none of the `methods` uses groups.
     """
     if groups is None:
         return "node"
@@ -96,10 +96,10 @@ def check_groups(groups: Any, scopes: list[str]) -> RankGroups:
         checked = TopologyConfig(groups=groups).groups
     except ValueError:
         raise UsageError(f"groups= got {groups!r:.60}. Give it {_EXAMPLES['groups']}") from None
-    if "group" not in scopes:
+    if "group" not in scopes_in_use(methods):
         raise UsageError(
-            f'groups={groups!r} has no effect unless a rule or the exchange has scope="group", as '
-            'in sync=[Average(scope="group", every=4), Average(every=32)]'
+            f'groups={groups!r} has no effect unless a rule or the exchange has wire_dtype="int4" '
+            'or scope="group", as in sync=[Average(scope="group", every=4), Average(every=32)]'
         )
     return checked
 
@@ -151,17 +151,17 @@ class DdpMethods:
             UsageError: An argument has a wrong type, or cannot be used in a script.
         """
         rules = check_rules(sync)
-        scopes: list[str] = [rule.scope for rule in rules]
+        methods: list[ExchangeSettings | RuleTable] = [*rules]
         if exchange is not None:
             check_argument_type("exchange", exchange, ExchangeSettings)
-            scopes.append(exchange.scope)
+            methods.append(exchange)
             if exchange.scope != "world" and not rules:
                 raise UsageError(
                     f"this exchange sums gradients only within a {exchange.scope}, so replicas "
                     f"would drift apart. Add sync={_EXAMPLES['sync']}"
                 )
-        checked = check_groups(groups, scopes)
-        return cls(exchange, rules, checked) if scopes else None
+        checked = check_groups(groups, methods)
+        return cls(exchange, rules, checked) if methods else None
 
 
 def _check_rule_keys(rule: RuleTable) -> None:

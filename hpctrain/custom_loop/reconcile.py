@@ -94,7 +94,7 @@ def reconcile(
     optimizer_step_checks.check_model_and_optimizer(model, optimizer)
     listed = [rule for part in rules for rule in (part if type(part) in (list, tuple) else [part])]
     checked = check_rules(listed)
-    groups = check_groups(groups, [rule.scope for rule in checked])
+    groups = check_groups(groups, checked)
     handle = LocalSgdHandle(model, optimizer, checked, groups, comm)
     handle.watchdog.update_timeouts(abort_s=limit_s)
     warn_about_idle_cores(comm)

@@ -16,6 +16,7 @@ import torch
 from torch.optim import Optimizer
 
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
+from hpctrain.config.topology_warnings import sync_traffic_warnings
 from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
@@ -100,6 +101,10 @@ class ReplicaSynchronizer:
                 None,
                 shard_comm,
             )
+        by_rule = self.rules.sync_group_indices
+        warnings = sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)
+        for warning in warnings if comm.rank == 0 and not (shard_comm and shard_comm.rank) else ():
+            warn_user(f"warning: {warning}")
         self._norm: GradientNormTracker | None = None
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -42,6 +42,15 @@ class ExchangeContext:
     """True if the parameters may be temporarily shifted until a step's backward passes end."""
     run_sizing: BucketSizing | None = None
     """What the run's buckets are sized for; None stands for the present ranks and device."""
+    group: int | None = None
+    """The number of this rank's group in `topology.groups`, if the exchange sums inside groups."""
+
+    def gather_group_levels(self, ranks: Sequence[int]) -> list[list[int]]:
+        """Return the `levels` of `plan_hops` between these ranks. Collective over `comm`."""
+        if self.group is None or self.comm.topology.n_nodes == 1:
+            return []
+        group_of = self.comm.allgather_json(self.group)
+        return [[group_of[rank] for rank in ranks]]
 
     @property
     def bucket_sizing(self) -> BucketSizing:

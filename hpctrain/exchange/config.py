@@ -73,6 +73,11 @@ class ExchangeSettings(KindConfig):
         """Number of steps between computing a gradient and applying it."""
         return 0
 
+    @property
+    def sums_inside_groups(self) -> bool:
+        """True if the all-reduce first sums inside each of `topology.groups`. Local."""
+        return False
+
     def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
@@ -171,6 +176,11 @@ class Dense(ExchangeTable):
         It is (4,) for `wire_dtype = "int4"`, (16, 4) for "auto", and empty for all other formats.
         """
         return {"int4": (4,), "auto": (16, 4)}.get(self.wire_dtype, ())
+
+    @property
+    def sums_inside_groups(self) -> bool:
+        """True for the quantized all-reduce. Local."""
+        return bool(self.wire_bits)
 
     def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
@@ -536,6 +546,11 @@ class Auto(TopkSettings):
         if optimiser == "SGD":
             return self.model_copy(update={"gives": "gradient"})
         return self._to_dense_config(optimiser)
+
+    @property
+    def sums_inside_groups(self) -> bool:
+        """True if the quantized all-reduce may be chosen. Local."""
+        return self.gives == "update"
 
     def uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""

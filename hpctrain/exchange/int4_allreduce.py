@@ -11,7 +11,8 @@ For each bucket, with g this rank's share of the mean gradient and e its residua
 Both directions are quantized, and all ranks end with bitwise identical gradients. Nothing is lost:
 the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
 with `optimizer.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
-not rounded.
+not rounded. With `topology.groups`, a slice is summed inside each group of nodes on its way to the
+owner, and its leader there keeps the error of that sum (`compress/slice_routes.py`).
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
 part, and three quantized copies of it. A GPU gradient passes through host memory.
@@ -38,6 +39,7 @@ from hpctrain.compress.quantised_allreduce import (
     CombinedRequest,
     split_into_rank_slices,
 )
+from hpctrain.compress.slice_routes import plan_hops
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
@@ -187,6 +189,10 @@ class QuantizedReducer(QuantizationResidual):
         """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
         self._groups = CompressionGroups(self._comm, by_node=several_nodes and not scatter)
+        topology = self._comm.topology
+        firsts = [ranks[0] for ranks in topology.ranks_by_node] if self._groups.by_node else None
+        levels = context.gather_group_levels(firsts or range(self._comm.size))
+        self._hops = plan_hops(self._groups.count, self._groups.index, levels)
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
         """The view of the flat gradient that receives each bucket's sum."""
         regions, size = [], 0
@@ -207,6 +213,7 @@ class QuantizedReducer(QuantizationResidual):
         """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} bits per element, all-to-all and all-gather"
+        self.algorithm += ", with leaders in groups" * (len(self._hops) > 1)
 
     @property
     def awaited_bucket_index(self) -> int:
@@ -290,7 +297,7 @@ class QuantizedReducer(QuantizationResidual):
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
         slices = split_into_rank_slices(error_N, count)
         if count > 1:
-            yield from quantized.reduce_scatter(comm, self._codec, slices)
+            yield from quantized.reduce_scatter(comm, self._codec, slices, self._hops)
         split_into_rank_slices(gradient_N, count)[comm.rank].copy_(slices[comm.rank])
         slices[comm.rank].zero_()
 
@@ -303,7 +310,7 @@ class QuantizedReducer(QuantizationResidual):
                     self._codec,
                     len(part),
                     groups.count,
-                    groups.inter_comm.rank if shard == groups.shard_id else None,
+                    self._hops if shard == groups.shard_id else (),
                 )
                 for shard, part in enumerate(parts)
             ]

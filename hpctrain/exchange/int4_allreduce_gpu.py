@@ -11,6 +11,7 @@ Consecutive buckets are interleaved, so that kernels run during the transfers be
     kernels                      | encode i         | decode i - 1 | sum and encode i
 
 Only one collective is in flight at a time, since NCCL's communicators could block each other.
+With groups of nodes, a bucket instead takes the four steps of `int4_groups_gpu.py` in turn.
 """
 
 from __future__ import annotations
@@ -24,10 +25,12 @@ from torch import Tensor
 from hpctrain.compress.int4_device import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
 from hpctrain.compress.int4_fused import choose_fused_or_torch
 from hpctrain.compress.int4_quantization_levels import CHUNK
+from hpctrain.compress.slice_routes import plan_hops
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
 from hpctrain.exchange.int4_allreduce import QuantizationResidual
+from hpctrain.exchange.int4_groups_gpu import GpuGroupRoutes
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import AsyncOpHandle, GpuReducer
 from hpctrain.transport.communicator_base import time_communication
@@ -82,6 +85,9 @@ class GpuQuantizedReducer(QuantizationResidual):
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._in_flight = False
         device = flat.grads_P.device
+        levels = context.gather_group_levels([ranks[0] for ranks in groups])
+        hops = plan_hops(links.n_groups, links.group_index, levels)
+        self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
         with links.use_comm_stream():
             int4 = choose_fused_or_torch(self._comm, device) if fused else Int4DeviceCodec(device)
         self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}
@@ -89,6 +95,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         """This rank's quantized sum that is still to be all-gathered, and its bucket."""
         bits = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
         self.algorithm = f"{bits} bits per element, all-to-all and all-gather, by {reducer.name}"
+        self.algorithm += ", with leaders in groups" * bool(self._routes)
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
@@ -191,6 +198,10 @@ class GpuQuantizedReducer(QuantizationResidual):
         if previous:
             wait_for_sums = links.start_all_gather(previous[0])
         outgoing_PB = codec.encode(residual_PN, part_PN, 1 / self._divided_by, own, error_PN)
+        if self._routes:
+            sums_PB = self._routes.allreduce(codec, outgoing_PB, error_PN)
+            codec.decode(links.all_gather(sums_PB, inside=True), bucket)
+            return outgoing_PB.shape[1], part_PN.nbytes
         if previous:
             sums_MB = links.all_gather(wait_for_sums(), inside=True)
         wait_for_slices = links.start_all_to_all(outgoing_PB)
@@ -213,7 +224,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         Bytes within a node and between nodes are counted separately.
         """
         links = self._links
-        between = 2 * (links.n_groups - 1) * message_bytes
+        n_messages = self._routes.n_messages if self._routes else 2 * (links.n_groups - 1)
+        between = n_messages * message_bytes
         inside = (links.group_size - 1) * (part_bytes + links.n_groups * message_bytes)
         if self._comm.topology.n_nodes == 1:
             between, inside = 0, between + inside

@@ -199,6 +199,11 @@ def _quadratic_matrix_polynomial(gram: Tensor, a: float, b: float, c: float) -> 
     return result
 
 
+def embedding_weights(module: nn.Module) -> set[Tensor]:
+    """Return the weights of a model's embeddings, which are never orthogonalized. Local."""
+    return {m.weight for m in module.modules() if isinstance(m, nn.Embedding)}
+
+
 def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
     """Check that Muon's parameters are real 2-D matrices and not embeddings. Local.
 
@@ -206,7 +211,7 @@ def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
         ConfigError: some are not; the message names them.
     """
     flat.refuse_complex("Muon", "Leave it out of `match` in [[optimizer.group]]", positions)
-    embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
+    embeddings = embedding_weights(flat.module)
     params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
     if invalid := [name for name, shape, p in params if len(shape) != 2 or p in embeddings]:
         raise ConfigError(

@@ -6,6 +6,8 @@ which synchronizes a group of replicas every few steps (a synchronization round)
 The methods, one file per `kind`:
 
     average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
+    orthogonal.py          4-bit rounds with an orthogonalized outer step; matrix_owners.py brings
+                           each matrix to the rank that orthogonalizes it
     leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
                            leader_election_score.py computes the loss that the election compares
     elastic_averaging.py   elastic averaging (EASGD)
@@ -40,12 +42,13 @@ from hpctrain.sync.config import (
     FedAware,
     Gossip,
     Leader,
+    OrthoLoCo,
     Qsparse,
     RuleTable,
     SparseLoCo,
     SyncConfig,
 )
-from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
+from hpctrain.sync.outer_optimiser import Nesterov, Orthogonal, SlowMo
 
 __all__ = [
     "Average",
@@ -56,6 +59,8 @@ __all__ = [
     "Gossip",
     "Leader",
     "Nesterov",
+    "OrthoLoCo",
+    "Orthogonal",
     "Qsparse",
     "RuleTable",
     "SlowMo",

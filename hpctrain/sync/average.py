@@ -46,6 +46,7 @@ from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
+from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
 from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
@@ -81,9 +82,11 @@ class LocalSgdRule(ShardedRule):
             n = self._payload.n_params if self.members.size > 1 else 0
             on_cpu = self._payload.device.type == "cpu"
             self._codec = make_int4_codec(n) if on_cpu else GpuInt4Codec()
+            self._hops = self.members.plan_hops(from_nodes=True)
         self.keeps_weights = bool(config.outer or config.adapt == "diversity" or self._codec)
         self._start_K = self.params.read().clone() if self.keeps_weights else None
-        self._outer_momentum_K = self.params.new_zeros() if config.outer else None
+        has_momentum = isinstance(config.outer, SlowMo | Nesterov)
+        self._outer_momentum_K = self.params.new_zeros() if has_momentum else None
 
     def observe(self, at: TrainingStepInfo) -> None:
         """Add this step's learning rate to a running sum. Local.
@@ -117,9 +120,13 @@ class LocalSgdRule(ShardedRule):
         self._lr_sums.zero_()
         self._pull(shard, local_K, mean_K)
         if is_quantized:
-            extras_K = self._extras.read()
-            self._pull(self._extras, extras_K, self._weighted_mean(extras_K, weight))
+            self._average_extras(weight)
         self.record_sync_round(at, metrics)
+
+    def _average_extras(self, weight: float) -> None:
+        """Average the buffers and the optimizer state without quantizing them. Collective."""
+        extras_K = self._extras.read()
+        self._pull(self._extras, extras_K, self._weighted_mean(extras_K, weight))
 
     def _pull(self, shard: PayloadShard, local_K: Tensor, mean_K: Tensor) -> None:
         """Move the model towards the average. Collective over the replica."""
@@ -127,17 +134,24 @@ class LocalSgdRule(ShardedRule):
         shard.write(mean_K if pull == 1.0 else local_K.lerp_(mean_K, pull))
 
     def _measure_round(self, local_K: Tensor, mean_K: Tensor) -> tuple[dict[str, float], float]:
-        """Return the round's metrics and its mean learning rate, and adapt the period. Collective.
+        """Return the round's metrics and mean learning rate, and adapt the period. Collective."""
+        vectors = [local_K, mean_K] if self._start_K is None else [local_K, mean_K, self._start_K]
+        squares_MS, lr = self._gather_squares(vector_ops.squared_distances(vectors))
+        return self._make_metrics(lr, *squares_MS.mean(0).tolist()), lr
+
+    def _gather_squares(self, squares_S: Tensor) -> tuple[np.ndarray, float]:
+        """Return each replica's sums of these numbers, and the mean learning rate. Collective."""
+        own = self.members.sum_over_shards(squares_S.cpu().numpy())
+        stats_MS = self.members.gather([float(self._lr_sums[0] / self._lr_sums[1]), *own])
+        # The replicas' rates may differ with their samples, but all must take the same step.
+        return stats_MS[:, 1:], float(stats_MS[:, 0].max())
+
+    def _make_metrics(self, lr: float, consensus_sq: float, *changes_sq: float) -> dict[str, float]:
+        """Return a round's metrics from its mean squared distances, and adapt the period. Local.
 
         Raises:
             NonFinite: The parameters of a replica are inf or NaN.
         """
-        vectors = [local_K, mean_K] if self._start_K is None else [local_K, mean_K, self._start_K]
-        own = self.members.sum_over_shards(vector_ops.squared_distances(vectors).cpu().numpy())
-        stats_MS = self.members.gather([float(self._lr_sums[0] / self._lr_sums[1]), *own])
-        # The replicas' rates may differ with their samples, but all must take the same step.
-        lr = float(stats_MS[:, 0].max())
-        consensus_sq, *changes_sq = stats_MS[:, 1:].mean(0).tolist()
         if not math.isfinite(consensus_sq):
             raise NonFinite("the parameters of a replica are inf or NaN")
         metrics = {"consensus_distance": math.sqrt(consensus_sq)}
@@ -146,22 +160,26 @@ class LocalSgdRule(ShardedRule):
             metrics["replica_diversity"] = local_sq / mean_sq if mean_sq else 1.0
             if local_sq:
                 self._adapt_period_to_diversity(metrics["replica_diversity"], lr)
-        return metrics, lr
+        return metrics
+
+    def _take_rates_by_parameter(self) -> list[float] | None:
+        """Return each parameter's mean learning rate in this round, in a script. Collective."""
+        if self._lr_sums_T is None:
+            return None
+        rates_T = (self._lr_sums_T / self._lr_sums[1]).numpy()
+        self.members.max(rates_T)
+        self._lr_sums_T = None
+        return list(rates_T.tolist())
 
     def _outer_step(self, mean_K: Tensor, lr: float) -> None:
         """Apply the outer optimizer to the (K,) shard of the average, in place. Collective.
 
         `lr` is the round's mean learning rate, unless each parameter has its own.
         """
-        assert self._config.outer is not None
+        assert isinstance(self._config.outer, SlowMo | Nesterov)
         assert self._start_K is not None
         assert self._outer_momentum_K is not None
-        rates = None
-        if self._lr_sums_T is not None:
-            rates_T = (self._lr_sums_T / self._lr_sums[1]).numpy()
-            self.members.max(rates_T)
-            rates = rates_T.tolist()
-            self._lr_sums_T = None
+        rates = self._take_rates_by_parameter()
         rounding = math.sqrt(self.members.size) * torch.finfo(mean_K.dtype).eps
         for where, rate in self._payload.split_by_value(rates, lr):
             own = self.params.locate(where)
@@ -196,7 +214,7 @@ class LocalSgdRule(ShardedRule):
 
     def _allreduce_int4(self, comm: Communicator, part_K: Tensor) -> None:
         assert self._codec is not None
-        quantized_allreduce(comm, self._codec, part_K)
+        quantized_allreduce(comm, self._codec, part_K, self._hops)
 
     def restart_round_from(self, params_P: Tensor) -> None:
         """Take the shard that an outer rule has set as the round's start. Local."""

@@ -13,11 +13,20 @@ from pydantic import Field, field_validator, model_validator
 
 from hpctrain.config_base import KindConfig, TaggedConfigUnion
 from hpctrain.errors import ConfigError
-from hpctrain.sync.outer_optimiser import Nesterov, OuterConfig
+from hpctrain.sync.outer_optimiser import (
+    Nesterov,
+    Orthogonal,
+    OuterConfig,
+    orthogonal_lr,
+    orthogonal_period,
+)
 from hpctrain.sync.sync_schedule import Unit
 
 if TYPE_CHECKING:
     from hpctrain.sync.rule import Rule, RuleContext
+
+_INT4_BYTES = 0.5 + 2 / 256
+"""Bytes per element of a 4-bit message, with its scales."""
 
 BufferPolicy = Literal["mix", "own"]
 MomentumPolicy = Literal["keep", "mix", "reset"]
@@ -106,6 +115,11 @@ class RuleTable(KindConfig):
         return type(self).__module__ != __name__
 
     @property
+    def sums_inside_groups(self) -> bool:
+        """True if the method's all-reduce first sums inside each of `topology.groups`. Local."""
+        return False
+
+    @property
     def probe_samples_wanted(self) -> int:
         """Number of training samples to hold out for comparing the model replicas' losses.
 
@@ -120,6 +134,14 @@ class RuleTable(KindConfig):
         to warn about. Local.
         """
         return ""
+
+    def traffic_warning(self, count: int) -> str:
+        """Return a warning if the method sends too much between `count` nodes, or "". Local."""
+        return ""
+
+    def for_replicas(self, count: int) -> RuleTable:
+        """Return this section with its automatic settings chosen for `count` replicas. Local."""
+        return self
 
     def require_dtype(self, dtype: str) -> None:
         """Check that the synchronization method supports the model's `train.dtype`. Local.
@@ -159,6 +181,10 @@ class Average(RuleTable):
 
     kind: Literal["average"] = "average"
     """Average the replicas' parameters periodically (local SGD)."""
+    every: Annotated[int, Field(ge=1)] | Literal["auto"] = 16  # type: ignore[assignment]
+    """Period between two synchronization rounds, in the unit given by `unit`. With an orthogonal
+    outer step, "auto" chooses it from the number of replicas.
+    """
     pull: float = Field(default=1.0, gt=0.0, le=1.0)
     """Fraction of the distance that each replica moves toward the average. With 1, the average
     replaces the replica's parameters.
@@ -166,8 +192,8 @@ class Average(RuleTable):
     weights: Literal["equal", "inverse_gradient_norm"] = "equal"
     """Weighting of the replicas in the average: equal, or by inverse gradient norm (GRAWA)."""
     outer: OuterConfig | None = None
-    """Outer optimizer that uses the averaged parameter change as a pseudo-gradient: SlowMo, or
-    Nesterov for DiLoCo.
+    """Outer optimizer that uses the averaged parameter change as a pseudo-gradient: SlowMo,
+    Nesterov for DiLoCo, or an orthogonalized step.
     """
     adapt: Literal["off", "diversity"] = "off"
     """Adapt the period to the measured gradient diversity between replicas."""
@@ -182,7 +208,33 @@ class Average(RuleTable):
             raise ValueError("[sync.outer] restarts all replicas at one point; drop pull")
         if self.outer is not None and self.weights != "equal":
             raise ValueError('[sync.outer] requires weights = "equal"')
+        is_orthogonal = isinstance(self.outer, Orthogonal)
+        if is_orthogonal and self.wire_dtype != "int4":
+            raise ValueError('an orthogonal outer step is sent in 4 bits; set wire_dtype = "int4"')
+        if self.every == "auto" and not (is_orthogonal and self.unit == "steps"):
+            raise ValueError(
+                'every = "auto" needs an orthogonal outer step and unit = "steps"; give a number'
+            )
         return self
+
+    def for_replicas(self, count: int) -> Average:
+        """Return this section with a period and an outer learning rate for `count` replicas."""
+        if not isinstance(self.outer, Orthogonal):
+            return self
+        every = orthogonal_period(count) if self.every == "auto" else self.every
+        outer = self.outer.model_copy(update={"lr": self.outer.lr or orthogonal_lr(count)})
+        return self.model_copy(update={"every": every, "outer": outer})
+
+    def describe(self) -> str:
+        """Return a one-line description for the startup banner. Local."""
+        if isinstance(self.outer, Orthogonal) and self.outer.lr:
+            return f"{super().describe()} (orthogonal outer step, lr {self.outer.lr:.3g})"
+        return super().describe()
+
+    @property
+    def sums_inside_groups(self) -> bool:
+        """True for 4-bit rounds. Local."""
+        return self.wire_dtype == "int4"
 
     @property
     def counts_from_start(self) -> bool:
@@ -211,8 +263,10 @@ class Average(RuleTable):
     def build(self, context: RuleContext) -> Rule:
         """Create the local SGD rule that periodically averages the model replicas. Collective."""
         from hpctrain.sync.average import LocalSgdRule
+        from hpctrain.sync.orthogonal import OrthogonalOuterRule
 
-        return LocalSgdRule(self, context)
+        rule = OrthogonalOuterRule if isinstance(self.outer, Orthogonal) else LocalSgdRule
+        return rule(self.for_replicas(context.members.size), context)
 
 
 class Leader(RuleTable):
@@ -471,6 +525,18 @@ class Qsparse(RuleTable):
                 'train.dtype = "float32"'
             )
 
+    def traffic_warning(self, count: int) -> str:
+        """Return a warning if 4-bit rounds with the same period would send less. Local."""
+        entry_bytes = 6 if self.value == "float32" else 4
+        ratio = entry_bytes * self.density * count / (2 * _INT4_BYTES)
+        if ratio < 1.1:
+            return ""
+        return (
+            f"on {count} nodes, top-k rounds send {ratio:.2g} times as much as 4-bit rounds, whose "
+            'traffic does not grow with the job; with AdamW, use kind = "ortholoco", or '
+            "OrthoLoCo() in a script"
+        )
+
     def describe(self) -> str:
         """Return a one-line description, with the top-k density, for the startup banner. Local."""
         return f"{super().describe()} (top-k of {100 * self.density:.3g} % by a sparse all-gather)"
@@ -495,6 +561,16 @@ class DiLoCo(Average):
     outer: OuterConfig | None = Nesterov()
 
 
+class OrthoLoCo(Average):
+    """Preset of `Average` with 4 bits and an orthogonal outer step: [[sync]] kind = "ortholoco"."""
+
+    kind: Literal["ortholoco"] = "ortholoco"  # type: ignore[assignment]
+    """Average the replicas' parameter changes in 4 bits, and apply them orthogonalized."""
+    every: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"  # type: ignore[assignment]
+    outer: OuterConfig | None = Orthogonal()
+    wire_dtype: Literal["native", "int4"] = "int4"
+
+
 class SparseLoCo(Qsparse):
     """Preset of `Qsparse` with the settings of SparseLoCo: [[sync]] kind = "sparseloco"."""
 
@@ -509,13 +585,17 @@ class SparseLoCo(Qsparse):
     clip_to_median: bool = True
 
 
-_RULE_OF_PRESET: dict[type, type[RuleTable]] = {DiLoCo: Average, SparseLoCo: Qsparse}
+_RULE_OF_PRESET: dict[type, type[RuleTable]] = {
+    DiLoCo: Average,
+    OrthoLoCo: Average,
+    SparseLoCo: Qsparse,
+}
 
 
 def is_preset(section: object) -> bool:
     """Return True if a `[[sync]]` section, as a dictionary or an object, is a preset. Local."""
     if isinstance(section, dict):
-        return section.get("kind") in ("diloco", "sparseloco")
+        return section.get("kind") in ("diloco", "ortholoco", "sparseloco")
     return type(section) in _RULE_OF_PRESET
 
 
@@ -539,6 +619,7 @@ SyncConfig = Annotated[
     | FedAware
     | Qsparse
     | DiLoCo
+    | OrthoLoCo
     | SparseLoCo
     | RuleTable,
     TaggedConfigUnion("sync"),

@@ -5,8 +5,8 @@
     slowmo:    u <- momentum * u + delta / lr_inner;   x <- x_start - lr * lr_inner * u
     nesterov:  u <- momentum * u + delta;              x <- x_start - lr * (delta + momentum * u)
 
-SlowMo keeps u independent of the inner learning rate. With lr = 1 and momentum = 0 both reduce to
-plain averaging.
+`orthogonal.py` describes the third kind. SlowMo keeps u independent of the inner learning rate.
+With lr = 1 and momentum = 0, SlowMo and Nesterov reduce to plain averaging.
 
 Source: Wang et al. 2019, arXiv 1910.00643, algorithm 1 (SlowMo; the rule's `momentum` key decides
 what happens to the inner optimizer's state); Douillard et al. 2023, arXiv 2311.08105, algorithm 1
@@ -15,6 +15,7 @@ what happens to the inner optimizer's state); Douillard et al. 2023, arXiv 2311.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
@@ -77,5 +78,31 @@ class Nesterov(Table):
         mean_P.copy_(start_P)
 
 
-OuterConfig = Annotated[SlowMo | Nesterov, TaggedConfigUnion("sync.outer")]
+class Orthogonal(Table):
+    """Nesterov momentum, orthogonalized for each matrix: [sync.outer] kind = "orthogonal"."""
+
+    kind: Literal["orthogonal"] = "orthogonal"
+    """Orthogonalize the outer update of each weight matrix, as Muon does, and keep its norm."""
+    lr: float | None = Field(default=None, gt=0.0)
+    """Learning rate of the outer optimizer. By default it follows from the number of replicas."""
+    momentum: float = Field(default=0.5, ge=0.0, lt=1.0)
+    """Momentum coefficient of the outer optimizer. It does not change the length of a steady step.
+    """
+
+
+def orthogonal_period(replicas: int) -> int:
+    """Return the steps per round that suit an orthogonal outer step on so many replicas.
+
+    More replicas share the same batch, so each drifts faster. This and `orthogonal_lr` are fitted
+    to a small GPT with AdamW (docs/methods/local-sgd-and-diloco.md).
+    """
+    return min(max(round(56 / math.pow(replicas, 0.75)), 3), 32)
+
+
+def orthogonal_lr(replicas: int) -> float:
+    """Return the outer learning rate that suits an orthogonal outer step on so many replicas."""
+    return 1.5 * math.pow(min(replicas, 64), 0.2)
+
+
+OuterConfig = Annotated[SlowMo | Nesterov | Orthogonal, TaggedConfigUnion("sync.outer")]
 """Type of the [sync.outer] configuration section: the union of the outer optimizers."""

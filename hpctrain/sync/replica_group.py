@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.slice_routes import Hop, plan_hops
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync.hierarchical_allreduce import AllReduce, HierarchicalAllreduce
 from hpctrain.transport.communicator import AsyncMailbox, Communicator
@@ -99,6 +100,7 @@ class ReplicaGroup:
         n: Number of elements in the vectors that will be communicated.
         pool: Provides NCCL for tensors on GPUs; without it they pass through the host.
         shards: The ranks over which FSDP shards the model. `comm` then has one rank per replica.
+        network_groups: Each rank's group in `topology.groups`, for sums inside these groups.
 
     Attributes:
         rank: Index of this rank's replica within the group.
@@ -123,6 +125,7 @@ class ReplicaGroup:
         n: int,
         pool: CollectivesPool | None = None,
         shards: Communicator | None = None,
+        network_groups: Sequence[int] | None = None,
     ) -> None:
         me, self.group_of = comm.rank, tuple(group_of)
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
@@ -144,10 +147,26 @@ class ReplicaGroup:
         if self.across is not None and self.across.topology.n_nodes < self.across.size:
             longest = self.parts[0].stop - self.parts[0].start
             self._node_allreduce = HierarchicalAllreduce(self.across, longest)
+        firsts = [group_ranks[replicas.index(replica)] for replica in range(self.size)]
+        self._network_groups = [network_groups[r] if network_groups else 0 for r in firsts]
         self.shards = shards or self.inside
         self._connect = pool.connect if pool else TensorCollectives
         self.inside_collectives = self._connect(self.inside)
         self._across_collectives = self._connect(self.across) if self.across else None
+
+    def plan_hops(self, *, from_nodes: bool = False) -> list[Hop]:
+        """Return this rank's routes for a quantized all-reduce over `across`. Local.
+
+        With `from_nodes`, they are for the communicator that `mean_shard` passes to its `by`, after
+        it has summed within each node.
+        """
+        if self.across is None:
+            return []
+        topology = self.across.topology
+        if not from_nodes:
+            return plan_hops(self.size, self.rank, [topology.node_of, self._network_groups])
+        labels = [self._network_groups[ranks[0]] for ranks in topology.ranks_by_node]
+        return plan_hops(topology.n_nodes, topology.node_of[self.rank], [labels])
 
     def adopt(self, state: State) -> State:
         """Adapt checkpointed synchronization state to a changed assignment of ranks to replicas.

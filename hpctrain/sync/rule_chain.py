@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from hpctrain.errors import ConfigError
 from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
+from hpctrain.sync.config import RuleTable
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard, WholePayload
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -114,6 +115,11 @@ class RuleChain:
     def recovers_non_finite_params(self) -> bool:
         """True if a synchronization method can repair a replica with inf or NaN weights. Local."""
         return any(named.rule.recovers_non_finite_params for named in self._rules)
+
+    def resolve(self, configs: Sequence[RuleTable]) -> list[RuleTable]:
+        """Return the rules' sections with the automatic settings that they use here. Local."""
+        pairs = zip(configs, self._rules, strict=True)
+        return [config.for_replicas(named.rule.members.size) for config, named in pairs]
 
     def is_due(self, phase: Phase, at: TrainingStepInfo) -> bool:
         """Return True if a rule has a synchronization round in this phase of the step. Local."""

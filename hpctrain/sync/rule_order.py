@@ -8,10 +8,14 @@ replicas of an inner group with identical parameters.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from hpctrain.errors import ConfigError
 from hpctrain.sync.config import Average, FedAware, Leader, Qsparse, RuleTable
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import ExchangeSettings
 
 
 def check_rule_order(rules: Sequence[RuleTable]) -> None:
@@ -57,6 +61,11 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
                     f'the rule "{inner.kind}" with scope = "{inner.scope}" before it. List the '
                     'narrowest scope first, or give the later rule scope = "world"'
                 )
+
+
+def scopes_in_use(methods: Iterable[ExchangeSettings | RuleTable]) -> set[str]:
+    """Return the names of the groups of ranks within which these methods communicate. Local."""
+    return {s for m in methods for s in (m.scope, "group" if m.sums_inside_groups else m.scope)}
 
 
 def _keeps_equal_replicas_equal(rule: RuleTable) -> bool:

@@ -87,6 +87,7 @@ def build_exchange_and_optimizer(
         run.optimiser,
         moved=bool(run.regulariser),
         run_sizing=sizing,
+        group=scopes("group")[comm.rank] if run.exchange.sums_inside_groups else None,
     )
     with warn_if_slow("connecting the ranks to exchange gradients"):
         if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
@@ -142,8 +143,9 @@ def build_sync_rules(
         payload = FlatParameterPacker(
             flat, mixed_state, replicas.replica_comm, config.buffers, reset_state
         )
+        network_groups = scopes("group") if config.sums_inside_groups else None
         members = ReplicaGroup(
-            comm, replicas.replica_of_rank, group_of, payload.size, pool, shard_comm
+            comm, replicas.replica_of_rank, group_of, payload.size, pool, shard_comm, network_groups
         )
         count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None

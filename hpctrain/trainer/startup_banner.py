@@ -139,7 +139,7 @@ def format_startup_summary(
         before = format_node_hours(ctx.budget.used_before_s)
         lines.append(f"budget    {run.train.budget}, of which {before} are used")
     if run.sync:
-        rules = ", ".join(rule.describe() for rule in run.sync)
+        rules = ", ".join(rule.describe() for rule in ctx.sync_rules.resolve(run.sync))
         count = ctx.replicas.n_replicas
         lines.append(f"sync      {count} replica{'s' if count > 1 else ''}: {rules}")
     if goal := EarlyStopping(run.evaluate).goal:

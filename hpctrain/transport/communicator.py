@@ -367,6 +367,11 @@ class TwoLevelGpuCollectives(Protocol):
             unchanged until it is called, and start no other collective.
         """
 
+    def exchange_rows(
+        self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
+    ) -> torch.Tensor:
+        """Run that all-to-all with a given number of rows to and from each group."""
+
     def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
         """Start `all_gather` across the groups; the result is like that of `start_all_to_all`."""
 

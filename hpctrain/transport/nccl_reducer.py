@@ -321,6 +321,15 @@ class NcclTwoLevelCollectives:
         work = dist.all_to_all_single(recv_PN, send_PN, group=self._inter_group, async_op=True)
         return partial(_wait_for_result, work, recv_PN)
 
+    def exchange_rows(
+        self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
+    ) -> torch.Tensor:
+        received = rows_PN.new_empty(sum(receive_counts), rows_PN.shape[1])
+        dist.all_to_all_single(
+            received, rows_PN, receive_counts, send_counts, group=self._inter_group
+        )
+        return received
+
     def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
         gathered = rows_PN.new_empty(self.n_groups * len(rows_PN), rows_PN.shape[1])
         work = _all_gather(gathered, rows_PN, group=self._inter_group, async_op=True)

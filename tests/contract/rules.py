@@ -297,6 +297,19 @@ def int4_round_trip(x_N: np.ndarray) -> np.ndarray:
     return read.double().numpy()
 
 
+class Lossless(Int4Codec):
+    """Stands in for the 4-bit codec, so that the result does not depend on the slices."""
+
+    def message_bytes(self, n):
+        return 4 * n
+
+    def encode(self, x_N, message):
+        message.view(np.float32)[:] = x_N.numpy()
+
+    def decode_and_add(self, message, out_N, *, overwrite=False):
+        (out_N.copy_ if overwrite else out_N.add_)(torch.from_numpy(message.view(np.float32)))
+
+
 CASES = {
     "average": Case(Average(every=3), local_sgd),
     "average, schedule": Case(Average(schedule=[[0, 1], [0.55, 2]]), post_local),

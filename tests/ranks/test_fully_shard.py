@@ -16,8 +16,9 @@ from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.models.module_state import get_module_state
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
-from hpctrain.sync import Average, DiLoCo, Leader, Qsparse, SparseLoCo
+from hpctrain.sync import Average, DiLoCo, Leader, OrthoLoCo, Qsparse, SparseLoCo
 from hpctrain.transport.nccl_reducer import init_torch_distributed
+from tests.contract.rules import Lossless
 from tests.fake_gpu import one_gpu
 
 pytestmark = [
@@ -549,3 +550,23 @@ def test_rules_follow_a_sharded_model_that_is_set_and_resized(comm, mesh, tmp_pa
     trained = comm.broadcast_json(trained)
     assert job(comm, 12, 0.0)[0].tolist() == trained
     assert torch.equal(*job(comm, 18, 0.0, sets_at=13))
+
+
+def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch):
+    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+
+    def train(model, rows, **arguments):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        sync = reconcile(model, optimizer, OrthoLoCo(every=2), **arguments)
+        for step in range(4):
+            inputs, targets = batch(step, rows, torch.float32)
+            optimizer.zero_grad()
+            (model(inputs) - targets).square().mean().backward()
+            optimizer.step()
+        sync.join()
+        return list(model.parameters())
+
+    first, pairs = comm.rank // 2 * 6, comm.split_by([0, 1, 0, 1])
+    expected = train(build(None, torch.float32), slice(first, first + 6), comm=pairs)
+    sharded = train(build(mesh, torch.float32), slice(3 * comm.rank, 3 * comm.rank + 3))
+    torch.testing.assert_close([p.full_tensor() for p in sharded], expected, rtol=0, atol=2e-3)

@@ -40,6 +40,7 @@ RULES: dict[str, list[dict[str, Any]]] = {
     "average, mixed momentum": [{"kind": "average", "every": 4, "momentum": "mix"}],
     "slowmo": [{"kind": "average", "every": 4, "outer": {"kind": "slowmo", "momentum": 0.3}}],
     "diloco": [{"kind": "average", "every": 8, "outer": {"kind": "nesterov", "lr": 0.5}}],
+    "ortholoco": [{"kind": "ortholoco", "every": 4}],
     "post-local": [{"kind": "average", "schedule": [[0, 1], [0.5, 4]]}],
     "total steps": [{"kind": "average", "every": 4, "unit": "total_steps"}],
     "diversity": [{"kind": "average", "every": 3, "adapt": "diversity"}],
@@ -108,7 +109,7 @@ def test_averaging_at_every_step_is_synchronous_sgd(size, tmp_path):
 def tree_of(name: str) -> dict[str, Any]:
     """A run under this rule that also saves on its way."""
     lr = 0.03 if name == "downpour" else 0.1  # the steps of all ranks add up
-    dtype = "float32" if name.startswith("qsparse") else "float64"
+    dtype = "float32" if name.startswith(("qsparse", "ortholoco")) else "float64"
     tree = BASE | {
         "sync": RULES[name],
         "lr": {"base": lr},
@@ -142,7 +143,7 @@ def test_other_ranks_start_at_the_average(name, size, tmp_path):
     reference = trained(tree, NODES)
     folder = reference.left_at(reference.saved()[-1], tmp_path / "run")
     again = train(tree, size, folder, resume="auto")[0].results
-    rel = 1e-5 if name.startswith("qsparse") else 1e-9
+    rel = 1e-5 if name.startswith(("qsparse", "ortholoco")) else 1e-9
     assert again["loss"] == pytest.approx(reference.outcomes[0].results["loss"], rel=rel)
 
 

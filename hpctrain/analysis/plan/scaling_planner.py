@@ -272,7 +272,9 @@ def profile_training_steps(
         The traced steps after the warm-up; the bytes that a rank holds between steps; and the
         run's clock, which knows the run's length.
     """
-    period = max((rule.period(0.0) for rule in loaded.run.sync), default=1)
+    period = max(
+        (r.for_replicas(comm.topology.n_nodes).period(0.0) for r in loaded.run.sync), default=1
+    )
     count = period * -(-_MIN_STEPS // period)
     steps = []
     options = trainer_builder.TrainCommandOptions(dry_run=True)

@@ -88,6 +88,7 @@ class DdpGradientReducer(LoopExchange):
         torch_ranks: The ranks of `comm` in torch.distributed.
         script_groups: The process groups that NCCL needs for these ranks.
         replica_of_rank: The replica index of each of the job's ranks.
+        group: See `ExchangeContext`.
     """
 
     flat: DdpFlatModel
@@ -103,8 +104,9 @@ class DdpGradientReducer(LoopExchange):
         torch_ranks: Sequence[int],
         script_groups: ScriptProcessGroups,
         replica_of_rank: Sequence[int],
+        group: int | None = None,
     ) -> None:
-        super().__init__(config, comm, hooks)
+        super().__init__(config, comm, hooks, group)
         self.flat = flat
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._build_exchange(flat, torch_ranks=torch_ranks, script_groups=script_groups)

@@ -92,6 +92,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         torch_ranks,
         groups,
         layout.replica_of_rank,
+        scopes("group")[comm.rank] if config.sums_inside_groups else None,
     )
     exchange_state = State()
     if _needs_comm_hook(ddp, methods):
