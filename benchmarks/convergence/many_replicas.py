@@ -144,7 +144,9 @@ def main() -> None:
         rounded = json.loads(line, parse_float=lambda text: round(float(text), 4))
         with LOG.open("a") as log:
             print(json.dumps(rounded), file=log)
-    print(*sorted(LOG.read_text().splitlines()), sep="\n")
+        print(rounded)
+    else:
+        print(*sorted(LOG.read_text().splitlines()), sep="\n")
 
 
 if __name__ == "__main__":
