@@ -47,7 +47,7 @@ nav:
       - Choosing a method: methods/choosing.md
       - Ring all-reduce and Horovod: methods/ring-allreduce-and-horovod.md
       - Top-k and quantization: methods/gradient-compression.md
-      - Local SGD, DiLoCo and SparseLoCo: methods/local-sgd-and-diloco.md
+      - Local SGD, OrthoLoCo, DiLoCo and SparseLoCo: methods/local-sgd-and-diloco.md
       - Multi-leader groups: methods/multi-leader-groups.md
       - Adaptive batch size: methods/adaptive-batch-size.md
       - Gradient diversity: methods/gradient-diversity.md

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -23,6 +24,9 @@ from torch.nn import functional
 
 from hpctrain.compress.int4 import NumbaInt4Codec
 from hpctrain.config.loader import load_config
+from hpctrain.data.sources import text
+from hpctrain.data.spec import DataSets
+from hpctrain.sync.qsparse import auto_outer_lr
 from hpctrain.sync.rule import TrainingStepInfo
 from hpctrain.sync.rule_chain import NamedSyncRule
 from hpctrain.trainer import trainer_builder as builder
@@ -55,6 +59,8 @@ METHODS = {
     "muon": ['optimizer.group=[{kind="muon", match=["*.qkv.*", "*_out.*", "*.mlp_in.*"]}]'],
     "ortholoco": ['sync=[{kind="ortholoco"}]'],
     "sparseloco": ['sync=[{kind="sparseloco"}]'],
+    "sparseloco-0.6": ['sync=[{kind="sparseloco"}]'],  # 0.6 of the automatic outer learning rate
+    "int4": ["exchange.wire_dtype=int4"],
 }
 
 
@@ -94,12 +100,20 @@ def write_poisson_fields(folder: Path) -> None:
 def train(task: str, method: str, replicas: int, settings: list[str]) -> dict[str, Any]:
     """Return the final validation metrics, and the nodes' bytes per parameter and step."""
     sent, run_round = np.zeros(replicas), NamedSyncRule.run_round
+    corpus: list[DataSets] = []
+    load_text = text.load_text_dataset
 
     def counted_round(named: NamedSyncRule, at: TrainingStepInfo) -> None:
         members = named.rule.members
         sent[members.rank] -= members.inside.ledger.bytes_sent_inter
         run_round(named, at)
         sent[members.rank] += members.inside.ledger.bytes_sent_inter
+
+    def load_once(*args: Any) -> DataSets:
+        """Load the text on the first node only, which takes several seconds."""
+        if not corpus:
+            corpus.append(replace(load_text(*args), windows=()))
+        return corpus[0]
 
     def body(comm: Communicator) -> int:
         options = builder.TrainCommandOptions(out=Path(folder, "run"))
@@ -109,11 +123,14 @@ def train(task: str, method: str, replicas: int, settings: list[str]) -> dict[st
             return trainer.ctx.flat.n_params * trainer.ctx.clock.step
 
     name, *keys = TASKS[task]
+    gain = 0.6 if method == "sparseloco-0.6" else 1.0
     quiet = ["record.progress=none", "evaluate.every_steps=1000000", "evaluate.every_epochs=0"]
     quiet += ["checkpoint={at_end=false, every_steps=1000000}", "watchdog.warn_s=1000"]
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(NamedSyncRule, "run_round", counted_round),
+        patch("hpctrain.sync.qsparse.auto_outer_lr", lambda *args: gain * auto_outer_lr(*args)),
+        patch.object(text, "load_text_dataset", load_once),
         # The same bits as the default for small models, and faster for many small slices.
         patch("hpctrain.sync.average.make_int4_codec", lambda n: NumbaInt4Codec()),
     ):
@@ -141,7 +158,7 @@ def main() -> None:
     if arguments.pop("command") == "run":
         torch.set_flush_denormal(True)
         line = json.dumps(arguments | train(**arguments))
-        rounded = json.loads(line, parse_float=lambda text: round(float(text), 4))
+        rounded = json.loads(line, parse_float=lambda x: round(float(x), 4))
         with LOG.open("a") as log:
             print(json.dumps(rounded), file=log)
         print(rounded)

@@ -5,9 +5,10 @@
     python -m benchmarks.convergence.slow_links table --until 1.9
 
 The methods are `dense` (DDP), `alone` (100 steps without any exchange), `int4`, `ortholoco`,
-`sparseloco`, `powersgd:RANK:WARMUP` (DDP's hook) and `diloco:PERIOD:OUTER_LR:MOMENTUM`; `+muon` trains the hidden
-matrices with Muon. Each run is a line of results/slow_links.jsonl. Its seconds and the bytes on
-rank 0's link leave out the validations. It needs root, and a quiet machine if a rate is given.
+`sparseloco`, `powersgd:RANK:WARMUP` (DDP's hook) and `diloco:PERIOD:OUTER_LR:MOMENTUM`; `+muon`
+trains the hidden matrices with Muon. Each run is a line of results/slow_links.jsonl. Its seconds
+and the bytes on rank 0's link leave out the validations. It needs root, and a quiet machine if a
+rate is given.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from tests.cluster.links import counters
 
 CONFIG = ROOT / "configs/gpt-many-nodes.toml"
 LOG = RESULTS / "slow_links.jsonl"
-NODES, VALIDATE_EVERY, VALIDATE_FROM, STEPS_ALONE = 4, 40, 480, 100
+NODES, VALIDATE_EVERY, VALIDATE_FROM, STEPS_ALONE = 4, 40, 400, 100
 OURS: dict[str, dict[str, Any]] = {
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "ortholoco": {"sync": [OrthoLoCo()]},

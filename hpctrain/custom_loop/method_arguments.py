@@ -12,7 +12,7 @@ from typing import Any
 
 from hpctrain.config_base import Table, TopologyConfig
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.exchange.config import ExchangeSettings
+from hpctrain.exchange.config import ExchangeConfig, ExchangeSettings
 from hpctrain.sync import RuleTable
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
@@ -84,7 +84,7 @@ def check_rules(rules: Any) -> tuple[RuleTable, ...]:
     return tuple(map(expand_preset, listed))
 
 
-def check_groups(groups: Any, methods: Sequence[ExchangeSettings | RuleTable]) -> RankGroups:
+def check_groups(groups: Any, methods: Sequence[ExchangeConfig | RuleTable]) -> RankGroups:
     """Return the groups of ranks, by default the nodes. Local.
 
     Raises:
@@ -151,7 +151,7 @@ class DdpMethods:
             UsageError: An argument has a wrong type, or cannot be used in a script.
         """
         rules = check_rules(sync)
-        methods: list[ExchangeSettings | RuleTable] = [*rules]
+        methods: list[ExchangeConfig | RuleTable] = [*rules]
         if exchange is not None:
             check_argument_type("exchange", exchange, ExchangeSettings)
             methods.append(exchange)

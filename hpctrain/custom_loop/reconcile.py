@@ -64,9 +64,10 @@ def reconcile(
             or `Leader(every=8)`. Pass the methods as separate arguments or as one list. If you
             combine several synchronization methods, put the method that spans the fewest ranks
             first.
-        groups: How to divide the ranks into groups, for methods that set `scope="group"`. You can
-            pass the same values as for the configuration key `topology.groups`, such as "nodes:2",
-            "switch", "size:4" or lists of ranks. By default, the ranks of each node form one group.
+        groups: How to divide the ranks into groups, for methods that set `scope="group"` or send 4
+            bits, which are summed inside each group first. You can pass the same values as for the
+            configuration key `topology.groups`, such as "nodes:2", "switch", "size:4" or lists of
+            ranks. By default, the ranks of each node form one group.
         comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
             the job take part.
         abort_s: A timeout for detecting hangs, such as 1800 (seconds) or "30m". If no training step

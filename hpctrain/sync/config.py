@@ -566,7 +566,7 @@ class OrthoLoCo(Average):
 
     kind: Literal["ortholoco"] = "ortholoco"  # type: ignore[assignment]
     """Average the replicas' parameter changes in 4 bits, and apply them orthogonalized."""
-    every: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"  # type: ignore[assignment]
+    every: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     outer: OuterConfig | None = Orthogonal()
     wire_dtype: Literal["native", "int4"] = "int4"
 

@@ -15,7 +15,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.sync.config import Average, FedAware, Leader, Qsparse, RuleTable
 
 if TYPE_CHECKING:
-    from hpctrain.exchange.config import ExchangeSettings
+    from hpctrain.exchange.config import ExchangeConfig
 
 
 def check_rule_order(rules: Sequence[RuleTable]) -> None:
@@ -63,7 +63,7 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
                 )
 
 
-def scopes_in_use(methods: Iterable[ExchangeSettings | RuleTable]) -> set[str]:
+def scopes_in_use(methods: Iterable[ExchangeConfig | RuleTable]) -> set[str]:
     """Return the names of the groups of ranks within which these methods communicate. Local."""
     return {s for m in methods for s in (m.scope, "group" if m.sums_inside_groups else m.scope)}
 
