@@ -45,6 +45,8 @@ TASKS = {
             "train.samples=102400"),
     "gpt-8k": ("gpt-dense", *_GPT, "batch.batch_global=256", "lr.warmup_samples=12800",
                "train.samples=128000"),
+    "gpt-1k": ("gpt-dense", "data.train=text/tinyshakespeare.txt", 'data.test=""',
+               "model.n_layer=2", "train.samples=14400"),
     "cnn": ("fashion-cnn", "model.channels=[16,32]", "train.epochs=2"),
     "unet": ("digits", 'data={kind="arrays", inputs="f.npy", targets="u.npy", root="FOLDER"}',
              f'model={{kind="{__spec__.name}:UNet"}}', 'optimizer={kind="adamw"}',

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -45,12 +45,20 @@ class ExchangeContext:
     group: int | None = None
     """The number of this rank's group in `topology.groups`, if the exchange sums inside groups."""
 
-    def gather_group_levels(self, ranks: Sequence[int]) -> list[list[int]]:
-        """Return the `levels` of `plan_hops` between these ranks. Collective over `comm`."""
-        if self.group is None or self.comm.topology.n_nodes == 1:
+    def gather_group_levels(self, shard: int | None, index: int) -> list[list[int]]:
+        """Return the `levels` of `plan_hops` between the nodes. Collective over `comm`.
+
+        Args:
+            shard: The shard of its node's gradient that this rank sends.
+            index: Its index among the ranks that send the same shard.
+        """
+        topology = self.comm.topology
+        if self.group is None or topology.n_nodes == 1:
             return []
-        group_of = self.comm.allgather_json(self.group)
-        return [[group_of[rank] for rank in ranks]]
+        rows = self.comm.allgather_json((shard, index, self.group))
+        of_node = [rows[ranks[0]][2] for ranks in topology.ranks_by_node]
+        peers = [(row[1], topology.node_of[r]) for r, row in enumerate(rows) if row[0] == shard]
+        return [[of_node[node] for _, node in sorted(peers)]]
 
     @property
     def bucket_sizing(self) -> BucketSizing:

@@ -189,10 +189,9 @@ class QuantizedReducer(QuantizationResidual):
         """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
         self._groups = CompressionGroups(self._comm, by_node=several_nodes and not scatter)
-        topology = self._comm.topology
-        firsts = [ranks[0] for ranks in topology.ranks_by_node] if self._groups.by_node else None
-        levels = context.gather_group_levels(firsts or range(self._comm.size))
-        self._hops = plan_hops(self._groups.count, self._groups.index, levels)
+        across, shard = self._groups.inter_comm, self._groups.shard_id
+        levels = context.gather_group_levels(shard, across.rank)
+        self._hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
         """The view of the flat gradient that receives each bucket's sum."""
         regions, size = [], 0

@@ -85,7 +85,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._in_flight = False
         device = flat.grads_P.device
-        levels = context.gather_group_levels([ranks[0] for ranks in groups])
+        levels = context.gather_group_levels(links.local_rank, links.group_index)
         hops = plan_hops(links.n_groups, links.group_index, levels)
         self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
         with links.use_comm_stream():

@@ -165,8 +165,10 @@ class ReplicaGroup:
         topology = self.across.topology
         if not from_nodes:
             return plan_hops(self.size, self.rank, [topology.node_of, self._network_groups])
-        labels = [self._network_groups[ranks[0]] for ranks in topology.ranks_by_node]
-        return plan_hops(topology.n_nodes, topology.node_of[self.rank], [labels])
+        places = topology.local_ranks
+        peers = [replica for replica in range(self.size) if places[replica] == places[self.rank]]
+        labels = [self._network_groups[replica] for replica in peers]
+        return plan_hops(len(peers), peers.index(self.rank), [labels])
 
     def adopt(self, state: State) -> State:
         """Adapt checkpointed synchronization state to a changed assignment of ranks to replicas.

@@ -115,7 +115,7 @@ def sum_gradients(comm, device, group_of):
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("node_of", "group_of"),
-    [([0, 1, 2, 3, 4], [0, 1, 0, 1, 1]), ([0, 0, 1, 1, 2, 2], [0, 0, 0, 0, 1, 1])],
+    [([0, 1, 2, 3, 4], [0, 1, 0, 1, 1]), ([0, 1, 2, 2, 0, 1], [0, 0, 1, 1, 0, 0])],
     ids=["unequal groups", "two ranks per node"],
 )
 def test_gradients_are_delivered_or_kept_in_a_residual(node_of, group_of, device, monkeypatch):

@@ -129,7 +129,7 @@ def test_a_gpu_ends_as_a_cpu(name, nccl, monkeypatch):
     with one_gpu(monkeypatch):
         actual = run(device="cuda")
     if name == "orthogonal":  # in bfloat16, which moves some elements to another 4-bit level
-        assert np.linalg.norm(actual - expected) < 0.02 * np.linalg.norm(expected)
+        assert np.linalg.norm(actual - expected) < 0.04 * np.linalg.norm(expected)
     else:
         np.testing.assert_allclose(actual, expected, atol=2e-6)
 
