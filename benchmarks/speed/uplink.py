@@ -9,8 +9,8 @@ the bytes are those that the uplink carried in one direction, including TCP's.
 
 from __future__ import annotations
 
-import json
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -64,36 +64,49 @@ def make_exchange(comm: Communicator, method: str, groups: str) -> Callable[[], 
     return run_round
 
 
-def uplink_bytes() -> int:
+def uplink_bytes(head_pid: int) -> int:
     """Return the bytes that the first switch has sent to the other."""
-    lines = Path("/proc/1/net/dev").read_text().splitlines()  # process 1 is on the head
+    lines = Path(f"/proc/{head_pid}/net/dev").read_text().splitlines()
     (line,) = (line for line in lines if line.strip().startswith("leaf1-up:"))
     return int(line.partition(":")[2].split()[8])
 
 
 def run_rank() -> None:
+    """Print a line on rank 0 before and after each case, while the network is idle."""
     from hpctrain.transport import mpi
+
+    def announce(text: str) -> None:
+        comm.barrier()
+        if comm.rank == 0:
+            print(f"case {text}", flush=True)
+        time.sleep(0.3)
+        comm.barrier()
 
     comm = mpi.start()
     for method in ("gradients", "rounds"):
         for groups in ("node", "nodes:4"):
             exchange, seconds = make_exchange(comm, method, groups), []
             exchange()
-            comm.barrier()
-            sent = uplink_bytes()
+            announce("begins")
             for _ in range(REPEATS):
                 began = time.monotonic()
                 exchange()
                 comm.barrier()
                 seconds.append(time.monotonic() - began)
-            result = {"bytes": (uplink_bytes() - sent) // REPEATS}
-            if comm.rank == 0:
-                print(method, groups, json.dumps(result), f"{statistics.median(seconds):.2f} s")
+            announce(f"{method}, groups = {groups}: {statistics.median(seconds):.2f} s")
 
 
 def main() -> None:
     with start_cluster(NODES, rate="100mbit", switches=2, uplink="10mbit") as (cluster, _):
-        print(cluster.run(python_module(__spec__.name, "rank"), ranks=NODES, timeout_s=600))
+        command = cluster.mpirun(python_module(__spec__.name, "rank"), NODES)
+        with cluster.start(command, stdout=subprocess.PIPE) as job:
+            before = 0
+            for line in job.stdout or ():
+                sent = uplink_bytes(cluster.pid)
+                if line.startswith("case ") and "begins" not in line:
+                    print(f"{line[5:].strip()}, {(sent - before) / REPEATS / 1e6:.2f} MB")
+                before = sent
+    sys.exit(job.returncode)
 
 
 if __name__ == "__main__":
