@@ -1,6 +1,6 @@
 """Measure the CPU time of a synchronization round and the peak memory, with two replicas.
 
-    mpirun -n 8 python benchmarks/speed/round_cost.py {dense,sparseloco,diloco,leader}
+    mpirun -n 8 python benchmarks/speed/round_cost.py {dense,sparseloco,diloco,ortholoco,leader}
 
 An MLP of 17 million parameters trains with AdamW, with a round after each step. The CPU time is the
 mean over the ranks in the median round. The peak is the mean over the ranks, and includes the
@@ -34,6 +34,7 @@ RULES: dict[str, dict[str, Any]] = {
     "sparseloco": {"kind": "qsparse", "density": 1 / 64, "chunk": 4096, "mean_over": "senders"}
     | {"residual_decay": 0.95, "clip_to_median": True},
     "diloco": {"kind": "average", "outer": {"kind": "nesterov"}},
+    "ortholoco": {"kind": "ortholoco"},
     "leader": {"kind": "leader"},
 }
 

@@ -356,3 +356,16 @@ def test_groups_are_checked(groups, message, tmp_path):
     rule = {"kind": "average", "scope": "group"}
     with pytest.raises(RankError, match=message):
         train(BASE | {"sync": [rule], "topology": {"groups": groups}}, 4, tmp_path / "run")
+
+
+@pytest.mark.parametrize("compact", [False, True], ids=["exact", "compact"])
+def test_ortholoco_resumes_on_other_numbers_of_replicas(compact, tmp_path):
+    tree = BASE | {"sync": RULES["ortholoco"], "exchange": {"scope": "node"}}
+    tree |= {"optimiser": {"kind": "adamw"}, "lr": {"base": 0.003, "schedule": "constant"}}
+    losses = []
+    for job, node_of in enumerate(([0, 0, 1, 1], [0, 1, 2], [0], [0, 1]), 1):
+        tree |= {"train": {"steps": 10 * job}, "checkpoint": {"compact": compact}}
+        parts = train(tree, len(node_of), tmp_path, node_of, resume="auto")
+        losses.append(parts[0].results["loss"])
+    assert losses == sorted(set(losses), reverse=True)
+    assert {line["attempt"] for line in lines(tmp_path, "step") if line["step"] > 30} == {4}
