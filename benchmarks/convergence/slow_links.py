@@ -1,8 +1,8 @@
 """Train configs/gpt-many-nodes.toml as a DDP script with several methods, on 4 virtual nodes.
 
     python -m benchmarks.convergence.slow_links run dense ortholoco powersgd:4:10 diloco:8:0.7:0.5
-    python -m benchmarks.convergence.slow_links run --rate 27mbit --until 1.9 ortholoco
-    python -m benchmarks.convergence.slow_links table --until 1.9
+    python -m benchmarks.convergence.slow_links run --rate 27mbit --until 1.85 ortholoco
+    python -m benchmarks.convergence.slow_links table --until 1.85
 
 The methods are `dense` (DDP), `alone` (100 steps without any exchange), `int4`, `ortholoco`,
 `sparseloco`, `powersgd:RANK:WARMUP` (DDP's hook) and `diloco:PERIOD:OUTER_LR:MOMENTUM`; `+muon`

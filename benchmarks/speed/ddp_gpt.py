@@ -55,6 +55,9 @@ class GptTask:
         self.samples, self.batch = run.train.samples, run.batch.batch_global
         order = GlobalBatchSampler(len(self.data.train), run.seed, 0, 1)
         indices = order.next_batch_indices(self.samples).indices
+        while len(indices) < self.samples:  # a batch ends with its epoch
+            more = order.next_batch_indices(self.samples - len(indices)).indices
+            indices = np.concatenate([indices, more])
         # DistributedSampler deals samples out in turn; `hpctrain train` splits a batch into blocks.
         ranks = dist.get_world_size()
         dealt = indices.reshape(-1, ranks, self.batch // ranks).swapaxes(1, 2).ravel()
