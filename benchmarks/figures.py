@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 FIGURES = {
-    "slow_links": "benchmarks.convergence.peers.slow_links_chart:draw",
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
     "sparse_exchange": "benchmarks.speed.sparse_exchange:draw",
@@ -29,7 +28,6 @@ FIGURES = {
     "replicas": "benchmarks.convergence.time_to_target:draw_replicas",
     "straggler": "benchmarks.speed.straggler:draw",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
-    "flagship": "benchmarks.convergence.flagship:draw",
     "critical_batch": "studies.critical_batch:draw",
     "decentralised": "studies.decentralised:draw",
     "density": "studies.density:draw",

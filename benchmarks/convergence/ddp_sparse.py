@@ -36,7 +36,7 @@ WARMUP_STEPS = 32
 
 def measure_loss() -> dict[str, Any]:
     """Train the script, and return its last validation loss beside the configured run's."""
-    variant = {"study": "flagship", "config": "gpt-sparse", "ranks": NODES, "set": []}
+    variant = {"study": "timed", "config": "gpt-sparse", "ranks": NODES, "set": []}
     configured = next(line for line in read_log(LOG) if variant.items() <= line.items())
     with start_cluster(NODES, rate="none", measure=False) as (cluster, folder):
         command = ddp_command(ddp_gpt.__name__, folder / "run", SPARSE)

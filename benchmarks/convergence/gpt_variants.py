@@ -2,7 +2,7 @@
 
     BENCH="python -m benchmarks.convergence.gpt_variants"
     $BENCH train --study search --ranks 4 exchange.kind=none 'sync=[{kind="average", every=8}]'
-    $BENCH train --study flagship --config gpt-flagship --rate 270mbit/27mbit
+    $BENCH train --study timed --config gpt-sparse --rate 270mbit/27mbit
     $BENCH table [--study search] [--loss 1.69]
 
 A variant is a configuration with overrides, as for `hpctrain train --set`. Each rank is on a node
@@ -21,10 +21,10 @@ import argparse
 import json
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.convergence.peers.common_loss import reached_at
 from benchmarks.convergence.peers.run_and_log import cluster_options
 from benchmarks.convergence.threaded_run import train_on_threads
 from benchmarks.machine import describe_machine
@@ -45,11 +45,28 @@ STUDIES = {
     "transfer": [],
     "batch": BY_SAMPLES,
     "groups": ["train.samples=16000", "exchange.kind=none"],
-    "flagship": BY_SAMPLES,
+    "timed": BY_SAMPLES,
 }
 """The overrides that all runs of a study share."""
 OPTIONS = ("config", "step_time", "rate")
 """The options that belong to a variant if they are given."""
+
+
+def reached_at(curve: Sequence[Sequence[float]], loss: float) -> float | None:
+    """Return the interpolated step at which a loss is reached and held at the next evaluation.
+
+    Args:
+        curve: The (step, loss, ...) of each evaluation.
+        loss: The loss to reach.
+    """
+    for number, (step, lower, *_) in enumerate(curve):
+        if any(point[1] > loss for point in curve[number : number + 2]):
+            continue
+        if number == 0:
+            return float(step)
+        earlier, higher = curve[number - 1][:2]
+        return float(earlier + (step - earlier) * (higher - loss) / (higher - lower))
+    return None
 
 
 def read_log(path: Path) -> list[Line]:

@@ -42,7 +42,7 @@ from tests.cluster.links import counters
 
 CONFIG = ROOT / "configs/gpt-many-nodes.toml"
 LOG = RESULTS / "slow_links.jsonl"
-NODES, VALIDATE_EVERY, VALIDATE_FROM, STEPS_ALONE = 4, 40, 320, 100
+NODES, VALIDATE_EVERY, VALIDATE_FROM, STEPS_ALONE = 4, 40, 160, 100
 OURS: dict[str, dict[str, Any]] = {
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "ortholoco": {"sync": [OrthoLoCo()]},

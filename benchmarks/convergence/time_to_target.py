@@ -20,15 +20,6 @@ one rank with the global batch (see `Task.batch_statistics` and `System.linear`)
     $BENCH table  --log LOG [--out FILE.json]
 
 Every finished run is one line of LOG, and logged runs are skipped.
-
-A task without a target (gpt-adamw) is compared at a loss that is chosen afterwards. `peers/plan.py`
-defines its runs and `peers/common_loss.py` the comparison.
-
-    $BENCH missing --log LOG --task gpt-adamw
-    $BENCH rest    --log LOG --task gpt-adamw [--part trainings] [--minutes 60] [--at-once 2]
-    $BENCH compare --log LOG --task gpt-adamw [--loss 1.8]
-
-`rest` runs what is missing, and starts no run that would exceed the time limit.
 """
 
 from __future__ import annotations
@@ -36,14 +27,13 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import math
 import re
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks.convergence.peers import plan_commands, report
+from benchmarks.convergence.peers import report
 from benchmarks.convergence.peers.job import Job
 from benchmarks.convergence.peers.log import Log
 from benchmarks.convergence.peers.run_and_log import cluster_options, run_once
@@ -179,11 +169,7 @@ def main() -> None:
         "steps": count_steps, "shaped": time_steps, "full": train_fully, "final": count_final,
         "table": tabulate,
     }  # fmt: skip
-    of_plans = {
-        "missing": plan_commands.list_missing, "rest": plan_commands.run_missing,
-        "compare": plan_commands.compare,
-    }  # fmt: skip
-    parser.add_argument("command", choices=[*commands, *of_plans])
+    parser.add_argument("command", choices=list(commands))
     parser.add_argument("--log", type=Path, required=True)
     parser.add_argument("--task", choices=list(TASKS), default="fashion")
     parser.add_argument("--systems", nargs="+", metavar="SYSTEM", choices=list(SYSTEMS))
@@ -196,20 +182,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--at-once", type=int, default=1, help="concurrent unshaped runs")
     parser.add_argument("--out", type=Path)
-    planned = parser.add_argument_group(
-        "missing, rest and compare; all else as the task's plan says"
-    )
-    planned.add_argument("--rates", nargs="+", metavar="RATE", help='such as "270mbit"')
-    planned.add_argument("--part", choices=["trainings", "timings"], help="by default both")
-    planned.add_argument("--minutes", type=float, default=math.inf, help="time limit")
-    planned.add_argument("--loss", type=float, help="by default dense's after 3/4 of its steps")
+    parser.set_defaults(**DEFAULTS)
     args = parser.parse_args()
-    if args.command in of_plans:
-        of_plans[args.command](args)
-        return
-    for name, value in DEFAULTS.items():
-        if getattr(args, name) is None:
-            setattr(args, name, value)
     commands[args.command](args)
 
 

@@ -42,7 +42,9 @@ RULES: dict[str, dict[str, Any]] = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("method", choices=RULES)
-    method = parser.parse_args().method
+    parser.add_argument("--steps", type=int, default=9)
+    args = parser.parse_args()
+    method = args.method
     comm = mpi.start()
     tree: dict[str, Any] = {
         "data": {"kind": "digits"},
@@ -50,7 +52,7 @@ def main() -> None:
         "optimizer": {"kind": "adamw"},
         "lr": {"base": 1e-4},
         "batch": {"batch_global": 16},
-        "train": {"steps": 9, "device": "cpu"},
+        "train": {"steps": args.steps, "device": "cpu"},
         "exchange": {"dense_backend": "mpi"},
         "record": {"progress": "none"},
     }

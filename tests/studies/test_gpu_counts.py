@@ -7,7 +7,7 @@ from benchmarks.gpu.counts import int4, rounds
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job
 from hpctrain.exchange import Dense
-from hpctrain.sync import DiLoCo, Leader, SparseLoCo
+from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, SparseLoCo
 from hpctrain.transport import nccl_reducer
 
 
@@ -34,11 +34,15 @@ def test_a_4_bit_step(kernel, max_operations, max_traffic):
     assert max_traffic / 3 < traffic <= max_traffic
 
 
-@pytest.mark.parametrize("rule", [SparseLoCo(), DiLoCo(), Leader()], ids=lambda rule: rule.kind)
+@pytest.mark.parametrize(
+    "rule", [SparseLoCo(), DiLoCo(), OrthoLoCo(), Leader()], ids=lambda rule: rule.kind
+)
 def test_a_round(rule):
     counts = rounds.count_round(Job(layers=8), rule)
     if rule.kind == "sparseloco":
         assert 0.05 < counts.transfer_bytes / counts.n_params < 0.15
+    elif rule.kind == "ortholoco":
+        assert 0.2 < counts.transfer_bytes / counts.n_params < 0.6
     else:
         assert counts.transfer_bytes < 1000
     assert counts.host <= 0.5

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.convergence.gpt_variants import reached_at
 from benchmarks.convergence.peers import report
 from benchmarks.convergence.peers.job import Job
 from benchmarks.convergence.peers.log import Log, log_key
-from benchmarks.convergence.peers.plan import PLANS
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import DENSE, SYSTEMS, TASKS
 from hpctrain.config.loader import load_config_from_dict
 
-ANYWHERE = [name for name, system in SYSTEMS.items() if "optimiser" not in system.tables]
-PAIRS = [(t, s) for t in TASKS for s in (PLANS[t].systems if t in PLANS else ANYWHERE)]
 
-
-@pytest.mark.parametrize(("task", "system"), PAIRS)
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("system", SYSTEMS)
 def test_every_job_has_a_configuration(task, system):
     run = load_config_from_dict(Job(task, system, 0.1, 3, 4).build_config()).run
     assert (run.seed, run.lr.base) == (3, 0.1)
@@ -31,6 +29,12 @@ def test_the_target_must_be_held_twice_in_a_row():
     assert Target.parse("loss:0.45").reached_at(curve) == 75
     with pytest.raises(ValueError, match="accuracy:VALUE or loss:VALUE"):
         Target.parse("speed:9")
+
+
+def test_the_step_of_a_loss_is_interpolated():
+    curve = [[50, 2.5, 0], [100, 1.9, 0], [150, 2.1, 0], [200, 1.9, 0], [250, 1.8, 0]]
+    assert reached_at(curve, 2.0) == pytest.approx(175.0)  # 100 was not held
+    assert [reached_at(curve, loss) for loss in (2.6, 1.8, 1.7)] == [50.0, 250.0, None]
 
 
 def test_final_differences_are_paired_and_bounded_on_the_worse_side():

@@ -1,1 +1,1 @@
-"""The baseline systems (DDP, Horovod, torchft) and the harness of `time_to_target.py`."""
+"""The baseline systems (DDP and Horovod) and the harness of `time_to_target.py`."""

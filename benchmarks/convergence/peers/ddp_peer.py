@@ -1,13 +1,12 @@
 """Baseline: PyTorch DistributedDataParallel over Gloo, with torch's own communication hooks.
 
-It runs dense in float32 or float16, PowerSGD, or local SGD, each as torch's documentation shows.
+It runs dense or with PowerSGD, as torch's documentation shows.
 
 PowerSGD uses a single bucket. With more, its chained collectives start in a different order on each
 rank, and Gloo mismatches them.
 
 Source: T. Vogels, S. P. Karimireddy, M. Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression
-for Distributed Optimization", 2019, arXiv 1905.13727; T. Lin et al., "Don't Use Large Mini-Batches,
-Use Local SGD", 2018, arXiv 1808.07217; the hooks are torch's.
+for Distributed Optimization", 2019, arXiv 1905.13727; the hook is torch's.
 """
 
 from __future__ import annotations
@@ -18,39 +17,23 @@ import os
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as local_sgd
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
-from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
-from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.convergence.peers.workload import Workload, parse_arguments
 
 
-def wrap_in_ddp(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, args: argparse.Namespace
-) -> tuple[DistributedDataParallel, torch.optim.Optimizer]:
-    """Wrap the model and the optimizer for the gradient exchange that `args` select. Collective."""
+def wrap_in_ddp(model: torch.nn.Module, args: argparse.Namespace) -> DistributedDataParallel:
+    """Wrap the model for the gradient exchange that `args` select. Collective."""
     if args.powersgd:
         dist._DEFAULT_FIRST_BUCKET_BYTES = 1 << 30
         wrapped = DistributedDataParallel(model, bucket_cap_mb=1024)
         state = powersgd.PowerSGDState(
-            None, matrix_approximation_rank=args.powersgd, start_powerSGD_iter=args.dense_steps
+            None, matrix_approximation_rank=args.powersgd, start_powerSGD_iter=10
         )
         wrapped.register_comm_hook(state, powersgd.powerSGD_hook)
-        return wrapped, optimizer
-    wrapped = DistributedDataParallel(model, bucket_cap_mb=args.bucket_mib)
-    if args.float16:
-        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    if args.local_sgd:
-        alone = local_sgd.PostLocalSGDState(
-            None, None, args.dense_steps, post_local_gradient_allreduce=False
-        )
-        wrapped.register_comm_hook(alone, local_sgd.post_localSGD_hook)
-        averager = PeriodicModelAverager(args.local_sgd, warmup_steps=args.dense_steps)
-        optimizer = PostLocalSGDOptimizer(optimizer, averager)
-    return wrapped, optimizer
+        return wrapped
+    return DistributedDataParallel(model, bucket_cap_mb=args.bucket_mib)
 
 
 def init_gloo(args: argparse.Namespace) -> tuple[int, int]:
@@ -71,16 +54,13 @@ def allreduce_sum(numbers: Tensor) -> Tensor:
 def main() -> None:
     args = parse_arguments(
         powersgd={"type": int, "default": 0, "help": "rank of the approximation; 0: dense"},
-        local_sgd={"type": int, "default": 0, "help": "average parameters every so many steps"},
-        dense_steps={"type": int, "default": 10, "help": "dense steps before either starts"},
-        float16={"action": "store_true", "help": "send gradients in float16"},
         bucket_mib={"type": float, "default": None, "help": "by default torch's own, 25"},
         address={"default": "127.0.0.1", "help": "address of rank 0's node"},
         port={"type": int, "default": 29512},
     )
     work = Workload(args, *init_gloo(args))
-    model, optimizer = wrap_in_ddp(work.model, work.build_optimizer(), args)
-    for inputs, targets in work.steps(optimizer, allreduce_sum, replicas=args.local_sgd > 0):
+    model, optimizer = wrap_in_ddp(work.model, args), work.build_optimizer()
+    for inputs, targets in work.steps(optimizer, allreduce_sum):
         optimizer.zero_grad()
         work.loss(model(inputs), targets).backward()
         work.clip_gradients()

@@ -30,8 +30,6 @@ ROOT = Path(__file__).resolve().parents[3]
 NON_FINITE = "is inf or NaN on rank(s)"
 SETTLED_AT = 20
 """hpctrain's link bytes are counted from about this step on."""
-TIMED_DENSE_STEPS = 10
-"""Number of initial dense steps in a timing, for baselines whose method starts uncompressed."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +82,6 @@ class Job:
         """Return a hash that changes when the task's or the system's definition changes."""
         system = self.of_system
         parts = [self.build_config(), system.options, dict(system.environment)]
-        parts += [system.dense_steps] * (system.dense_steps > 0)
         return f"{zlib.crc32(json.dumps(parts, sort_keys=True).encode()):08x}"
 
 
@@ -149,10 +146,7 @@ def _baseline_argv(job: Job, config: Path, path: Path, cluster: Cluster | None) 
     argv += ["--evaluate-from", str(job.of_task.evaluate_from), *job.of_system.options]
     if job.target is not None:
         argv += ["--target", str(job.target)]
-    if job.of_system.dense_steps:
-        dense_steps = job.of_system.dense_steps if job.evaluate else TIMED_DENSE_STEPS
-        argv += ["--dense-steps", str(dense_steps)]
-    if job.of_system.family in ("ddp", "torchft"):
+    if job.of_system.family == "ddp":
         address = cluster.plan.address("node1") if cluster else "127.0.0.1"
         argv += ["--address", address, "--port", str(_free_port())]
     return argv

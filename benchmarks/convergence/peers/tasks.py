@@ -19,9 +19,7 @@ class Task:
     tables: Tree
     """An hpctrain configuration without seed, lr.base and [exchange]."""
     target: Target | None
-    """The target; None if runs go to their end and are compared at a loss chosen afterwards (see
-    `plan.py`).
-    """
+    """The target; None if runs go to their end."""
     lrs: tuple[float, ...]
     """Learning rate grid, the same for every system."""
     evaluate_from: int
@@ -45,10 +43,6 @@ NOVELS: Tree = {
     "model": {"kind": "gpt", "n_layer": 4, "n_head": 4, "d_model": 256},
     "lr": {"warmup_samples": 100 * 16},
     "batch": {"batch_global": 16},
-}
-WITH_ADAMW: Tree = NOVELS | {
-    "optimiser": {"kind": "adamw", "weight_decay": 0.1, "clip_norm": 1.0},
-    "lr": NOVELS["lr"] | {"schedule": "cosine"},
 }
 
 TASKS = {
@@ -81,30 +75,6 @@ TASKS = {
         lrs=(0.1, 0.2, 0.4),
         evaluate_from=200,
         final_steps=800,
-    ),
-    "gpt-adamw": Task(
-        title="gpt of 3.19M parameters on 57 novels, batch 16 windows of 64 characters, AdamW, "
-        "gradients clipped to 1, warm-up over 100 steps, then along a cosine to 0",
-        tables=WITH_ADAMW
-        | {"train": {"steps": 2000}, "evaluate": EVALUATE | {"every_steps": 50, "batch": 25}},
-        target=None,
-        lrs=(1e-3, 2e-3, 4e-3),
-        evaluate_from=0,
-        final_steps=2000,
-    ),
-    "gpt-small": Task(
-        title="gpt of 0.81M parameters on 57 novels, batch 16 windows of 64 characters, AdamW, "
-        "gradients clipped to 1, warm-up over 100 steps, then along a cosine to 0",
-        tables=WITH_ADAMW
-        | {
-            "model": NOVELS["model"] | {"d_model": 128},
-            "train": {"steps": 600},
-            "evaluate": EVALUATE | {"every_steps": 25, "batch": 25},
-        },
-        target=None,
-        lrs=(1e-3, 2e-3, 4e-3),
-        evaluate_from=0,
-        final_steps=600,
     ),
     "distilgpt2": Task(
         title="distilgpt2 (82M parameters) fine-tuned on novels, batch 4 windows of 64 tokens, "
@@ -153,7 +123,7 @@ class System:
     """One framework and method of gradient exchange in the comparison."""
 
     family: str
-    """horovod, ddp, torchft (scripts of this folder) or hpctrain."""
+    """horovod, ddp (scripts of this folder) or hpctrain."""
     options: tuple[str, ...] = ()
     """Command-line options of the baseline's script."""
     tables: Mapping[str, Any] = field(default_factory=dict)
@@ -170,12 +140,8 @@ class System:
     """The result depends on the mean of the ranks' gradients only, so steps to target are computed
     by one rank with the whole batch: dense float32 sums, and PowerSGD, whose factors and residuals
     add up over ranks (Vogels et al. 2019); up to rounding."""
-    dense_steps: int = 0
-    """Number of uncompressed steps before a DDP method starts; 10 in timings."""
     every: int = 1
     """Number of steps between two exchanges; timings average over whole rounds."""
-    wire_bits: float = 1.0
-    """Approximate bits sent per element and step, only for estimating run times."""
 
 
 RING = {
@@ -183,13 +149,6 @@ RING = {
     "OMPI_MCA_coll_tuned_allreduce_algorithm": "4",
 }
 DENSE = "Horovod float32"
-BUCKET_MIB = 0.25
-"""Bucket size that is to 3.19M parameters what DDP's 25 MiB are to 350M."""
-SMALL = ("--bucket-mib", str(BUCKET_MIB))
-DDP_DENSE = "DDP, small buckets"
-MUON = "hpctrain Muon for hidden matrices"
-FOR_HIDDEN: Tree = {"group": [{"kind": "muon", "match": ["*.qkv.*", "*_out.*", "*.mlp_in.*"]}]}
-"""The [optimiser] overrides that use Muon for the hidden matrices of a gpt trained with AdamW."""
 NEVER_SYNCED = "hpctrain, never reconciled"
 """A system without communication, which is only timed, as a lower bound on the step time."""
 
@@ -209,51 +168,6 @@ def local_sgd_system(*rules: Mapping[str, Any], exchange: Tree = NO_EXCHANGE) ->
     flat = exchange is NO_EXCHANGE and all("scope" not in rule for rule in rules)
     tables = {"exchange": exchange, "sync": list(rules)}
     return System("hpctrain", tables=tables, flat=flat, every=rules[0].get("every", 1))
-
-
-def dense_system(
-    wire_dtype: str, wire_bits: float, steps_of: str = "", bucket_mib: float = BUCKET_MIB
-) -> System:
-    """Return hpctrain's dense all-reduce, with buckets scaled to the 3.19M-parameter model."""
-    table = {"dense_backend": "mpi", "wire_dtype": wire_dtype, "bucket_mib": bucket_mib}
-    return System("hpctrain", tables={"exchange": table}, steps_of=steps_of, wire_bits=wire_bits)
-
-
-def with_muon(system: System) -> System:
-    """Return a copy of a system that uses Muon for the hidden matrices."""
-    return replace(system, tables={**system.tables, "optimiser": FOR_HIDDEN}, steps_of="")
-
-
-DILOCO = local_sgd_system(
-    {"kind": "average", "every": 32, "outer": {"kind": "nesterov", "lr": 0.7, "momentum": 0.9}}
-)
-TUNED_DILOCO = local_sgd_system(
-    {"kind": "average", "every": 4, "outer": {"kind": "nesterov", "lr": 0.6, "momentum": 0.4}}
-)
-"""The best of the search in results/gpt_variants.jsonl."""
-SLOWMO_INT4 = local_sgd_system(
-    {
-        "kind": "average",
-        "every": 32,
-        "wire_dtype": "int4",
-        "outer": {"kind": "slowmo", "lr": 1.0, "momentum": 0.6},
-    }
-)
-SPARSELOCO = {
-    "kind": "qsparse",
-    "every": 4,
-    "density": 1 / 64,
-    "chunk": 4096,
-    "mean_over": "senders",
-    "residual_decay": 0.95,
-    "clip_to_median": True,
-}
-"""The rule of configs/gpt-sparse.toml."""
-
-
-def with_fewer_evaluations(system: System) -> System:
-    """Return a copy of a system that is evaluated every 100 steps, which saves a third of a run."""
-    return replace(system, tables={**system.tables, "evaluate": {"every_steps": 100}})
 
 
 SYSTEMS = {
@@ -334,60 +248,16 @@ SYSTEMS = {
         for every in (4, 8)
     },
     "hpctrain gossip, one peer": local_sgd_system({"kind": "gossip"}),
-    DDP_DENSE: System("ddp", SMALL, linear=True, wire_bits=32),
-    "DDP float16, small buckets": System(
-        "ddp", ("--float16", *SMALL), steps_of=DDP_DENSE, wire_bits=16
-    ),
-    "DDP float16, buckets of 1 MiB": System(
-        "ddp", ("--float16", "--bucket-mib", "1"), steps_of=DDP_DENSE, wire_bits=16
-    ),
-    **{
-        f"DDP PowerSGD-{rank}, dense for 200 steps": System(
-            "ddp", ("--powersgd", str(rank)), linear=True, dense_steps=200
-        )
-        for rank in (2, 4)
-    },
-    "DDP local SGD, every 32, dense for 100 steps": System(
-        "ddp", ("--local-sgd", "32"), dense_steps=100, every=32
-    ),
-    "hpctrain dense float32": dense_system("float32", 32, DDP_DENSE),
-    "hpctrain dense bfloat16": dense_system("bfloat16", 16, DDP_DENSE),
-    "hpctrain dense bfloat16, buckets of 1 MiB": dense_system("bfloat16", 16, DDP_DENSE, 1.0),
-    "hpctrain dense int4": dense_system("int4", 4),
-    MUON: System(
+    "DDP, small buckets": System("ddp", ("--bucket-mib", "0.25"), linear=True),
+    "hpctrain dense int4, buckets of 25 MiB": System(
         "hpctrain",
-        tables={
-            "exchange": {"dense_backend": "mpi", "bucket_mib": BUCKET_MIB},
-            "optimiser": FOR_HIDDEN,
-        },
-        linear=True,
-        wire_bits=32,
+        tables={"exchange": {"dense_backend": "mpi", "wire_dtype": "int4", "bucket_mib": 25.0}},
     ),
-    **{
-        f"hpctrain dense int4, buckets of {mib:g} MiB": dense_system(
-            "int4", 4, "hpctrain dense int4", mib
-        )
-        for mib in (1.0, 4.0)
-    },
-    "hpctrain dense int4, buckets of 25 MiB": dense_system("int4", 4, "", 25.0),
     "hpctrain top-k 1 % of gradients, buckets of 25 MiB": topk_system(
         0.01, gives="gradient", bucket_mib=25.0
     ),
-    "hpctrain top-k 1 % of gradients": topk_system(0.01, gives="gradient", bucket_mib=BUCKET_MIB),
-    "hpctrain top-k 1 % of updates": topk_system(0.01, gives="update", bucket_mib=BUCKET_MIB),
-    "hpctrain DiLoCo, every 32": DILOCO,
-    "hpctrain dense int4, Muon": with_muon(dense_system("int4", 4)),
-    "hpctrain DiLoCo, every 32, Muon": with_muon(DILOCO),
-    "hpctrain SparseLoCo, every 4": with_fewer_evaluations(local_sgd_system(SPARSELOCO)),
-    "hpctrain DiLoCo, every 4": with_fewer_evaluations(TUNED_DILOCO),
-    "torchft DiLoCo, every 4": System(
-        "torchft",
-        ("--every", "4", "--outer-lr", "0.6", "--outer-momentum", "0.4"),
-        steps_of="hpctrain DiLoCo, every 4",
-        every=4,
-        wire_bits=8,
+    "hpctrain DiLoCo, every 32": local_sgd_system(
+        {"kind": "average", "every": 32, "outer": {"kind": "nesterov", "lr": 0.7, "momentum": 0.9}}
     ),
-    "hpctrain SlowMo in int4, every 32": SLOWMO_INT4,
-    "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_INT4),
 }
 """All systems by name. A logged run is only reused while its system's definition is unchanged."""

@@ -12,14 +12,12 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.convergence.peers.target import Target
 from hpctrain.config.loader import load_config
@@ -112,15 +110,12 @@ class Workload:
         self,
         optimizer: torch.optim.Optimizer,
         total: Callable[[Tensor], Tensor],
-        *,
-        replicas: bool = False,
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the (inputs, targets) of each step, timing and evaluating in between.
 
         Args:
             optimizer: Its learning rate is set before each step.
             total: Sums a tensor over all ranks.
-            replicas: True if parameters differ between ranks; their average is then evaluated.
         """
         run, train = self.run, self._data.train
         assert run.train.steps is not None
@@ -139,8 +134,7 @@ class Workload:
                 self._step_s.append(time.perf_counter() - began)
                 self._bytes.append(link_bytes() - sent)
                 if self._evaluation_due(step):
-                    with self._use_averaged_weights(total) if replicas else nullcontext():
-                        self._evaluate(step, total)
+                    self._evaluate(step, total)
                     if self._should_stop():
                         break
         if self._rank == 0:
@@ -151,17 +145,6 @@ class Workload:
         return step == last or bool(
             every and step % every == 0 and step >= self._args.evaluate_from
         )
-
-    @contextmanager
-    def _use_averaged_weights(self, total: Callable[[Tensor], Tensor]) -> Iterator[None]:
-        """Load the average of all ranks' parameters for the block, then restore the local ones."""
-        parameters = list(self.model.parameters())
-        local_P = parameters_to_vector(parameters).detach()
-        vector_to_parameters(total(local_P / self._size), parameters)
-        try:
-            yield
-        finally:
-            vector_to_parameters(local_P, parameters)
 
     @torch.no_grad()
     def _evaluate(self, step: int, total: Callable[[Tensor], Tensor]) -> None:

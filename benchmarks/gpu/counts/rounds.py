@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -15,7 +16,8 @@ from benchmarks.gpu.counts import job as job_module
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
-from hpctrain.sync import DiLoCo, Leader, RuleTable, SparseLoCo
+from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, RuleTable, SparseLoCo, orthogonal
+from hpctrain.sync.matrix_owners import MatrixOwners
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport import tensor_collectives
 
@@ -61,6 +63,15 @@ class _IdleProcessGroup:
         """Return at once."""
 
 
+def _own_matrices(matrices: Any, slices: Any, members: Any) -> MatrixOwners:
+    """Assign only the matrices within this rank's shard, since no other rank reports its own."""
+    first, last = slices[0].start, slices[-1].stop
+    own = [m for m in matrices if first <= m.where.start and m.where.stop <= last]
+    alone = members.shards.split_by(range(members.shards.size))
+    group: Any = SimpleNamespace(rank=members.rank, across=members.across, shards=alone)
+    return MatrixOwners(own, slices, group)
+
+
 def count_round(job: Job, rule: RuleTable) -> RoundCounts:
     """Count two rounds with a node as one replica. The peaks include `track.average()`."""
     flat = job.build_model()
@@ -73,6 +84,7 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
         patch.object(job_module, "DeviceCounter", _RoundCounter),
         patch.object(tensor_collectives, "_find_nccl_obstacle", lambda *_: ""),
         patch.object(tensor_collectives, "_create_process_group", lambda _: _IdleProcessGroup()),
+        patch.object(orthogonal, "MatrixOwners", _own_matrices),
         count_on_meta_gpu(comm) as counter,
     ):
         sync = ReplicaSynchronizer(rules, flat.module, optimizer, flat, comm, replicas, scopes)
@@ -91,10 +103,11 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
 
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
-    for name, rule in (("SparseLoCo", SparseLoCo()), ("DiLoCo", DiLoCo()), ("leader", Leader())):
+    rules = {"A SparseLoCo": SparseLoCo(), "A DiLoCo": DiLoCo(), "A leader": Leader()}
+    for name, rule in (rules | {"An OrthoLoCo": OrthoLoCo()}).items():
         counts = count_round(job, rule)
-        yield f"A {name} round: copies between GPU and host", f"{counts.transfer_bytes:,} bytes"
+        yield f"{name} round: copies between GPU and host", f"{counts.transfer_bytes:,} bytes"
         yield (
-            f"A {name} round: extra memory per parameter at the peak, host and device",
+            f"{name} round: extra memory per parameter at the peak, host and device",
             f"{counts.host:.2f} and {counts.device:.1f} bytes",
         )

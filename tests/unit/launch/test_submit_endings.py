@@ -240,7 +240,7 @@ def test_a_scheduler_that_never_answers_is_reported(runs):
     code, output = runs.run_script()
     assert code == 75
     assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 30
-    assert "not requeued, scontrol failed: submit the script again to resume" in output
+    assert "not requeued, requeue failed: submit the script again to resume" in output
 
 
 def test_sigterm_ends_the_requeue_retries(runs):

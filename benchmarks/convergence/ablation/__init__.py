@@ -1,1 +1,0 @@
-"""The variants, runs and report of the ablation `benchmarks.convergence.flagship`."""
