@@ -28,11 +28,10 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.analysis.plan.communication_trace import CommunicationTrace
-from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
+from tests.fake_communicator import FakeCommunicator
 
 WIDTH = 2048
 PARAMETERS = (50_304 + WIDTH + 24 * 12 * WIDTH) * WIDTH
@@ -94,7 +93,7 @@ def find_bucket_mib(ranks: int) -> float:
 
 def measure_step(nodes: int, bucket_mib: float | None) -> tuple[float, float]:
     """Return the median host seconds of a step of the whole model, and its calls of torch."""
-    comm = FakeCommunicator.for_simulated_cluster(nodes, RANKS_PER_NODE, CommunicationTrace())
+    comm = FakeCommunicator.for_simulated_cluster(nodes, RANKS_PER_NODE)
     comm.any_thread = False
     flat = FlatModel(nn.ParameterList(torch.zeros(k * WIDTH, WIDTH) for k in (3, 1, 4, 4)))
     config = Topk(gives="gradient", bucket_mib=bucket_mib or find_bucket_mib(comm.size))
@@ -125,7 +124,7 @@ def main() -> None:
         print(f"{nodes * RANKS_PER_NODE} ranks: {seconds:.3f} s, and {calls:,.0f} calls of torch")
     if args.beside:
         print(f"{args.beside}:", flush=True)
-        environment = os.environ | {"PYTHONPATH": str(args.beside)}
+        environment = os.environ | {"PYTHONPATH": f"{args.beside}:{Path.cwd()}"}
         subprocess.run([sys.executable, __file__], env=environment, check=True)
 
 

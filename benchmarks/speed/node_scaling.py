@@ -7,8 +7,8 @@ is no model computation. A method with a period is timed for one round, and divi
                that the ranks count, and the script fails if they are 2 % off the formula. The time
                is the mean CPU time of a thread, without that of switching between threads. So small
                a model mainly shows the cost of handling one message for each other node.
-    one rank   One rank runs with 4,194,304 parameters, which fill one default bucket of top-k. As
-               in `hpctrain plan`, it receives copies of its own messages. That shows the cost of
+    one rank   One rank runs with 4,194,304 parameters, which fill one default bucket of top-k.
+               It receives copies of its own messages. That shows the cost of
                the arithmetic, and rather too little of it, because the copies suit the caches.
 
 Neither time includes MPI or TCP. On the break-even link, the bytes that a method saves against
@@ -40,8 +40,6 @@ from torch import Tensor, nn
 from benchmarks.machine import describe_machine
 from benchmarks.speed.exchange_overhead import RESULTS, ROOT, sparse_rounds_rule
 from benchmarks.speed.harness import build_exchange, make_parser, write_results
-from hpctrain.analysis.plan.communication_trace import CommunicationTrace
-from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.sync import Average, Qsparse, SlowMo
@@ -53,6 +51,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import _SimulatedRequest
 from hpctrain.transport.threads.rank_thread_scheduler import RankThreadScheduler, _PerRankRngStates
+from tests.fake_communicator import FakeCommunicator
 
 NODES = [4, 16, 64, 256]
 SMALL, LARGE = 1 << 18, 1 << 22
@@ -195,7 +194,7 @@ def measure(method: str, nodes: int, pool: Tensor) -> dict[str, float]:
         ranks = run_threads(nodes, on_rank, node_of=range(nodes), only_waits=True)
     gc.enable()
     gc.collect()
-    alone = FakeCommunicator.for_simulated_cluster(nodes, 1, CommunicationTrace())
+    alone = FakeCommunicator.for_simulated_cluster(nodes, 1)
     alone.any_thread = False  # the work must stay on the timed thread
     seconds, counted = map(statistics.mean, zip(*ranks, strict=True))
     alone_s, _ = time_rank(method, LARGE, pool, 1, 3, alone)

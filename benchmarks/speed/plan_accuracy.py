@@ -1,12 +1,14 @@
-"""Checks how well `hpctrain plan` predicts step times and the fastest method.
+"""Compares the step times of `hpctrain plan` with those of real machines and of virtual nodes.
 
-    python -m benchmarks.speed.plan_accuracy [--nodes 1,2,4] [--rates 100mbit,1gbit] [--out FILE]
+    python -m benchmarks.speed.plan_accuracy [--virtual]
 
-It runs on virtual clusters (needs root; tests/cluster) with one rank per node. For each number of
-nodes, link rate and model size, one job first plans and then trains, so both see the same machine
-load; all ranks plan at the same time, as they later train. The planner measures the link itself.
-Then every method runs its steps, in two interleaved rounds. A choice is right if it has the fastest
-step, or differs from it by no more than two rounds of one method do.
+The real times are those of Pier's dense baseline (arXiv 2511.17849, from the logs in its
+repository): 1.56 billion parameters, a fixed global batch, float32 gradients and no overlap. The
+step time is taken from one node, and the bandwidth is fitted on the smallest job with several.
+
+With --virtual (needs root), an MLP trains on virtual nodes with one rank each, and its times replace
+results/plan_accuracy.json. The computing time is that of the same job without any exchange. There is
+no overlap, since the nodes have no spare core. The link is the nominal one, and nothing is fitted.
 """
 
 from __future__ import annotations
@@ -15,105 +17,117 @@ import argparse
 import json
 import statistics
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.machine import describe_machine
-from benchmarks.speed.harness import make_parser, parse_result, write_results
+from hpctrain.analysis.plan.forecast import Workload, forecast
+from hpctrain.analysis.plan.methods import METHODS
+from hpctrain.analysis.plan.network import Network, NetworkLink, parse_network_link
 
-ROOT = Path(__file__).resolve().parents[2]
-MODELS = {"0.4 M": [512], "3.7 M": [1536, 1536]}
-"""The hidden layer widths of each model, by its number of parameters."""
-METHODS = ("dense", "topk", "leader", "qsparse")
-ROUNDS = 2
-CONFIG = """
-data = {{kind = "synthetic", features = 784, outputs = 10, n_train = 4096, n_test = 64}}
-model = {{kind = "mlp", widths = {widths}}}
-lr = {{base = 0.01}}
-batch = {{batch_global = 128}}
-train = {{steps = 1000, threads = 1, device = "cpu"}}
-"""
+PIER = {
+    "Vista": (1, {1: 12.185, 4: 3.306, 8: 1.822, 16: 1.076, 32: 0.705, 64: 0.550, 128: 0.529}),
+    "Perlmutter": (4, {1: 21.771, 2: 13.397, 4: 8.111, 8: 5.712, 16: 4.125, 32: 3.378, 64: 2.972}),
+}
+"""Each machine's GPUs per node, and its seconds per step by the number of nodes."""
+TIMED = [method for method in METHODS if method.name != "qsparse"]
+BATCH = 512
+RESULTS = Path(__file__).parents[1] / "results" / "plan_accuracy.json"
+TASK = [
+    'data={kind="synthetic", features=512, outputs=10, n_train=4096, n_test=64}',
+    'model={kind="mlp", widths=[512, 512, 512, 512]}',
+    'optimizer={kind="sgd", momentum=0.9}',
+    f"batch.batch_global={BATCH}",
+    'train={steps=1000, threads=1, device="cpu"}',
+    "record.progress=none",
+]
 
 
-def plan_and_train(config: Path, nodes: int) -> None:
-    """Plan and then time every method; rank 0 prints the predicted and measured step times."""
-    from hpctrain.analysis.plan.communication_trace import CommunicationTrace
-    from hpctrain.analysis.plan.network_cost_model import fit_network_cost_model
-    from hpctrain.analysis.plan.scaling_planner import METHODS as SETTINGS
-    from hpctrain.analysis.plan.scaling_planner import (
-        ForecastOptions,
-        iter_scaling_forecasts,
-        make_profiling_config,
-        profile_training_steps,
-    )
+def pier_errors(machine: str) -> dict[int, float]:
+    """Return the relative error of the forecast for each size that was not used in the fit."""
+    gpus, times = PIER[machine]
+    work = Workload(1_560_000_000, times[1], 1, 512, gpus, has_gpus=True, overlap=0.0)
+
+    def step_s(nodes: int, bytes_per_s: float) -> float:
+        network = Network(NetworkLink(2e-6, bytes_per_s))
+        return forecast(work, network, METHODS[0], nodes, 512).step_s
+
+    first, *others = list(times)[1:]
+    compute_s = times[1] / first
+    rate = 1e9 * (step_s(first, 1e9) - compute_s) / (times[first] - compute_s)
+    return {nodes: step_s(nodes, rate) / times[nodes] - 1 for nodes in others}
+
+
+def time_methods(world: Any) -> None:
+    """Time each method over whole rounds, and print the times on rank 0. Collective."""
     from hpctrain.config.loader import load_config
-    from hpctrain.doctor.network_bandwidth import measure_allreduce_bandwidth
-    from hpctrain.trainer.entrypoint import call_on_all_ranks
-    from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+    from hpctrain.trainer.trainer_builder import TrainCommandOptions, build_or_resume_trainer
 
-    def body(world: ProcessGroupInfo) -> None:
-        comm = world.comm
-        network = fit_network_cost_model(measure_allreduce_bandwidth(comm), nodes)
-        question = ForecastOptions([nodes], 1)
-        predictions = iter_scaling_forecasts(config, [], question, network, print, comm.barrier)
-        planned = {item.method: item.step_s for item in predictions}
-        seconds: dict[str, list[float]] = {method: [] for method in METHODS}
-        for _ in range(ROUNDS):
-            for method in METHODS:
+    alone = ('exchange={kind="none"}', 'sync=[{kind="average", every=1000}]')
+    comm, seconds = world.comm, {}
+    for name, settings in {"alone": alone, **{m.name: m.settings for m in TIMED}}.items():
+        loaded = load_config(None, [*TASK, *settings])
+        period = loaded.run.sync[0].for_replicas(comm.size).period(0.0) if loaded.run.sync else 1
+        count = 32 if name == "alone" else period * -(-8 // period)
+        with build_or_resume_trainer(loaded, world, TrainCommandOptions(dry_run=True)) as trainer:
+            for steps in (period if 1 < period < 1000 else 3, count):
                 comm.barrier()
-                run = make_profiling_config(load_config(config, SETTINGS[method]), 128)
-                steps, _, _ = profile_training_steps(run, comm, CommunicationTrace())
-                seconds[method].append((steps[-1].ended_s - steps[0].began_s) / len(steps))
-        if comm.rank == 0:
-            link = network.inter and vars(network.inter)
-            print("FOUND", json.dumps({"planned": planned, "measured": seconds, "link": link}))
+                began_s = time.perf_counter()
+                for _ in range(steps):
+                    trainer.choose_next_batch_size()
+                    batch = trainer.ctx.loader.next_batch(BATCH)
+                    trainer.step_runner.run_step(batch, 1e-3, time.perf_counter())
+                comm.barrier()
+            seconds[name] = (time.perf_counter() - began_s) / count
+            parameters = trainer.ctx.flat.n_params
+    if comm.rank == 0:
+        print("RESULT", json.dumps([parameters, seconds]))
 
-    call_on_all_ranks(body)
+
+def time_virtual_nodes(nodes: int, rate: str) -> dict[str, Any]:
+    """Return the seconds per step of each method on a virtual cluster."""
+    from benchmarks.convergence.virtual_cluster import start_cluster
+    from benchmarks.speed.ddp_gpt import run_on_nodes
+    from benchmarks.speed.harness import parse_result
+
+    with start_cluster(nodes, rate=rate) as (cluster, _):
+        text = run_on_nodes(cluster, [sys.executable, "-m", __spec__.name, "--rank"], nodes, 600)
+    parameters, seconds = parse_result(text, "RESULT ")
+    return {"nodes": nodes, "rate": rate, "parameters": parameters, "seconds": seconds}
 
 
-def score_prediction(result: dict[str, Any]) -> dict[str, Any]:
-    """Add the relative errors of the predicted step times, and whether the choice was right."""
-    means = {method: statistics.mean(rounds) for method, rounds in result["measured"].items()}
-    chosen = min(result["planned"], key=result["planned"].get)
-    fastest = min(means, key=means.get)  # type: ignore[arg-type]
-    noise = max(
-        max(r) / min(r) - 1 for m, r in result["measured"].items() if m in (chosen, fastest)
-    )
-    errors = {method: result["planned"][method] / mean - 1 for method, mean in means.items()}
-    right = means[chosen] <= means[fastest] * (1 + noise)
-    return result | {"errors": errors, "chosen": chosen, "fastest": fastest, "right": right}
+def virtual_errors(nodes: int, rate: str, parameters: int, seconds: Any) -> dict[str, float]:
+    """Return the relative error of the forecast for each method that was timed."""
+    work = Workload(parameters, seconds["alone"], 1, optimizer="sgd", overlap=0.0)
+    network = Network(parse_network_link(rate))
+    planned = {method.name: forecast(work, network, method, nodes, 0).step_s for method in TIMED}
+    return {name: step_s / seconds[name] - 1 for name, step_s in planned.items()}
 
 
 def main() -> None:
-    """Run all combinations of nodes, link rate and model, or one of them as a job."""
-    parser = make_parser(__doc__)
-    parser.add_argument("--nodes", default="1,2,4")
-    parser.add_argument("--rates", default="100mbit,1gbit")
-    parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--virtual", action="store_true", help="time virtual nodes again")
+    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.job:
-        plan_and_train(Path(args.job[0]), int(args.job[1]))
-        return
-    from tests.cluster.cluster import Cluster
+    if args.rank:
+        from hpctrain.trainer.entrypoint import call_on_all_ranks
 
-    situations = []
-    for rate in args.rates.split(","):
-        with Cluster.up(max(map(int, args.nodes.split(","))), rate) as cluster:
-            for nodes in map(int, args.nodes.split(",")):
-                for model, widths in MODELS.items():
-                    config = cluster.plan.path(f"{model.replace(' ', '')}.toml")
-                    config.write_text(CONFIG.format(widths=widths))
-                    argv = [sys.executable, "-m", "benchmarks.speed.plan_accuracy", "--job"]
-                    text = cluster.run([*argv, str(config), str(nodes)], ranks=nodes, per_node=1)
-                    setup = {"nodes": nodes, "rate": rate, "model": model}
-                    situations.append(setup | score_prediction(parse_result(text, "FOUND ")))
-                    print(json.dumps(situations[-1]), flush=True)
-    errors = [abs(error) for item in situations for error in item["errors"].values()]
-    right = sum(item["right"] for item in situations)
-    error = statistics.median(errors)
-    print(f"right choice in {right} of {len(situations)}; median error {error:.0%}")
-    record = {"machine": describe_machine(), "situations": situations}
-    write_results(args.out, record)
+        call_on_all_ranks(time_methods)
+        return
+
+    def show(title: str, errors: dict[Any, float]) -> list[float]:
+        print(f"{title}:", ", ".join(f"{key} {error:+.0%}" for key, error in errors.items()))
+        return [abs(error) for error in errors.values()]
+
+    for machine in PIER:
+        show(f"{machine}, by nodes", pier_errors(machine))
+    if args.virtual:
+        cases = [time_virtual_nodes(n, rate) for n in (2, 4) for rate in ("100mbit", "1gbit")]
+        RESULTS.write_text(json.dumps(cases, indent=1) + "\n")
+    errors = []
+    for case in json.loads(RESULTS.read_text()):
+        errors += show(f"{case['nodes']} nodes at {case['rate']}", virtual_errors(**case))
+    print(f"median error on virtual nodes: {statistics.median(errors):.0%}")
 
 
 if __name__ == "__main__":

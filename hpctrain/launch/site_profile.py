@@ -107,6 +107,10 @@ class Site(Table, JobResourceOptions):
     """Folders to bind-mount into a container, each SRC[:DST[:OPTS]]."""
     container_flags: list[SingleLine] = []
     """Extra flags of `apptainer exec`, passed on unchanged."""
+    link: SingleLine = ""
+    """A node's bandwidth, for `hpctrain plan`, such as "25gbit" or "200gbit,2us"."""
+    uplink: SingleLine = ""
+    """The nodes per group and the bandwidth out of a group, for `hpctrain plan`: "32:100gbit"."""
 
     @model_validator(mode="after")
     def _check_launcher_compatible(self) -> Site:

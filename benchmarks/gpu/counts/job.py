@@ -16,10 +16,9 @@ from torch.utils import dlpack
 
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.models import VOCABULARY, build_gpt
-from hpctrain.analysis.plan.communication_trace import CommunicationTrace
-from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.transport import nccl_reducer
+from tests.fake_communicator import FakeCommunicator
 
 
 @dataclass(frozen=True)
@@ -43,8 +42,7 @@ class Job:
 
     def build_communicator(self) -> FakeCommunicator:
         """Return the world of one rank, to which all others seem to send what it sends."""
-        trace = CommunicationTrace()
-        return FakeCommunicator.for_simulated_cluster(self.nodes, self.ranks_per_node, trace)
+        return FakeCommunicator.for_simulated_cluster(self.nodes, self.ranks_per_node)
 
 
 @contextmanager

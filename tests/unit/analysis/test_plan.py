@@ -1,203 +1,120 @@
-"""Tests `hpctrain plan`: the traced rank, the cost model and the simulation of all ranks."""
+"""Tests `hpctrain plan`: its formulas against real methods and machines, and its inputs."""
 
 from __future__ import annotations
 
 import json
+import resource
 import shlex
+import signal
+import subprocess
+import sys
+from pathlib import Path
 
-import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from hpctrain.analysis.plan import scaling_planner
-from hpctrain.analysis.plan.communication_trace import (
-    CommunicationCall,
-    CommunicationEvent,
-    CommunicationTrace,
-    RankGroups,
-)
-from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
-from hpctrain.analysis.plan.forecast_table import format_recommendations
-from hpctrain.analysis.plan.network_cost_model import (
-    NetworkCostModel,
+from benchmarks.speed.plan_accuracy import PIER, pier_errors
+from hpctrain.analysis.plan.forecast import Workload, forecast, iter_forecasts, recommend
+from hpctrain.analysis.plan.methods import METHODS
+from hpctrain.analysis.plan.network import (
+    Network,
     NetworkLink,
-    load_measured_network,
+    load_measured_link,
     parse_network_link,
 )
-from hpctrain.analysis.plan.scaling_planner import (
-    METHODS,
-    ScalingForecast,
-    fastest_per_node_count,
-    max_efficient_nodes,
-)
-from hpctrain.analysis.plan.step_time_simulation import TracedStep, simulate_training_steps
 from hpctrain.cli.main import app
-from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
-from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
-from hpctrain.trainer.train_step import BlockingStepRunner
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
+)
 from hpctrain.transport.threads import run_threads
 
-OTHERS = {
-    "auto": ('exchange.kind="auto"',),
-    "delayed": ('exchange.kind="delayed"',),
-    "powersgd": ('exchange.kind="powersgd"',),
-    "quantise": ('exchange.kind="quantise"',),
-    "sharded": ('exchange.kind="dense"', "optimiser.sharded=true"),
-    "average": ('exchange.kind="none"', 'sync=[{kind="average"}]'),
-    "elastic": ('exchange.kind="none"', 'sync=[{kind="elastic"}]'),
-    "leaders of nodes": (
-        'exchange.kind="dense"',
-        'exchange.scope="node"',
-        'sync=[{kind="leader"}]',
-    ),
-}
-NETWORK = NetworkCostModel(NetworkLink(1e-6, 5e9), NetworkLink(5e-5, 1.25e8), 2)
+RELEASED = Path(__file__).parents[2] / "released" / "ef64b50"
+BY_NAME = {method.name: method for method in METHODS}
+GIGABIT = Network(NetworkLink(0.0, 1.25e8))
+LARGE = "--parameters 7e9 --step-time 2s --gpus-per-node 4 --nodes 4,64,1024"
+
+
+def plan(arguments: str) -> str:
+    return CliRunner().invoke(app, ["plan", *shlex.split(arguments)], catch_exceptions=False).stdout
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*METHODS, *OTHERS, "sparseloco"])
-def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
-    """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
-    counted: dict[int, list[int]] = {}
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+def test_the_bytes_are_those_that_the_real_methods_send(method):
+    """The formulas neglect the biases, and OrthoLoCo's matrices that span two slices."""
+    model = f'model={{kind="mlp", widths={[2048] * 2 if method.name == "topk" else [48] * 24}}}'
+    settings = [model, "record.progress=none", "batch.batch_global=8", *method.settings]
+    loaded = load_config(None, settings + ["exchange.dense_below=0"] * (method.name == "topk"))
+    steps = loaded.run.sync[0].for_replicas(4).period(0.0) if loaded.run.sync else 2
 
-    def noting(runner, *step):
-        counted.setdefault(runner._ctx.comm.rank, []).append(
-            runner._ctx.comm.ledger.bytes_sent_inter
-        )
-        return run_step(runner, *step)
+    def count(comm):
+        options = TrainCommandOptions(dry_run=True)
+        with build_or_resume_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
+            before = comm.ledger.bytes_sent_inter
+            for _ in range(steps):
+                trainer.choose_next_batch_size()
+                trainer.step_runner.run_step(trainer.ctx.loader.next_batch(8), 0.01, 0.0)
+            return comm.ledger.bytes_sent_inter - before, trainer.ctx.flat.n_params
 
-    run_step = BlockingStepRunner.run_step
-    monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
-    overrides = (METHODS | OTHERS | scaling_planner.ADAMW_METHODS)[name]
-    loaded = scaling_planner.make_profiling_config(load_config(None, overrides), 64)
-    run_threads(
-        4, lambda comm: scaling_planner.profile_training_steps(loaded, comm, CommunicationTrace()),
-        node_of=[0, 0, 1, 1], only_waits=True,
-    )  # fmt: skip
-    # From the first step that counts to the last one.
-    steps = len(counted[0]) - 1 - scaling_planner.WARMUP_STEPS
-    real = sum(sent[-1] - sent[scaling_planner.WARMUP_STEPS] for sent in counted.values()) / 2
-
-    trace = CommunicationTrace()
-    fake = FakeCommunicator.for_simulated_cluster(2, 2, trace)
-    traced, held_bytes, _ = scaling_planner.profile_training_steps(loaded, fake, trace)
-    assert simulate_training_steps(
-        traced[:steps], trace.calls, 4, NETWORK
-    ).node_bytes == pytest.approx(real, rel=0.02)
-    assert held_bytes > 0
+    sent, sizes = zip(*run_threads(4, count, node_of=[0, 1, 2, 3], only_waits=True), strict=True)
+    planned = forecast(Workload(sizes[0], 1.0, 1), GIGABIT, method, 4, 0).node_bytes
+    assert planned == pytest.approx(sum(sent) / 4 / steps, rel=0.15)
 
 
-def test_positions_in_its_part_exist_in_every_other():
-    """The fake rank's message stands in for every node's, so its indices must fit all parts."""
-    fake = FakeCommunicator.for_simulated_cluster(5, 2, CommunicationTrace())
-    parts, n = BlockCyclicPartition(1013, 5), 1013
-    assert parts.part_length(0) > parts.part_length(4)
-    last = np.array([parts.part_length(fake.topology.node_of[fake.rank]) - 1])
-    assert all(parts.local_to_global_indices(part, last)[0] < n for part in range(5))
+@pytest.mark.parametrize("machine", PIER)
+def test_step_times_of_real_machines(machine):
+    errors = pier_errors(machine)
+    assert max(abs(error) for nodes, error in errors.items() if nodes <= 64) < 0.25
 
 
-def event(call: int, begins: bool, thread: int, at_s: float) -> CommunicationEvent:
-    return CommunicationEvent(call, begins, thread, at_s, at_s)
+def test_a_step_hides_gradients_but_not_rounds():
+    work = Workload(10**9, 10.0, 100, has_gpus=True, ranks_per_node=4)
+    dense = forecast(work, GIGABIT, BY_NAME["dense"], 2, 0)
+    assert (dense.node_bytes, dense.own_s) == (7e9, 10.0)
+    assert dense.step_s == pytest.approx(10 + 56 - 5)
+    assert (dense.run_s, dense.efficiency) == pytest.approx((50 * 61, 10 / 61))
+    assert dense.checkpoint_bytes == 12e9
+    leader = forecast(work, GIGABIT, BY_NAME["leader"], 2, 0)
+    assert leader.step_s == pytest.approx(10 + 16 / 32, rel=1e-3)
 
 
-def test_only_communication_that_outlasts_backward_adds_time():
-    everyone = RankGroups(np.zeros(2, np.intp), np.arange(2))
-    # A sum of 1.25 MB takes 10 ms at 1 Gbit/s, and two latencies.
-    calls = [CommunicationCall("sum", 1_250_000, everyone)] * 2
-    step_s = 0.010 + 2 * 5e-5
-
-    def took(*starts_s: float) -> float:
-        events = [event(n, True, 7, at_s) for n, at_s in enumerate(starts_s)]
-        events += [event(n, False, 1, 0.1) for n in range(len(starts_s))]
-        step = TracedStep(events, 1, 0.0, 0.1)
-        return simulate_training_steps([step], calls, 2, NETWORK).seconds
-
-    assert took(0.02) == pytest.approx(0.1)
-    assert took(0.099) == pytest.approx(0.099 + step_s)
-    assert took(0.099, 0.1) == pytest.approx(0.099 + 2 * step_s, rel=1e-3), "one link for both"
+def test_groups_relieve_an_uplink_as_measured():
+    """benchmarks.speed.uplink gave 0.54 MB and 0.52 s with groups, and 2.21 MB without."""
+    network = Network(NetworkLink(0.0, 12.5e6), NetworkLink(0.0, 1.25e6), 4)
+    fc = forecast(Workload(10**6, 1e-9, 1), network, BY_NAME["int4"], 8, 0)
+    assert fc.step_s == pytest.approx(0.52, rel=0.1)
+    assert BY_NAME["topk"].uplink_bytes(8, 8, 4) * 0.51 / 0.04 == pytest.approx(2.21, rel=0.1)
 
 
-def test_many_ranks_wait_for_the_slowest():
-    def took(ranks: int) -> float:
-        everyone = RankGroups(np.zeros(ranks, np.intp), np.arange(ranks))
-        steps = [
-            TracedStep(
-                [event(n, True, 1, compute_s), event(n, False, 1, compute_s)], 1, 0.0, compute_s
-            )
-            for n, compute_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
-        ]
-        network = NetworkCostModel(NetworkLink(0.0, 1e12), NetworkLink(0.0, 1e12), 1)
-        return simulate_training_steps(
-            steps, [CommunicationCall("barrier", 0, everyone)] * 20, ranks, network
-        ).seconds
-
-    assert took(1) == pytest.approx(2.0, rel=0.03)
-    assert took(10_240) == pytest.approx(2.2, rel=0.01)
-
-
-def test_groups_are_cut_as_communicators_are():
-    trace = CommunicationTrace()
-    world = FakeCommunicator.for_simulated_cluster(3, 2, trace)
-    node, cross = world.node(), world.cross()
-    assert (node.size, cross.size, cross.topology.n_nodes) == (2, 3, 3)
-    node.barrier()
-    cross.barrier()
-    inside, across = (call.groups for call in trace.calls)
-    assert (inside.size, inside.nodes, inside.groups_per_node) == (2, 1, 1)
-    assert (across.size, across.nodes, across.groups_per_node) == (3, 3, 2)
-    clocks = np.array([1.0, 2, 3, 4, 5, 6])
-    assert inside.max_within_groups(clocks).tolist() == [2, 2, 4, 4, 6, 6]
-    assert across.max_within_groups(clocks).tolist() == [5, 6, 5, 6, 5, 6]
+def test_a_larger_batch_needs_fewer_steps_and_more_samples():
+    work = Workload(1000, 0.1, 230, batch=64, noise=100.0)
+    small, large = iter_forecasts(work, None, [1], [64, 256])
+    assert (small.step_s, large.step_s) == pytest.approx((0.1, 0.4))
+    assert large.run_s / large.step_s == pytest.approx(230 / 4 * 356 / 164)
 
 
 @pytest.mark.parametrize(
-    ("length", "noise", "steps"),
+    ("link", "optimizer", "expected"),
     [
-        ("train.epochs=10", 100.0, [230, 130]),
-        ("train.steps=230", 100.0, [230, 130]),
-        ("train.steps=230", None, [230, 230]),
-        ("train.samples=64", None, [1, 1]),  # shorter than the trial
+        ("800gbit", "adamw", ["dense", "dense"]),
+        ("10gbit", "adamw", ["ortholoco", "int4"]),
+        ("10gbit", "muon", ["int4", "int4"]),
+        ("10gbit", "sgd", ["topk", "topk"]),
     ],
 )
-def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
-    """An epoch of 1,438 samples has 23 steps of 64 or 6 of 256, its short last one with them.
-
-    Noise requires (B_S + B) / (B_S + first) times the samples, however the length is given.
-    """
-    monkeypatch.setattr(scaling_planner, "METHODS", {})
-    request = scaling_planner.ForecastOptions([1], 1, [64, 256], noise)
-    settings = ["model.kind=mlp", "model.widths=[8]", length]
-    result = scaling_planner.iter_scaling_forecasts(None, settings, request, NETWORK, print)
-    assert [forecast.run_s / forecast.step_s for forecast in result] == pytest.approx(steps)
-
-
-@pytest.mark.parametrize("kind", ["adabatch", "replay"])
-def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_path):
-    sizes = []
-
-    def noting(runner, batch, *step):
-        sizes.append(batch.batch_global)
-        return run_step(runner, batch, *step)
-
-    run_step = BlockingStepRunner.run_step
-    monkeypatch.setattr(BlockingStepRunner, "run_step", noting)
-    monkeypatch.setattr(scaling_planner, "METHODS", {})
-    (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
-    extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
-    settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{extra}}}']
-    request = scaling_planner.ForecastOptions([1], 1, [512])
-    assert (
-        len(list(scaling_planner.iter_scaling_forecasts(None, settings, request, NETWORK, print)))
-        == 1
-    )
-    assert set(sizes) == {512, 1438 % 512}
+def test_the_recommendation(link, optimizer, expected):
+    work = Workload(10**9, 0.5, 100, ranks_per_node=4, has_gpus=True, optimizer=optimizer)
+    results = list(iter_forecasts(work, Network(parse_network_link(link)), [16, 128]))
+    assert [fc.method for fc in recommend(results)] == expected
 
 
 def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
-    assert parse_network_link("25gbit,2us").inter == NetworkLink(2e-6, 25e9 / 8)
-    assert parse_network_link("100 Mbit").inter.bytes_per_s == 12.5e6
+    assert parse_network_link("25gbit,2us") == NetworkLink(2e-6, 25e9 / 8)
+    assert parse_network_link("100 Mbit/s").bytes_per_s == 12.5e6
     for wrong in ("25", "gbit", "25gbit,fast", "0gbit", "25gbit,2ms"):
         with pytest.raises(UsageError, match="give a rate, as in 25gbit"):
             parse_network_link(wrong)
@@ -205,105 +122,92 @@ def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
     seconds = {"8": 1e-4, str(1 << 20): 0.01, str(4 << 20): 0.04}
     finding = {"check": "allreduce_cross", "values": {"ranks": 2, "seconds": seconds}}
     file.write_text(json.dumps({"nodes": 2, "findings": [finding]}))
-    result = load_measured_network(file)
-    assert (result.nodes, result.inter.latency_s) == (2, 1e-4)
-    assert result.inter.bytes_per_s == pytest.approx((3 << 20) / 0.03)
-    file.write_text('{"nodes": 1, "findings": []}')
-    with pytest.raises(UsageError, match="measured no network"):
-        load_measured_network(file)
+    link = load_measured_link(file)
+    assert (link.measured_nodes, link.latency_s) == (2, 1e-4)
+    assert link.bytes_per_s == pytest.approx((3 << 20) / 0.03)
+    assert "(measured)" in plan(f"{LARGE} --network {file}")
     file.write_text("host a is fine")
     with pytest.raises(UsageError, match="not what .* prints"):
-        load_measured_network(file)
+        load_measured_link(file)
 
 
-def test_where_more_nodes_waste_the_allocation():
-    def on(nodes: int, run_s: float, method: str = "dense") -> ScalingForecast:
-        return ScalingForecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
-
-    result = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
-    assert [forecast.method for forecast in fastest_per_node_count(result)] == [
-        "dense",
-        "topk",
-        "dense",
-        "dense",
-    ]
-    assert max_efficient_nodes(result) == 4
-
-
-def test_the_recommendation_counts_the_steps_to_the_same_loss():
-    def on(nodes, method, run_s, steps):
-        return ScalingForecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured", steps)
-
-    results = [on(2, "dense", 105, 1.0), on(2, "sparseloco", 100, 1.1), on(2, "leader", 90, None)]
-    results += [on(4, "dense", 80, 1.0), on(4, "sparseloco", 50, 1.1)]
-    recommended = scaling_planner.recommended_per_node_count(results)
-    assert [(fc.method, round(fc.run_s)) for fc in recommended] == [
-        ("dense", 105),
-        ("sparseloco", 55),
-    ]
-
-
-@pytest.mark.slow
-def test_with_adamw_the_command_recommends_the_settings_of_gpt_sparse():
-    argv = ["plan", "--nodes", "4,16", "--link", "1mbit", "--set", 'optimiser={kind="adamw"}']
-    done = CliRunner().invoke(app, argv)
-    assert "recommended for AdamW on 4 nodes: sparseloco" in done.output
-    assert "recommended for AdamW on 16 nodes: int4" in done.output
-    printed = shlex.split(done.output.partition("sparseloco is ")[2])
-    planned = load_config(None, printed[1::2]).run
-    example = load_config(list_example_configs()["gpt-sparse"]).run
-    assert (planned.exchange, planned.sync) == (example.exchange, example.sync)
+def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
+    site = tmp_path / "site.toml"
+    site.write_text('scheduler = "slurm"\nlink = "25gbit"\nuplink = "32:100gbit"\n')
+    text = plan(f"{LARGE} --site {site}")
+    assert "for each 32 nodes (from the site profile)" in text
+    assert "10,000 steps on one node (assumed)" in text
+    lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
+    int4, rounds = (load_config(None, line[1::2]).run for line in lines)
+    assert (int4.exchange.wire_dtype, int4.topology.groups) == ("int4", "nodes:32")
+    assert rounds.sync[0].outer.kind == "orthogonal"
 
 
 @pytest.mark.parametrize(
-    ("nodes", "batch", "pays"),
-    [(1, 64, False), (4, 64, True), (8, 16, True), (8, 8, False), (16, 512, False)],
+    ("arguments", "message"),
+    [
+        ("--nodes 2", "the link between nodes is not known"),
+        ("--nodes two", "whole numbers"),
+        ("--nodes 1 --parameters 1.3", "as in 1.3e9"),
+        ("--nodes 1 --parameters 7B", "step time on one node is not known"),
+        ("--nodes 1 --parameters 7B --step-time 0ms", "more than 0"),
+        (f"{LARGE} --link 1gbit --noise 100", "need the run's batch size"),
+        (f"{LARGE} --link 1gbit --uplink 1gbit", "nodes per group and a rate"),
+        (f"{LARGE} --site generic-slurm", "has no link"),
+    ],
 )
-def test_the_limits_of_sparse_rounds(nodes, batch, pays):
-    run = load_config(list_example_configs()["gpt-sparse"]).run
-    assert (not scaling_planner.exceeded_limit("sparseloco", run, nodes, batch)) == pays
+def test_bad_input(arguments, message):
+    with pytest.raises(UsageError, match=message):
+        plan(arguments)
+
+
+@pytest.mark.parametrize(("run", "parameters"), [("full", 760), ("sync-sparseloco", 163)])
+def test_a_released_run_supplies_size_and_step_time(run, parameters):
+    report = json.loads(plan(f"{RELEASED / run} --link 1gbit --nodes 2 --json"))
+    assert report["workload"]["parameters"] == parameters
+    assert report["origins"]["step_s"] == "measured in the run"
 
 
 @pytest.mark.slow
-def test_the_advice_stays_within_the_limits_of_the_scaling_page():
-    """On a slow link sparse rounds have the shortest step on 16 nodes, also as configured."""
-    settings = ['optimiser={kind="adamw"}', *scaling_planner.ADAMW_METHODS["sparseloco"]]
-    request = scaling_planner.ForecastOptions((1, 4, 16, 64, 256), 1, batches=(512,))
-    link = parse_network_link("100kbit")
-    results = list(
-        scaling_planner.iter_scaling_forecasts(None, settings, request, link, pytest.fail)
-    )
-    recommended = scaling_planner.recommended_per_node_count(results)
-    assert [fc.method for fc in recommended[:4]] == ["dense", "sparseloco", "int4", "int4"]
-    assert recommended[4].method in ("dense", "int4")
-    for fc in fastest_per_node_count(results)[2:]:
-        assert fc.method not in ("sparseloco", "qsparse")
-    advice = "\n".join(format_recommendations(results))
-    assert "not advised on 16, 64, 256 nodes: qsparse, because it ends at a higher loss" in advice
+def test_a_small_configuration_is_timed_and_the_released_keys_remain():
+    report = json.loads(plan("--nodes 1,8 --link 200gbit,2us --batch 64 --noise 100 --json"))
+    assert report["origins"]["step_s"] == "measured on this machine"
+    assert report["workload"]["steps"] == 20 * 23
+    keys = "nodes method batch step_s own_s node_bytes held_bytes run_s certainty relative_steps"
+    assert report["forecasts"][0].keys() >= {*keys.split(), "limit", "node_hours"}
+    assert [fc["method"] for fc in report["forecasts"] if fc["recommended"]] == ["dense", "dense"]
 
-    sent = {(fc.method, fc.nodes): fc.node_bytes for fc in results}
-    assert sent["sparseloco", 16] < sent["int4", 16] < sent["dense", 16]
-    assert sent["sparseloco", 256] > 15 * sent["sparseloco", 16]
+
+def test_a_large_configuration_is_counted_and_never_allocated():
+    huge = """--set 'model={kind="mlp", widths=[1000000, 1000000]}' --nodes 1 --json"""
+    work = json.loads(plan(huge))["workload"]
+    assert work["parameters"] == 65 * 10**6 + (10**6 + 1) * (10**6 + 10)
+    assert work["step_s"] == pytest.approx(6 * 64 * 1e12 / 50e9, rel=1e-3)
 
 
 @pytest.mark.slow
-def test_the_command():
-    def invoke(*argv: str):
-        return CliRunner().invoke(app, ["plan", *argv])
+def test_formulas_need_neither_torch_nor_memory():
+    argv = ["-m", "hpctrain", "plan", *LARGE.split(), "--link=1gbit"]
+    done = subprocess.run(
+        [sys.executable, "-X", "importtime", *argv],
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30)),
+        capture_output=True, text=True, check=True,
+    )  # fmt: skip
+    assert "on 1024 nodes: int4" in done.stdout
+    assert " torch\n" not in done.stderr
 
-    done = invoke("--nodes", "1,2,100", "--link", "1gbit", "--batch", "64", "--noise", "100")
-    assert done.exit_code == 0, done.output
-    rows = [line.split() for line in done.output.splitlines()]
-    assert [row[:3] for row in rows[1:9]] == [[n, m, "64"] for n in "12" for m in METHODS]
-    assert "a batch of 64 samples is less than 100 ranks" in done.output
-    assert "fastest on 2 nodes: " in done.output
 
-    done = invoke("--nodes", "1", "--json")
-    assert [forecast["method"] for forecast in json.loads(done.output)["forecasts"]] == list(
-        METHODS
+@pytest.mark.slow
+def test_sigterm_ends_the_timing(tmp_path):
+    (tmp_path / "killer.py").write_text(
+        "import os, time, torch\n"
+        "class Net(torch.nn.Sequential):\n"
+        "    def __init__(self, spec):\n"
+        "        super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, 10))\n"
+        "    def forward(self, x):\n"
+        "        os.kill(os.getpid(), 15)\n"
+        "        return super().forward(x)\n"
     )
-
-    with pytest.raises(UsageError, match="the link between nodes is not known: give --link"):
-        raise invoke("--nodes", "2").exception
-    with pytest.raises(UsageError, match="whole numbers"):
-        raise invoke("--nodes", "two").exception
+    argv = ["plan", "--nodes", "1", "--set", 'model={kind="killer:Net"}']
+    done = subprocess.run([sys.executable, "-m", "hpctrain", *argv], cwd=tmp_path, check=False)
+    assert done.returncode == -signal.SIGTERM

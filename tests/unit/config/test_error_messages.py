@@ -30,7 +30,7 @@ from trained import trained
 
 import hpctrain
 from hpctrain.analysis.experiment_trackers import ExperimentTracker, upload_run_metrics
-from hpctrain.analysis.plan.network_cost_model import load_measured_network, parse_network_link
+from hpctrain.analysis.plan.network import load_measured_link, parse_network_link
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.batch.replay_policy import read_batch_plan_file
@@ -469,7 +469,7 @@ def test_scheduler_output(tmp_path, monkeypatch):
 
     def doctor(text: str) -> None:
         (tmp_path / "doctor.json").write_text(text)
-        load_measured_network(tmp_path / "doctor.json")
+        load_measured_link(tmp_path / "doctor.json")
 
     def hosts(text: str) -> None:
         (tmp_path / "nodes").write_text(text, errors="surrogateescape")

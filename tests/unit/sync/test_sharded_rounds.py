@@ -11,8 +11,6 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.analysis.plan.communication_trace import CommunicationTrace
-from hpctrain.analysis.plan.fake_communicator import FakeCommunicator
 from hpctrain.custom_loop import replica_backup
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.models.flat import FlatModel
@@ -33,6 +31,7 @@ from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.transport import tensor_collectives
 from hpctrain.transport.threads import RankError, run_threads
+from tests.fake_communicator import FakeCommunicator
 from tests.fake_gpu import one_gpu
 from tests.fake_gpu_nccl import with_nccl
 
@@ -255,14 +254,12 @@ def test_sparse_messages_give_the_mean_over_their_senders(n, densities, monkeypa
 
 
 def test_the_memory_for_sparse_messages_does_not_grow_with_the_replicas(monkeypatch):
-    monkeypatch.setattr(CommunicationTrace, "record_call_start", lambda *_: 0)
-    monkeypatch.setattr(CommunicationTrace, "record_call_wait", lambda *_: None)
     monkeypatch.setattr(sparse_messages, "_CPU_SLICE_LIMITS", (32, 1 << 17))
     x_N = torch.zeros(16 * BLOCK)
     x_N[::160] = 1.0
 
     def peak(replicas):
-        comm = FakeCommunicator.for_simulated_cluster(replicas, 1, CommunicationTrace())
+        comm = FakeCommunicator.for_simulated_cluster(replicas, 1)
         tracemalloc.start()
         mean_N, _ = apply_messages(comm, x_N)
         nbytes = tracemalloc.get_traced_memory()[1]

@@ -1,0 +1,212 @@
+"""Forecasts a job's step time, traffic, memory and node-hours from formulas, without torch.
+
+    step = compute + (encode + max(transfer - hidden, 0.1 transfer)) / period
+
+All methods share one computing time. Gradient exchanges hide behind the share `overlap` of it,
+apart from their last bucket, and rounds do not. Stragglers and other jobs' traffic are not modeled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Literal
+
+from hpctrain.analysis.plan.methods import METHODS, Method
+from hpctrain.analysis.plan.network import Network
+from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
+from hpctrain.config.loader import load_config
+from hpctrain.config.run_config import Run
+
+MODEL_ERROR = 0.25
+"""The error of a forecast step time; a smaller gain is no reason to prefer a method."""
+CPU_FLOPS, GPU_FLOPS = 50e9, 125e12
+"""The assumed speed of a rank: one CPU core, or 40 % of an A100's 16-bit peak."""
+_LAST_BUCKET = 0.1
+_NEAR_FACTOR = 4
+_MAX_MATRICES = 100
+
+Certainty = Literal["measured", "near", "far", "link as given"]
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A training run, as it would go on one node."""
+
+    parameters: int
+    step_s: float
+    steps: float
+    batch: int = 0
+    """The global batch size of these steps. If it is 0, every further node adds as many samples."""
+    ranks_per_node: int = 1
+    has_gpus: bool = False
+    optimizer: str = "adamw"
+    overlap: float = 0.5
+    """The share of the computing time during which gradients can be sent."""
+    noise: float | None = None
+    """The gradient diversity B_S: at that batch size, a run needs twice the minimum of samples."""
+
+
+@dataclass(frozen=True)
+class ScalingForecast:
+    """The predicted costs of one node count, batch size and method."""
+
+    nodes: int
+    method: str
+    batch: int
+    """The global batch size; 0 if it is unknown."""
+    step_s: float
+    own_s: float
+    """The computing time of a step, without any communication."""
+    node_bytes: float
+    """The mean bytes that a node sends per step."""
+    held_bytes: int
+    """The memory that a rank holds between steps, without the batch and its activations."""
+    run_s: float
+    """The duration of as many steps as dense training needs."""
+    certainty: Certainty
+    relative_steps: float | None = None
+    """The steps to the loss of dense training, divided by that training's; None if unknown."""
+    limit: str = ""
+    """Why the method is not advised at this size."""
+    extra_bytes: int = 0
+    """The part of `held_bytes` that dense training does not need."""
+    checkpoint_bytes: int = 0
+    efficiency: float = 1.0
+    """The node-hours on one node divided by those here, including the method's extra steps."""
+
+    @property
+    def node_hours(self) -> float:
+        """The node-hours of `run_s`."""
+        return self.nodes * self.run_s / 3600
+
+    @property
+    def time_to_loss_s(self) -> float:
+        """The duration of the run, including the method's extra steps."""
+        return self.run_s * (self.relative_steps or 1.0)
+
+
+def iter_forecasts(
+    work: Workload, network: Network | None, nodes: Sequence[int], batches: Sequence[int] = ()
+) -> Iterator[ScalingForecast]:
+    """Yield a forecast for each node count, batch size and method. Local.
+
+    A batch with fewer samples than ranks is left out, and one node has only dense training.
+
+    Args:
+        work: The run on one node.
+        network: The links; it may be None if no job has several nodes.
+        nodes: The node counts.
+        batches: The global batch sizes; by default the workload's.
+    """
+    for count in nodes:
+        for batch in batches or [work.batch]:
+            if not 0 < batch < count * work.ranks_per_node:
+                for method in METHODS if count > 1 else METHODS[:1]:
+                    yield forecast(work, network, method, count, batch)
+
+
+def forecast(
+    work: Workload, network: Network | None, method: Method, nodes: int, batch: int
+) -> ScalingForecast:
+    """Predict the costs of a method on `nodes` nodes, at a global batch size or at 0. Local."""
+    run = _configure(method.settings, work.optimizer)
+    growth = batch / work.batch if batch else nodes
+    compute_s, steps = work.step_s * growth / nodes, work.steps / growth
+    if work.noise:
+        steps *= (work.noise + batch) / (work.noise + work.batch)
+    step_s, sent = compute_s, 0.0
+    if nodes > 1:
+        assert network is not None
+        period = run.sync[0].for_replicas(nodes).period(0.0) if run.sync else 1
+        sent, transfer_s = _transfer(work, network, method, nodes)
+        if not run.sync:
+            transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
+        step_s += (_encode_s(work, method, nodes) + transfer_s) / period
+        sent /= period
+    relative_steps, limit = method.steps.get(work.optimizer), ""
+    if method.max_nodes and nodes > method.max_nodes:
+        limit = f"its loss is known to hold on at most {method.max_nodes} nodes"
+    extra = round(work.parameters * method.node_memory / work.ranks_per_node)
+    size = estimate_bytes_per_parameter(run, nodes, work.ranks_per_node)
+    assert size is not None
+    vectors = 3 if work.optimizer == "sgd" else 4
+    return ScalingForecast(
+        nodes=nodes,
+        method=method.name,
+        batch=batch,
+        step_s=step_s,
+        own_s=compute_s,
+        node_bytes=sent,
+        held_bytes=4 * vectors * work.parameters + extra,
+        run_s=steps * step_s,
+        certainty=_certainty(nodes, network),
+        relative_steps=relative_steps,
+        limit=limit,
+        extra_bytes=extra,
+        checkpoint_bytes=round(size.exact * work.parameters),
+        efficiency=work.steps * work.step_s / (nodes * steps * step_s * (relative_steps or 1.0)),
+    )
+
+
+def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
+    """Return the forecast to choose for each node count. Local, pure.
+
+    It is that of the simplest method that reaches the loss within `MODEL_ERROR` of the fastest.
+    """
+    order = [method.name for method in METHODS]
+    chosen = []
+    for nodes in sorted({fc.nodes for fc in results}):
+        known = [fc for fc in results if fc.nodes == nodes and fc.relative_steps and not fc.limit]
+        enough_s = (1 + MODEL_ERROR) * min(fc.time_to_loss_s for fc in known)
+        close = (fc for fc in known if fc.time_to_loss_s <= enough_s)
+        chosen.append(min(close, key=lambda fc: (order.index(fc.method), fc.time_to_loss_s)))
+    return chosen
+
+
+def crosses_uplinks(network: Network | None, nodes: int) -> bool:
+    """Return True if a job of this size spans several groups of nodes. Local, pure."""
+    return bool(network and network.uplink and nodes > network.group_nodes)
+
+
+@cache
+def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
+    """Return a configuration with a method, which knows its period and what it checkpoints."""
+    table = '{kind="sgd", momentum=0.9}' if optimizer == "sgd" else '{kind="adamw"}'
+    return load_config(None, [f"optimizer={table}", *settings]).run
+
+
+def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> tuple[float, float]:
+    """Return the bytes that a node sends in one exchange, and the seconds that this takes."""
+    members = nodes * work.ranks_per_node if work.has_gpus else nodes
+    sent = work.parameters * method.node_bytes(nodes, members)
+    seconds = sent / network.link.bytes_per_s
+    if network.uplink and crosses_uplinks(network, nodes):
+        outgoing = work.parameters * method.uplink_bytes(nodes, members, network.group_nodes)
+        uplink_s = outgoing / network.uplink.bytes_per_s
+        seconds = seconds + uplink_s if method.uses_groups else max(seconds, uplink_s)
+    messages = 2 * (nodes - 1) if method.pattern == "ring" else (nodes + 3) / 2
+    return sent, seconds + messages * network.link.latency_s
+
+
+def _encode_s(work: Workload, method: Method, nodes: int) -> float:
+    """Return the seconds in which a rank prepares and applies one exchange."""
+    ns = method.gpu_ns if work.has_gpus else method.cpu_ns / work.ranks_per_node
+    if method.name == "ortholoco":
+        # Newton-Schulz takes 30 operations per element and row of a transformer's matrices.
+        width = math.pow(10 * work.parameters, 1 / 3)
+        owners = min(nodes * work.ranks_per_node, _MAX_MATRICES)
+        ns += 1e9 * 30 * width / owners / (GPU_FLOPS if work.has_gpus else CPU_FLOPS)
+    return work.parameters * ns * 1e-9
+
+
+def _certainty(nodes: int, network: Network | None) -> Certainty:
+    """Say how far a job exceeds the number of nodes on which the network was measured."""
+    measured = network.link.measured_nodes if network else 0
+    if nodes <= max(measured, 1):
+        return "measured"
+    if not measured:
+        return "link as given"
+    return "near" if nodes <= _NEAR_FACTOR * measured else "far"

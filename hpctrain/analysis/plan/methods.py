@@ -1,0 +1,155 @@
+"""The methods that `hpctrain plan` compares, and their costs per parameter as formulas.
+
+With M nodes, a node sends these bytes per parameter in one exchange:
+
+    ring all-reduce      2 (M - 1) / M * bytes per value    Thakur, Rabenseifner, Gropp 2005
+    4 bits, top-k        the same, as an all-to-all and an all-gather
+    top-k rounds         (M - 1) * density * 4              an all-gather
+    Leader SGD           (M - 1) / M * 4                    a broadcast
+
+NCCL's ring passes through all GPUs, so there M is the number of ranks. The other figures are from
+docs/benchmarks: steps and CPU times from slow-networks.md, GPU times and memory from gpu-counts.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+OPTIMIZERS = ("adamw", "sgd", "muon")
+_INT4_BYTES = 0.51
+"""The bytes of a 4-bit value, with its share of a block's scale."""
+_SAME_STEPS = dict.fromkeys([*OPTIMIZERS, "other"], 1.0)
+_NODES = 'exchange={scope="node"}'
+
+
+@dataclass(frozen=True)
+class Method:
+    """A way to communicate between nodes. Bytes and nanoseconds are per parameter."""
+
+    name: str
+    settings: tuple[str, ...]
+    """The overrides that select it in a configuration."""
+    argument: str
+    """The argument that selects it in a call of `track`."""
+    pattern: Literal["ring", "slices", "gather", "broadcast"]
+    wire_bytes: float
+    steps: Mapping[str, float] = field(default_factory=dict)
+    """Its steps to the loss of dense training, relative to that training's, by optimizer."""
+    cpu_ns: float = 0.0
+    """One core's time to prepare and apply an exchange, which the ranks of a node share."""
+    gpu_ns: float = 0.0
+    """Each GPU's time for the same, from its memory traffic at an assumed 1.5 TB/s."""
+    node_memory: float = 0.0
+    """Its memory above dense training, which the ranks of a node share."""
+    uses_groups: bool = False
+    """True if it can sum inside groups of nodes first (multi-leader groups)."""
+    max_nodes: int | None = None
+    """The most nodes on which its steps were checked, if they depend on that number."""
+
+    def node_bytes(self, nodes: int, ring_members: int) -> float:
+        """Return the bytes that a node sends in one exchange, as a mean over the nodes."""
+        if self.pattern == "gather":
+            return (nodes - 1) * self.wire_bytes
+        members = ring_members if self.pattern == "ring" else nodes
+        passes = 1 if self.pattern == "broadcast" else 2
+        return passes * (members - 1) / members * self.wire_bytes
+
+    def uplink_bytes(self, nodes: int, ring_members: int, group_nodes: int) -> float:
+        """Return the bytes that leave a group of consecutive nodes in one exchange."""
+        sent = self.node_bytes(nodes, ring_members)
+        if self.pattern in ("ring", "broadcast"):
+            return sent
+        if self.uses_groups:
+            groups = -(-nodes // group_nodes)
+            return self.node_bytes(groups, groups)
+        return group_nodes * sent * (nodes - group_nodes) / (nodes - 1)
+
+
+METHODS = (
+    Method("dense", ("exchange={}", "sync=[]"), "", "ring", 4.0, _SAME_STEPS, cpu_ns=0.9),
+    Method(
+        "bfloat16",
+        ('exchange={wire_dtype="bfloat16"}', "sync=[]"),
+        'exchange=Dense(wire_dtype="bfloat16")',
+        "ring",
+        2.0,
+        _SAME_STEPS,
+        cpu_ns=2.5,
+        gpu_ns=0.01,
+        node_memory=2.0,
+    ),
+    Method(
+        "int4",
+        ('exchange={wire_dtype="int4"}', "sync=[]"),
+        'exchange=Dense(wire_dtype="int4")',
+        "slices",
+        _INT4_BYTES,
+        dict.fromkeys(_SAME_STEPS, 1.02),
+        cpu_ns=3.6,
+        gpu_ns=0.11,
+        node_memory=5.0,
+        uses_groups=True,
+    ),
+    Method(
+        "topk",
+        ('exchange={kind="topk"}', "sync=[]"),
+        "exchange=Topk()",
+        "slices",
+        0.01 * 4,
+        {"sgd": 1.0},
+        cpu_ns=5.5,
+        gpu_ns=0.15,
+        node_memory=4.0,
+    ),
+    Method(
+        "ortholoco",
+        (_NODES, 'sync=[{kind="ortholoco"}]'),
+        "sync=[OrthoLoCo()]",
+        "slices",
+        _INT4_BYTES,
+        {"adamw": 1.0},
+        cpu_ns=8.0,
+        gpu_ns=0.05,
+        node_memory=10.0,
+        uses_groups=True,
+        max_nodes=64,
+    ),
+    Method(
+        "sparseloco",
+        (_NODES, 'sync=[{kind="sparseloco"}]'),
+        "sync=[SparseLoCo()]",
+        "gather",
+        4 / 64,
+        cpu_ns=4.0,
+        gpu_ns=0.05,
+        node_memory=12.0,
+        max_nodes=8,
+    ),
+    Method(
+        "qsparse",
+        (_NODES, 'sync=[{kind="qsparse", every=8, density=0.03}]'),
+        "sync=[Qsparse(every=8, density=0.03)]",
+        "gather",
+        0.03 * 4,
+        {"sgd": 1.09},
+        cpu_ns=4.0,
+        gpu_ns=0.05,
+        node_memory=12.0,
+        max_nodes=4,
+    ),
+    Method(
+        "leader",
+        (_NODES, 'sync=[{kind="leader", every=32, pull=0.5}]'),
+        "sync=[Leader(every=32, pull=0.5)]",
+        "broadcast",
+        4.0,
+        {"sgd": 1.34},
+        cpu_ns=2.0,
+        gpu_ns=0.01,
+        node_memory=4.0,
+        max_nodes=4,
+    ),
+)
+"""From the method that changes training least to the one that changes it most."""

@@ -1,0 +1,107 @@
+"""Finds the size and the step time of a configured model, without ever allocating a large one."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.flop_counter import FlopCounterMode
+
+from hpctrain.analysis.plan.forecast import CPU_FLOPS, GPU_FLOPS
+from hpctrain.analysis.plan.workload import Inputs
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.data.spec import DataSets
+from hpctrain.errors import HpctrainError, UsageError
+from hpctrain.models.loss import per_sample_loss
+from hpctrain.trainer import trainer_builder as builder
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.threads import RankError, run_threads
+
+_MAX_TIMED_PARAMETERS = 20_000_000
+_MAX_TIMED_SAMPLES = 256
+_MAX_STEPS, _MAX_SECONDS = 12, 3.0
+
+
+def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) -> None:
+    """Offer `inputs` the parameter count, the step time and the length of a configured run. Local.
+
+    The model is built on meta tensors. A small one for CPUs is then trained for a few steps; for
+    all others, the operations of a step are counted.
+
+    Raises:
+        UsageError: The model cannot be built or run on meta tensors.
+        HpctrainError: The data or the model is invalid, as in a real run.
+    """
+    run = loaded.run
+    ranks = inputs.values.get("ranks_per_node", 1)
+    has_gpus, batch = inputs.values.get("has_gpus", False), run.batch.batch_global
+
+    def probe(comm: Communicator) -> None:
+        data = builder.load_data(run, comm)
+        try:
+            if counts_epochs:
+                steps = (run.train.epochs or 1) * math.ceil(len(data.train) / batch)
+                inputs.offer("configured", steps=steps)
+            if inputs.values.keys() >= {"parameters", "step_s"}:
+                return
+            with torch.device("meta"):
+                module = run.model.build(data.spec)
+            size = sum(p.numel() * (1 + p.is_complex()) for p in module.parameters())
+            inputs.offer("counted", parameters=size)
+            if "step_s" not in inputs.values and (has_gpus or size > _MAX_TIMED_PARAMETERS):
+                speed = GPU_FLOPS if has_gpus else CPU_FLOPS
+                step_s = _count_operations(module, data) * batch / (ranks * speed)
+                inputs.offer(f"assumed: {speed / 1e12:g} TFLOP/s per rank", step_s=step_s or None)
+                return
+        except HpctrainError:
+            raise
+        except Exception as error:  # the user's model may raise anything
+            raise UsageError(
+                f"the model cannot be examined without allocating it ({str(error)[:200]}); "
+                "give --parameters and --step-time"
+            ) from error
+        finally:
+            data.close()
+        if "step_s" not in inputs.values:
+            share = min(math.ceil(batch / ranks), _MAX_TIMED_SAMPLES)
+            step_s = _time_step(loaded, comm, share) * batch / (ranks * share)
+            inputs.offer("measured on this machine", step_s=step_s)
+
+    try:
+        run_threads(1, probe)
+    except RankError as error:
+        raise error.__cause__ or error from None
+
+
+def _count_operations(module: nn.Module, data: DataSets) -> float:
+    """Return the floating-point operations of the forward and backward pass, per sample."""
+    inputs, targets = (part.to("meta") for part in data.train.batch(np.zeros(2, np.int64), 0))
+    with FlopCounterMode(display=False) as counter:
+        per_sample_loss(module, data.spec, inputs, targets)
+    return 3 * counter.get_total_flops() / 2
+
+
+def _time_step(loaded: LoadedConfig, comm: Communicator, batch: int) -> float:
+    """Return the seconds of the fastest of a few throwaway steps, on one rank and one thread."""
+    run = loaded.run
+    train = {"device": "cpu", "precision": "float32", "threads": run.train.threads or 1}
+    sections = {
+        "batch": run.batch.starting_with(batch),
+        "train": run.train.model_copy(update=train),
+        "record": run.record.model_copy(update={"progress": "none"}),
+    }
+    local = replace(loaded, run=run.model_copy(update=sections))
+    options = builder.TrainCommandOptions(dry_run=True)
+    times: list[float] = []
+    with builder.build_or_resume_trainer(local, builder.ProcessGroupInfo(comm), options) as trainer:
+        while len(times) < 2 or (len(times) < _MAX_STEPS and sum(times) < _MAX_SECONDS):
+            began_s = time.perf_counter()
+            gain = trainer.choose_next_batch_size().gain
+            samples = trainer.ctx.loader.next_batch(batch)
+            trainer.step_runner.run_step(samples, trainer.learning_rate(samples, gain), began_s)
+            times.append((time.perf_counter() - began_s) * batch / samples.batch_global)
+    return min(times)

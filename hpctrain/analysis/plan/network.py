@@ -1,0 +1,93 @@
+"""The network of a planned job, from an option, a site profile or the timings of `doctor`."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from hpctrain.errors import UsageError
+from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_with_size_limit
+
+_TCP_LATENCY_S = 30e-6
+_UNITS = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+_LINK = re.compile(
+    r"(\d{1,9}(?:\.\d{1,9})?)([kmgt])(?:bit|bit/s|bps)(?:,(\d{1,9}(?:\.\d{1,9})?)us)?"
+)
+
+
+@dataclass(frozen=True)
+class NetworkLink:
+    """The latency and the bandwidth of a connection, in one direction."""
+
+    latency_s: float
+    bytes_per_s: float
+    measured_nodes: int = 0
+    """The number of nodes on which it was measured; 0 if it was given."""
+
+
+@dataclass(frozen=True)
+class Network:
+    """Nodes with equal links, optionally in equal groups that each share one uplink."""
+
+    link: NetworkLink
+    uplink: NetworkLink | None = None
+    group_nodes: int = 0
+
+
+def parse_network_link(text: str, option: str = "--link") -> NetworkLink:
+    """Parse a bandwidth and an optional latency, such as `25gbit,2us`. Local, pure.
+
+    Without a latency, that of TCP is assumed.
+
+    Raises:
+        UsageError: The text has another form.
+    """
+    match = _LINK.fullmatch(text.lower().replace(" ", ""))
+    if not match or not float(match[1]):
+        raise UsageError(
+            f"{option} {text}: give a rate, as in 25gbit, or with a latency: 25gbit,2us"
+        )
+    latency_s = float(match[3]) * 1e-6 if match[3] else _TCP_LATENCY_S
+    return NetworkLink(latency_s, float(match[1]) * _UNITS[match[2]] / 8)
+
+
+def load_measured_link(path: Path) -> NetworkLink | None:
+    """Return the link between nodes from the output of `hpctrain doctor --json`. Local.
+
+    The result is None if the report was made on one node.
+
+    Raises:
+        UsageError: The file holds something else.
+    """
+    try:
+        report = json.loads(read_with_size_limit(path, pipe=True))
+        cross = {f["check"]: f["values"] for f in report["findings"]}.get("allreduce_cross")
+        if cross is None:
+            return None
+        seconds = {int(size): float(time_s) for size, time_s in cross["seconds"].items()}
+        return fit_link(int(cross["ranks"]), seconds)
+    except OversizedOrSpecialFileError:
+        raise
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
+        raise UsageError(
+            f"{path}: not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"
+        ) from None
+
+
+def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
+    """Fit a link's latency to one small all-reduce, and its bandwidth to two large ones. Local.
+
+    Args:
+        nodes: The number of nodes, each with one rank in the all-reduce.
+        seconds: The time of an all-reduce, by its size in bytes.
+    """
+    small, middle, large = sorted(seconds)
+    more_bytes, more_s = large - middle, seconds[large] - seconds[middle]
+    if more_s <= 0:  # noise on a very fast link
+        more_bytes, more_s = large, seconds[large]
+    latency_s = seconds[small] / math.ceil(math.log2(nodes))
+    return NetworkLink(latency_s, 2 * (nodes - 1) / nodes * more_bytes / more_s, nodes)

@@ -1,0 +1,152 @@
+"""Collects what a forecast needs from options, a configuration or a run, and says where from."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from hpctrain.analysis.plan.forecast import Workload
+from hpctrain.analysis.plan.methods import OPTIMIZERS
+from hpctrain.config.loader import load_config
+from hpctrain.config.run_config import Run
+from hpctrain.errors import DataError, UsageError
+from hpctrain.runs.checkpoint.manifest import list_checkpoints
+from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.status import read_status
+
+_ASSUMED = {"steps": 10_000, "ranks_per_node": 1, "optimizer": "adamw", "overlap": 0.5}
+_LAST_LINES = 50
+
+
+@dataclass
+class Inputs:
+    """The known fields of a `Workload`, each with its origin, such as "given" or "assumed"."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    origins: dict[str, str] = field(default_factory=dict)
+
+    def offer(self, origin: str, **values: Any) -> None:
+        """Take the values that are not None and not known yet."""
+        for name, value in values.items():
+            if value is not None and name not in self.values:
+                self.values[name], self.origins[name] = value, origin
+
+
+def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[str]) -> Workload:
+    """Add to `inputs` what the options left open, and return the workload. Local.
+
+    Args:
+        inputs: What the options gave.
+        source: A configuration or a run folder. If it is None and no option describes a model,
+            the built-in run is planned.
+        settings: Overrides of the configuration.
+
+    Raises:
+        UsageError: The model's size or its step time is unknown.
+    """
+    described = inputs.values.keys() & {"parameters", "step_s"}
+    if source is not None and source.is_dir():
+        if settings:
+            raise UsageError(f"--set changes a configuration, and {source} is a run folder")
+        _read_run(inputs, source)
+    elif source is not None or settings or not described:
+        _read_config(inputs, source, settings)
+    for name, option in (("parameters", "--parameters 1.3e9"), ("step_s", "--step-time 0.5s")):
+        if name not in inputs.values:
+            what = "the model's size" if name == "parameters" else "the step time on one node"
+            raise UsageError(f"{what} is not known: give it, as in {option}")
+    inputs.offer("assumed", **_ASSUMED)
+    return Workload(**inputs.values)
+
+
+def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> None:
+    loaded = load_config(path, settings)
+    run, origin = loaded.run, "configured"
+    batch, length = run.batch.batch_global, run.train
+    steps = length.steps or (length.samples and length.samples / batch)
+    inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
+    is_in_epochs = not steps and not length.budget
+    if inputs.values.keys() >= {"parameters", "step_s", *["steps"] * is_in_epochs}:
+        return
+    from hpctrain.analysis.plan.model_probe import probe_model
+
+    probe_model(inputs, loaded, counts_epochs=is_in_epochs)
+
+
+def _optimizer_family(run: Run) -> str:
+    """Return one of `OPTIMIZERS`, or "other" for a custom optimizer or a mix of several."""
+    kinds = {run.optimiser.kind, *(group.kind for group in getattr(run.optimiser, "group", ()))}
+    kinds.discard("same")
+    return kinds.pop() if len(kinds) == 1 and kinds <= {*OPTIMIZERS} else "other"
+
+
+def _read_run(inputs: Inputs, folder: Path) -> None:
+    status = read_status(folder)
+    if status is None:
+        raise UsageError(f"{folder} is not a run folder; give one, or a configuration file")
+    origin = "from the run"
+    if (folder / "config.toml").is_file():
+        inputs.offer(origin, optimizer=_optimizer_family(load_config(folder / "config.toml").run))
+    try:
+        setup = json.loads(read_with_size_limit(folder / "env.json"))
+        nodes, has_gpus = int(setup["nodes"]), str(setup.get("device")).startswith("cuda")
+        inputs.offer(origin, ranks_per_node=int(setup["ranks"]) // nodes, has_gpus=has_gpus)
+        if checkpoints := list_checkpoints(folder / "checkpoints"):
+            inputs.offer(origin, parameters=_count_saved_parameters(max(checkpoints)))
+        lines = _read_last_lines(folder, "step") or _mean_step(_read_last_lines(folder, "totals"))
+        batch = lines[0].get("batch_global") if lines else None
+        times = [
+            line["step_s"] - (line.get("exchange_s") or 0) - (line.get("sync_s") or 0)
+            for line in lines
+            if line.get("batch_global") == batch
+        ]
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
+        raise DataError(f"{folder}: its files cannot be read ({error})") from None
+    if times:
+        waits = ", with its communication" * (nodes > 1 and lines[0].get("exchange_s") is None)
+        step_s = median(times) * (nodes if batch else 1)
+        inputs.offer(f"measured in the run{waits}", step_s=step_s)
+        inputs.offer(origin, batch=batch)
+    if status.state == "complete":
+        inputs.offer(origin, steps=status.samples / batch if batch else status.step * nodes)
+
+
+def _count_saved_parameters(checkpoint: Path) -> int | None:
+    """Count the parameters in a checkpoint's index; None if the ranks hold shards of them."""
+    parts = json.loads(read_with_size_limit(checkpoint / "state.json"))["parts"]
+    entries = [
+        entry
+        for part, state in parts.items()
+        if part.partition(".")[0] == "model"
+        for name, entry in state["tensors"].items()
+        if name.startswith("param.")
+    ]
+    if any(entry["placement"] not in ("replicated", "replica") for entry in entries):
+        return None
+    return sum(math.prod(entry["shape"]) for entry in entries) or None
+
+
+def _mean_step(totals: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the mean step of a run that ended before its first line of a step, if it made any."""
+    return [
+        {name: line[name] / line["step"] for name in ("step_s", "exchange_s", "sync_s")}
+        | {"batch_global": round(line["samples"] / line["step"])}
+        for line in totals[:1]
+    ]
+
+
+def _read_last_lines(folder: Path, kind: str) -> list[dict[str, Any]]:
+    """Return the last timed lines of this kind in the metrics file, newest first."""
+    lines, found = [], read_lines_reversed(folder / "metrics.jsonl", f'"kind": "{kind}"'.encode())
+    for _, raw in islice(found, _LAST_LINES):
+        with suppress(ValueError):  # a run that was killed leaves half a line
+            lines.append(json.loads(raw))
+    return [line for line in lines if line.get("step_s")]
