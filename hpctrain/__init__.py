@@ -19,6 +19,7 @@ __all__ = [
     "__version__",
     "attach",
     "device",
+    "load",
     "local_rank",
     "node_mesh",
     "rank",
@@ -32,6 +33,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from hpctrain.analysis.predict.trained_model import load
     from hpctrain.analysis.report.export_rows import read
     from hpctrain.custom_loop.attach import attach, share
     from hpctrain.custom_loop.dist_info import device, local_rank, node_mesh, rank, size
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
 _LAZY_EXPORTS = {
     "attach": "hpctrain.custom_loop.attach",
     "device": "hpctrain.custom_loop.dist_info",
+    "load": "hpctrain.analysis.predict.trained_model",
     "local_rank": "hpctrain.custom_loop.dist_info",
     "node_mesh": "hpctrain.custom_loop.dist_info",
     "rank": "hpctrain.custom_loop.dist_info",

@@ -6,9 +6,9 @@ The real times are those of Pier's dense baseline (arXiv 2511.17849, from the lo
 repository): 1.56 billion parameters, a fixed global batch, float32 gradients and no overlap. The
 step time is taken from one node, and the bandwidth is fitted on the smallest job with several.
 
-With --virtual (needs root), an MLP trains on virtual nodes with one rank each, and its times replace
-results/plan_accuracy.json. The computing time is that of the same job without any exchange. There is
-no overlap, since the nodes have no spare core. The link is the nominal one, and nothing is fitted.
+With --virtual (needs root), an MLP trains on virtual nodes with one rank each, and its times
+replace results/plan_accuracy.json. The computing time is that of the same job without any exchange.
+The nodes have no spare core for an overlap. The link is the nominal one, and nothing is fitted.
 """
 
 from __future__ import annotations

@@ -7,7 +7,9 @@ resumed run remains one run in the tracker.
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import re
 import time
 from abc import ABC, abstractmethod
@@ -53,6 +55,8 @@ class StepMetrics:
 class ExperimentTracker(ABC):
     """Interface to an experiment tracker, such as MLflow, that receives a run's metrics. Local."""
 
+    server = ""
+    """The tracker's address; "" stands for its default."""
     replaces_history = False
     """True if each upload replaces the earlier ones, so it must contain the whole run."""
     is_synchronous = True
@@ -95,6 +99,7 @@ class MlflowTracker(ExperimentTracker):
         except ImportError:
             raise BackendError("--to mlflow needs its client: pip install mlflow") from None
         self._client: Any = MlflowClient(tracking_uri=url or None)
+        self.server = url or os.environ.get("MLFLOW_TRACKING_URI", "")
         self._metric, self._param = Metric, Param
         self._project, self._id = project, ""
 
@@ -146,6 +151,7 @@ class WandbTracker(ExperimentTracker):
         except ImportError:
             raise BackendError("--to wandb needs its client: pip install wandb") from None
         self._wandb: Any = wandb
+        self.server = url or os.environ.get("WANDB_BASE_URL", "")
         self._settings = wandb.Settings(silent=True, **({"base_url": url} if url else {}))
         self.replaces_history = wandb.setup(settings=self._settings).settings.mode != "online"
         self._project = project
@@ -208,7 +214,10 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
         check_file_format_version(path, path.name)
     sent = _read_upload_state(file) if file.exists() else {}
     is_copy = _is_copied_run_folder(run, to, sent.get(to, {}))
-    progress: dict[str, Any] = {} if is_copy else sent.get(to, {})
+    # Only a hash is kept, since an address may hold a password.
+    server = hashlib.sha256(os.fsencode(tracker.server.rstrip("/"))).hexdigest()[:12]
+    is_moved = sent.get(to, {}).get("server", server) != server
+    progress: dict[str, Any] = {} if is_copy or is_moved else sent.get(to, {})
 
     def save_progress(**changes: object) -> None:
         progress.update(changes)
@@ -228,7 +237,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
         try:
             if run_id != progress.get("id"):
                 save_progress(step=-1, described=False)
-            save_progress(id=run_id, run=str(run.resolve()))
+            save_progress(id=run_id, run=str(run.resolve()), server=server)
             if not progress.get("described", True):
                 tracker.log_config(settings)
                 save_progress(described=True)

@@ -144,7 +144,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
             target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
         facts |= scaling.step_time_log_fields(point, times)
         facts |= {"cap": self._limiting_batch_size_bound(base, point, times), "gain": gain}
-        reason = f"{reason} ({interval}, half of a step is fixed at {times.b_half:.0f})"
+        reason = f"{reason} ({interval}, a step's overhead equals {times.b_half:.0f} samples)"
         if target == self.batch_size:
             return self.keep_batch_size(reason, facts)
         facts["action"] = "trial" if trial else "grow" if target > self.batch_size else "shrink"

@@ -54,10 +54,12 @@ def calibrate(
     """
     from hpctrain.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
     from hpctrain.analysis.critical_batch_search import find_critical_batch
+    from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+    from hpctrain.transport.launcher_env import detect_launcher_from_env
 
     run = find_enclosing_run_folder(checkpoint)
     if run is None:
@@ -66,6 +68,9 @@ def calibrate(
             "one of its checkpoints"
         )
     loaded = load_run_config(run, set_ or [])
+    is_alone = (detect_launcher_from_env().size or 1) == 1
+    if is_alone and loaded.run.batch.measure == "auto" and not loaded.run.is_asynchronous:
+        loaded = load_config(run / "config.toml", [*(set_ or []), "batch.measure=on"])
     request = CriticalBatchOptions(most, samples, lr, LossTolerance.parse(tolerance))
 
     def run_search(world: ProcessGroupInfo) -> bool:

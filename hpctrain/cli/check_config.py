@@ -34,6 +34,7 @@ def check(
     larger than 32 MiB, the command also parses these files to find errors.
     """
     from hpctrain.config.loader import load_config
+    from hpctrain.data.config import ArrayFiles
 
     if nodes and (not ranks or ranks % nodes):
         raise UsageError(f"--nodes {nodes}: also give --ranks, as a multiple of {nodes}")
@@ -45,11 +46,19 @@ def check(
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
         check_csv_and_libsvm_files(loaded.run.data)
+    if not missing and isinstance(loaded.run.data, ArrayFiles):
+        factory, arguments = loaded.run.data.get_dataset_factory()
+        factory(*arguments)
+    unchecked = [kind for kind in (loaded.run.data.kind, loaded.run.model.kind) if ":" in kind]
     verdict = "valid, but its data are missing" if missing else "good"
     kinds = f"{loaded.run.data.kind}, {loaded.run.model.kind}, {loaded.run.exchange.kind}"
     print_escaped(f"{loaded.source}: {verdict} ({loaded.run.name}: {kinds})", flush=True)
     if missing:
         print_to_stderr(f"warning: {missing}")
+    if unchecked and not ranks:
+        print_escaped(
+            f"not checked: {', '.join(unchecked)}; `hpctrain train --dry-run` runs your code"
+        )
     if ranks:
         from hpctrain.analysis.memory_estimate import estimate_rank_memory
 

@@ -35,6 +35,7 @@ from hpctrain.cli.gradient_diversity import diversity
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.cli.install_horovod import horovod
 from hpctrain.cli.plan_scaling import plan
+from hpctrain.cli.predict import predict
 from hpctrain.cli.print_config import config, schema
 from hpctrain.cli.publish_metrics import publish
 from hpctrain.cli.report import report
@@ -159,13 +160,22 @@ def status(
     """
     from hpctrain.launch.job_monitor import describe_run_or_pending_job
     from hpctrain.runs import status_text
+    from hpctrain.runs.nested_runs import find_current_training
     from hpctrain.runs.run_listing import format_run_table
 
-    table = format_run_table(run)
+    table, run = format_run_table(run), find_current_training(run)
     print_escaped(table or describe_run_or_pending_job(run, lambda: status_text.format_status(run)))
 
 
-def stop(run: RunArgument) -> None:
+def stop(
+    run: RunArgument,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="End a hung run at once. It keeps only its earlier checkpoints."
+        ),
+    ] = False,
+) -> None:
     """Make a run write a checkpoint and exit.
 
     The stopped run exits with code 75. You can run this command on any machine that has access to
@@ -173,7 +183,7 @@ def stop(run: RunArgument) -> None:
     """
     from hpctrain.launch import job_monitor
 
-    print_escaped(job_monitor.stop_run(run))
+    print_escaped(job_monitor.stop_run(run, force=force))
 
 
 def logs(
@@ -241,7 +251,7 @@ def export(
 COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
     "Everyday commands": (train, run, check, submit, status, watch, logs, stop),
     "Configuration and data": (config, data, schema),
-    "Results": (report, evaluate, export, publish),
+    "Results": (report, evaluate, predict, export, publish),
     "Tuning and scaling": (sweep, plan, calibrate, diversity),
     "Diagnostics": (doctor, verify, topology),
     "Cluster setup": (horovod,),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from glob import glob
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +13,14 @@ import typer
 from hpctrain.cli.arguments import Walltime
 from hpctrain.cli.console_output import print_to_stderr, unmute_stderr_on_all_ranks
 from hpctrain.errors import UsageError
+
+_ACCELERATOR_FILES = (
+    "/dev/nvidia[0-9]*",
+    "/dev/kfd",
+    "/dev/dxg",
+    "/dev/dri/render*",
+    "/dev/accel*",
+)
 
 
 def run(
@@ -86,3 +95,5 @@ def _export_torchrun_env(folder: Path) -> None:
     if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
         print_to_stderr(f"--ddp overwrites {', '.join(overwritten)}")
     os.environ.update(env)
+    if os.environ.get("CUDA_VISIBLE_DEVICES") == "" or not any(map(glob, _ACCELERATOR_FILES)):
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # or its ranks form no process group

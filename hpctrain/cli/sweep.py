@@ -27,6 +27,9 @@ def sweep(
     out: Annotated[
         Path | None, typer.Option(help="Prefix of the run folders. Default: runs/NAME.")
     ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check and list the runs, without starting any.")
+    ] = False,
 ) -> None:
     """Run a grid search, one run after another, and compare them.
 
@@ -54,6 +57,13 @@ def sweep(
     out = out or Path("runs") / runs[-1].run.name
     pairs = zip((variant.run_folder(out) for variant in variants), runs, strict=True)
     complete = [folder for folder, run in pairs if is_run_complete(folder, run)]
+    if dry_run:
+        for variant in variants:
+            folder = variant.run_folder(out)
+            print_escaped(
+                f"{folder}: {' '.join(variant.overrides)}{' (complete)' * (folder in complete)}"
+            )
+        return
     config_text = dict_to_toml(merge_config_layers(config)[0])
     # All runs read a snapshot, because the user may edit the file during the sweep.
     snapshot = write_versioned_file(f"{out}.job", "config.toml", lambda _: config_text)

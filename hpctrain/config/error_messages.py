@@ -105,10 +105,9 @@ def format_validation_error(
         case "extra_forbidden":
             hint = _unknown_key_hint(path, owner, root, tree, origin)
             return f"{origin}: unknown key {dotted}{hint}"
-        case "missing" if len(path) == 1 and dotted in root.model_fields:
-            first_line = _EXAMPLE_KEYS.get(dotted)
-            example = f", such as [{dotted}] with {first_line}" if first_line else ""
-            return f"{origin}: table {dotted} is missing{example}"
+        case "missing" if dotted in _EXAMPLE_KEYS:
+            example = f"[{dotted}] with {_EXAMPLE_KEYS[dotted]}"
+            return f"{origin}: table {dotted} is missing, such as {example}"
         case "missing":
             return f"{origin}: key {dotted} is missing"
         case "literal_error":

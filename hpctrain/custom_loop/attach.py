@@ -35,6 +35,7 @@ from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters
+from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm, warn_if_batch_norm_stays_local
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
 
@@ -156,9 +157,9 @@ def attach(
         reducer.manual_updates = manual_updates
         reducer.broadcast_model_state(0)
         if sync_batchnorm:
-            from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
-
             record.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
+        elif comm.rank == 0:
+            warn_if_batch_norm_stays_local(model, comm.size)
         if comm.size > 1:
             SameRngInOptimizerStep(hooks)
         handle = GradSyncHandle(comm, record, coordinator, reducer)

@@ -131,6 +131,12 @@ def check_regular_file(path: Path) -> None:
         raise DataError(f"{path}: is a device, pipe or socket; it must be a regular file")
 
 
+def open_decompressed(path: Path) -> IO[bytes]:
+    """Open a plain or compressed file for reading, and raise `OSError` if that fails. Local."""
+    stream: IO[bytes] = _detect_compression_opener(path)(path, "rb")
+    return stream
+
+
 def _detect_compression_opener(path: Path) -> Callable[[Path, str], Any]:
     """Return the `open` function for a file's compression format, from its magic bytes."""
     check_regular_file(path)

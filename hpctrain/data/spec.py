@@ -116,6 +116,8 @@ class DataSets:
     """A message, with a remedy, if the classes look like a mistake, such as folders named train and
     test. It may not matter to a model with its own loss.
     """
+    input_columns: Sequence[str] = ()
+    """The names of a table's input columns, in the order of the model's inputs."""
     columns: str = ""
     """A summary of the target and feature columns of tabular data."""
     question: str = ""

@@ -44,6 +44,8 @@ class ExchangeContext:
     """What the run's buckets are sized for; None stands for the present ranks and device."""
     group: int | None = None
     """The number of this rank's group in `topology.groups`, if the exchange sums inside groups."""
+    seed: int = 0
+    """The seed of a configured run, for random rounding."""
 
     def gather_group_levels(self, shard: int | None, index: int) -> list[list[int]]:
         """Return the `levels` of `plan_hops` between the nodes. Collective over `comm`.

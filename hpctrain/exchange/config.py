@@ -454,6 +454,12 @@ class TopkSettings(Scoped):
         return None
 
 
+_TUNING_CAUTION = (
+    "with error feedback, a tuned density sent up to 4 times the bits of the best fixed one in our "
+    "study; leave out tune and set density, or set feedback = false"
+)
+
+
 class Topk(TopkSettings):
     """Configuration of top-k sparsification with error feedback: [exchange] kind = "topk"."""
 
@@ -461,9 +467,9 @@ class Topk(TopkSettings):
     """Send only the largest elements of the accumulated gradient."""
 
     def caution(self, shapes: Sequence[torch.Size]) -> str:
-        """Return a warning if all parameters are too small for top-k, or are 1-D. Local."""
+        """Return a warning if top-k compresses nothing, or tunes its density badly. Local."""
         if not all(map(self.comes_last, shapes)):
-            return ""
+            return _TUNING_CAUTION if self.tune and self.feedback else ""
         largest = max((shape.numel() for shape in shapes if len(shape) > 1), default=0)
         if not largest:
             return "top-k compresses nothing: all parameters of this model are one-dimensional"
@@ -638,7 +644,7 @@ class Quantise(ExchangeTable):
         """
         from hpctrain.exchange.quantise import QuantizeExchange
 
-        return QuantizeExchange(self, context.flat, context.comm)
+        return QuantizeExchange(self, context.flat, context.comm, context.seed)
 
 
 class Delayed(ExchangeTable):

@@ -18,7 +18,7 @@ Source: "sign" is EF-signSGD, Karimireddy, Rebjock, Stich, Jaggi 2019 (arXiv 190
 1), without the learning rate inside the residual, and with a scale per chunk instead of per layer.
 "qsgd" is from Alistarh et al. 2017 (arXiv 1610.02132, section 3), which has no error feedback; with
 feedback, the levels use the least-squares scale instead of the unbiased one. The RNG is seeded from
-the rank and the step, so the step count is the only RNG state that a resumed run needs.
+the rank, the step and the run's seed.
 
 Cost per step and rank, on rings: (P-1) chunks (4 + chunk bits / 8) + 2(P-1)/P * 4 (2 + dense
 elements) bytes. That is less than a dense all-reduce while P is below about 64 / bits (signs up to
@@ -55,7 +55,10 @@ class QuantizeExchange(CompressedExchange):
     The model must be float32. It communicates on a duplicate of the communicator.
     """
 
-    def __init__(self, config: Quantise, flat: FlatModel, comm: Communicator) -> None:
+    def __init__(
+        self, config: Quantise, flat: FlatModel, comm: Communicator, seed: int = 0
+    ) -> None:
+        self._seed = seed
         self.bucket_names = ["dense parameters", "quantized parameters"]
         super().__init__(config.kind, flat, comm)
         self._config = config
@@ -97,7 +100,7 @@ class QuantizeExchange(CompressedExchange):
         self._dense_buffer[0] = float(not finite)
         self._dense_buffer[1] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
-            rng = np.random.default_rng((self._comm.rank, self._steps))
+            rng = np.random.default_rng((self._comm.rank, self._steps, self._seed))
             self._quantizer.encode(self._acc.numpy(), self._message, rng)
         handles: list[AsyncOpHandle] = [
             self._comm.iallreduce(self._dense_buffer.numpy()),
@@ -134,12 +137,17 @@ class QuantizeExchange(CompressedExchange):
         self._steps += 1
         return unreached
 
+    def load_state(self, state: State) -> None:
+        """Restore the state. A run from before release 0.4.0 keeps the stream of seed 0. Local."""
+        super().load_state(state)
+        self._seed = int(state.counters.get("seed") or 0)
+
     def state(self) -> State:
         """Return this rank's error-feedback residual and the step count for a checkpoint.
 
         The sum of the residuals is conserved on a resume with another world size.
         """
-        counters: dict[str, Counter] = {"steps": self._steps}
+        counters: dict[str, Counter] = {"steps": self._steps, "seed": self._seed}
         if not self._config.feedback:
             return State(counters=counters)
         residual = self._residual_checkpoint(self._residual[: self._quantized.n], self._quantized)

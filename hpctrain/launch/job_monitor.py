@@ -11,6 +11,7 @@ from hpctrain.runs import status_text
 from hpctrain.runs.metrics.jsonl import parse_json_line
 from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.nested_runs import find_current_training
 from hpctrain.runs.schedulers.base import Scheduler
 from hpctrain.runs.schedulers.commands import try_query_scheduler
 from hpctrain.runs.schedulers.registry import SCHEDULERS, detect_scheduler
@@ -79,8 +80,10 @@ def _format_pending_job(run: Path, queue_state: str) -> str:
     return f"run    {folder}\nstate  its job has not begun yet\nqueue: {queue_state}"
 
 
-def stop_run(run: Path) -> str:
+def stop_run(run: Path, *, force: bool = False) -> str:
     """Request a checkpoint and stop of a run, cancel its pending jobs, and return a message. Local.
+
+    With `force`, the run ends at once, without the checkpoint.
 
     Raises:
         UsageError: There is nothing to stop, or a pending job may or may not belong to this run;
@@ -95,11 +98,12 @@ def stop_run(run: Path) -> str:
             if try_query_scheduler(*scheduler.cancel_command(job.id, job.cluster)) is not None:
                 canceled.append(job.id)
     messages = [f"{run}: its job {id_} waited in the queue and is canceled" for id_ in canceled]
-    status = read_status(run)
+    current = find_current_training(run)
+    status = read_status(current)
     if canceled and (not status or status.job_id in canceled):
         return "\n".join(messages)
     try:
-        return "\n".join([*messages, status_text.request_stop(run)])
+        return "\n".join([*messages, status_text.request_stop(current, force=force)])
     except UsageError as error:
         if messages:
             return "\n".join(messages)

@@ -215,7 +215,8 @@ def _render_usr1_trap(job: BatchJob, site: Site) -> list[str]:
         return ["""trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1"""]
     return [
         "made_stop_file=  # set if this script, not a user, created the STOP file",
-        """trap '[ -n "$launcher_pid" ] && touch "$out/STOP" && made_stop_file=yes || :' USR1""",
+        """trap '[ -n "$launcher_pid" ] && touch "$(current)/STOP" && """
+        """made_stop_file=yes || :' USR1""",
     ]
 
 

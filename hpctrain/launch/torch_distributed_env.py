@@ -49,9 +49,7 @@ _POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S = 0.2, 3.0
 """Polls become rarer with the time waited, since every rank lists a folder of a shared disk."""
 _TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
-    # No agent restarts ranks: a job script starts all of them anew, like a new call of torchrun.
-    "TORCHELASTIC_RESTART_COUNT": "0",
-    "TORCHELASTIC_MAX_RESTARTS": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",  # no agent restarts ranks; the job script does
     "TORCHELASTIC_USE_AGENT_STORE": "False",  # rank 0 serves the store
 }
 
@@ -201,11 +199,20 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
         return None
 
 
+def _count_restarts() -> int:
+    """Return the number of this job's earlier attempts, as its job script counts them."""
+    texts = os.environ.get("HPCTRAIN_ATTEMPT", "1"), os.environ.get("SLURM_RESTART_COUNT", "0")
+    with suppress(ValueError):
+        return max(sum(map(int, texts)) - 1, 0)
+    return 0
+
+
 def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
     envs = compute_torchrun_env_vars([local, *(peers[number][0] for number in sorted(peers))])
     port, run_id = _reserve_master_port(), RUN_ID_PREFIX + secrets.token_hex(4)
     common = {"MASTER_PORT": str(port), RUN_ID: run_id, **_TORCHRUN_DEFAULTS}
+    common["TORCHELASTIC_RESTART_COUNT"] = str(_count_restarts())
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
     remote = (address for host, address in master_addrs.items() if host != local.host)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import pinned_copy
 
@@ -64,6 +64,18 @@ def convert_to_sync_batchnorm(
             layer.__class__ = original
 
     return undo
+
+
+def warn_if_batch_norm_stays_local(model: nn.Module, ranks: int) -> None:
+    """Warn if torch's `SyncBatchNorm` has no process group, and so synchronizes nothing. Local."""
+    has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
+    has_layer = any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules())
+    if ranks > 1 and has_layer and not has_group:
+        warn_user(
+            "warning: SyncBatchNorm normalizes each rank's samples separately here, because "
+            "torch.distributed is not initialized. In a script, use plain batch normalization "
+            "with attach(..., sync_batchnorm=True)"
+        )
 
 
 class _SyncBatchNorm(torch_compat.BatchNormBase):

@@ -22,6 +22,7 @@ FORMATS = {
     "batch_plan.jsonl": 1,
     "calibration.json": 1,
     "published.json": 1,
+    "data_spec.json": 1,
 }
 """The format version of each file that this hpctrain writes, which is also the newest it reads."""
 

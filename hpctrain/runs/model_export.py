@@ -34,6 +34,11 @@ def export_model(checkpoint: Path, out: Path) -> None:
         DataError: The checkpoint holds no model, or holds FSDP1 shards.
         OSError: The file cannot be written.
     """
+    write_model_safetensors(read_model_tensors(checkpoint), out)
+
+
+def read_model_tensors(checkpoint: Path) -> dict[str, Tensor]:
+    """Return the tensors that `export_model` writes, with the same errors. Local."""
     import torch
 
     from hpctrain.models.module_state import FSDP1_KEY, unpack_extra_state
@@ -61,7 +66,7 @@ def export_model(checkpoint: Path, out: Path) -> None:
         kind, _, tied = name.partition(".")
         if kind == "tied":  # safetensors cannot store tensors that share memory
             tensors[tied] = tensors[str(source)].clone()
-    write_model_safetensors(tensors, out)
+    return tensors
 
 
 def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:

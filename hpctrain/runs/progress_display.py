@@ -59,7 +59,6 @@ class ProgressDisplay:
         fraction: The fraction of the run that is complete when this attempt starts.
         total_steps: None if the run's length is not given in steps.
         plain_every_s: The minimum number of seconds between two plain lines.
-        ranks: The number of ranks that share a batch.
     """
 
     def __init__(
@@ -70,13 +69,11 @@ class ProgressDisplay:
         fraction: float = 0.0,
         total_steps: int | None = None,
         plain_every_s: float = 5.0,
-        ranks: int = 1,
     ) -> None:
         self._console = console
         self._display: DisplayMode = display if console else "none"
         self._total_steps = total_steps
         self._every_s = plain_every_s
-        self._ranks = ranks
         self._first_fraction = fraction
         self._start_s = time.monotonic()
         self._last_print_s = float("-inf")
@@ -123,11 +120,11 @@ class ProgressDisplay:
         now = time.monotonic()
         eta_s = self._estimate_eta_s(now, fraction)
         if self._bar:
-            text = format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)
+            text = format_progress_line(step, self._total_steps, self._line, eta_s)
             self._bar.update(self._bar.task_ids[0], completed=fraction, description=text)
         elif self._line and now - self._last_print_s >= self._every_s:
             self._last_print_s = now
-            text = format_progress_line(step, self._total_steps, self._line, eta_s, self._ranks)
+            text = format_progress_line(step, self._total_steps, self._line, eta_s)
             self.print_lines([text])
             self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
@@ -150,7 +147,7 @@ class ProgressDisplay:
 
 
 def format_progress_line(
-    step: int, total_steps: int | None, line: Line, eta_s: float | None, ranks: int = 1
+    step: int, total_steps: int | None, line: Line, eta_s: float | None
 ) -> str:
     """Format a progress line: the step, the metrics of the last logged step, and the ETA. Local."""
     parts = [f"step {step}" + (f"/{total_steps}" if total_steps else "")]
@@ -162,20 +159,18 @@ def format_progress_line(
         parts.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
     if eta_s is not None:
         parts.append(f"eta {format_hms(eta_s)}")
-    return " ".join(parts) + _format_gradient_noise(line, ranks)
+    return " ".join(parts) + _format_gradient_noise(line)
 
 
-def _format_gradient_noise(line: Line, ranks: int) -> str:
+def _format_gradient_noise(line: Line) -> str:
     """Format the batch size and the gradient noise estimate for a progress line. Local.
 
-    An example is " | B 512 = 8x4x16 | B_S 3.1k [2.2k-4.6k] | ...". The product is ranks x
-    micro-batches x micro-batch size, and is shown only if the batch divides evenly.
+    An example is " | batch 512 | B_S 3.1k [2.2k-4.6k] | ...".
     """
     if line.get("bs_low") is None:
         return ""
-    batch, passes = line["batch_global"], line["passes"] or 1
-    micro_batch, rest = divmod(batch, ranks * passes)
-    parts = [f"B {batch}" + ("" if rest else f" = {ranks}x{passes}x{micro_batch}")]
+    batch = line["batch_global"]
+    parts = [f"batch {batch}"]
     b_s, high = line["bs_bound"], line["bs_high"]
     noise = NoiseEstimate(
         b_s=math.nan if b_s is None else b_s,
@@ -187,7 +182,9 @@ def _format_gradient_noise(line: Line, ranks: int) -> str:
         steps=line["step"],
     )
     parts += [format_noise_estimate(noise), format_sample_efficiency(noise, batch)]
-    parts.append(f"cost {line['measure_share'] or 0.0:.1%}")
+    if noise.resolved and batch > 4 * noise.b_s:
+        parts[-1] += " (a smaller batch would need fewer samples)"
+    parts.append(f"measuring takes {line['measure_share'] or 0.0:.1%}")
     return "".join(f" | {part}" for part in parts)
 
 

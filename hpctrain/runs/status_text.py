@@ -124,8 +124,10 @@ def read_last_evaluation(path: Path) -> dict[str, float]:
     return {name: line[name] for name in EVAL_METRICS if line.get(name) is not None}
 
 
-def request_stop(path: Path) -> str:
+def request_stop(path: Path, *, force: bool = False) -> str:
     """Create the STOP file, which makes a run write a checkpoint and exit with code 75. Local.
+
+    With `force`, the run exits at once, without the checkpoint.
 
     Returns:
         A confirmation to print.
@@ -143,10 +145,12 @@ def request_stop(path: Path) -> str:
             raise UsageError(f"{path}: nothing to stop; {state}")
     folder = RunFolder(path)
     try:
-        write_atomic(folder.stop_request_file, b"")
+        write_atomic(folder.stop_request_file, b"force" if force else b"")
     except OSError as error:
         raise make_write_error(folder.stop_request_file, error) from None
     name = escape_to_single_line(path)
+    if force:
+        return f"{name}: asked to end at once; it exits with 75 and writes no new checkpoint"
     return f"{name}: asked to stop; it checkpoints after this step and exits with 75"
 
 
@@ -222,6 +226,10 @@ def _format_run_state(path: Path, status: RunStatus) -> str:
         return f"running (attempt {status.attempt}, {process})"
     resume = f"--out {quote(str(path))} --resume auto"
     command = "the same command" if is_custom_loop_run(path) else resume
+    saved = manifest.list_checkpoints(path / "checkpoints")
+    step = int(saved[0].name.rpartition("-")[2]) if saved else 0
+    if step and step >= read_last_step(path):  # as after Ctrl-C, when mpirun soon kills the ranks
+        return f"interrupted, saved at step {step:,}; start it again with {command}"
     return f"killed without notice: {process} is gone; start it again with {command}"
 
 

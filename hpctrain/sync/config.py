@@ -470,6 +470,15 @@ class FedAware(RuleTable):
     length: Literal["mean", "unit"] = "mean"
     """Scale of the step with form = "direction": the mean norm of the replicas' updates, or 1."""
 
+    def caution(self, partition: str) -> str:
+        """Return a warning unless the moving average is off (docs/benchmarks/studies.md)."""
+        if self.alpha == 1.0:
+            return ""
+        return (
+            "with its default alpha, FedAWARE was 11 points less accurate than averaging in our "
+            'study, and 3 points with alpha = 1; set that, or use kind = "average"'
+        )
+
     def build(self, context: RuleContext) -> Rule:
         """Create the rule that combines the model replicas' updates by FedAWARE. Collective."""
         from hpctrain.sync.fedaware import FedAwareRule

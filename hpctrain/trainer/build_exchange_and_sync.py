@@ -88,6 +88,7 @@ def build_exchange_and_optimizer(
         moved=bool(run.regulariser),
         run_sizing=sizing,
         group=scopes("group")[comm.rank] if run.exchange.sums_inside_groups else None,
+        seed=run.seed,
     )
     with warn_if_slow("connecting the ranks to exchange gradients"):
         if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):

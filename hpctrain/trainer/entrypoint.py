@@ -33,6 +33,12 @@ from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.units import parse_duration_option
 
 Result = TypeVar("Result")
+_NEW_INPUTS = {
+    "table": "NEW.csv --out predictions.csv",
+    "arrays": "NEW.npy --out predictions.npy",
+    "images": "FOLDER --out predictions.csv",
+}
+"""The arguments of `hpctrain predict`, by `data.kind`."""
 
 
 @dataclass(frozen=True)
@@ -251,8 +257,10 @@ def _suggest_next_commands(
             "hpctrain config > my.toml    # this run's configuration, to change",
             f"{launcher} hpctrain train my.toml    # the same batches on four ranks",
         ]
-    if folder and (model := folder / MODEL_FILE).exists():
-        lines.append(f'model.load_state_dict(safetensors.torch.load_file("{model}"))')
+    if folder and (folder / MODEL_FILE).exists():
+        if new := _NEW_INPUTS.get(loaded.run.data.kind):
+            lines.append(f"hpctrain predict {quote(str(folder))} {new}")
+        lines.append(f'model = hpctrain.load("{folder}")')
         if has_hf_config(folder):
             lines[-1] = f'from_pretrained("{folder}") loads the model'
     return lines

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
-from hpctrain.errors import warn_user
+from hpctrain.errors import EXIT_STOPPED, warn_user
 from hpctrain.runs.checkpoint import manifest, restore, writers
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.compact import compact_states
@@ -79,7 +79,11 @@ class RunManager:
             self.meter = cleanup.enter_context(NodeHourMeter(claimed_run.folder.path, job))
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_request_file if folder and comm.rank == 0 else None
-        self.stop = cleanup.enter_context(StopRequestWatcher(walltime_s, stop_file))
+        forced = "ended by hpctrain stop --force, without a new checkpoint"
+        watcher = StopRequestWatcher(
+            walltime_s, stop_file, on_force=lambda: watchdog.abort_all_ranks(EXIT_STOPPED, forced)
+        )
+        self.stop = cleanup.enter_context(watcher)
         self.resume_checkpoint: VerifiedCheckpoint | None = (
             claimed_run.checkpoint if claimed_run else None
         )

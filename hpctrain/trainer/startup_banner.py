@@ -23,6 +23,7 @@ from hpctrain.errors import DataError
 from hpctrain.models.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
+from hpctrain.runs.data_description import write_data_description
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
@@ -53,7 +54,6 @@ def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
         fraction=ctx.clock.progress,
         total_steps=ctx.clock.total_steps,
         plain_every_s=record.plain_every_s,
-        ranks=ctx.comm.size,
     )
 
 
@@ -154,6 +154,12 @@ def format_startup_summary(
             "safetensors has no complex128, so the model's files hold such tensors as pairs of "
             "float64; torch.view_as_complex restores them"
         )
+    if run.batch.kind == "goodput" and run.lr.kind == "none":
+        scaling = "adascale" if run.optimiser.kind == "sgd" else "sqrt"
+        cautions.append(
+            "the learning rate stays the same when goodput grows the batch; to scale it, as a "
+            f'script does by default, set lr.kind = "{scaling}"'
+        )
     cautions += idle_rank_warnings(run, comm.size)
     is_compact = run.checkpoint.compact
     lines.append(f"saves     {size.describe(is_compact=is_compact)}")
@@ -246,6 +252,7 @@ def log_run_start(
         all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
         description = environment_info.collect_environment_info(ctx.comm.topology, all_facts)
         claimed_run.folder.write_startup_files(None if checkpoint else config, description)
+        write_data_description(claimed_run.folder.path, ctx.data)
         if checkpoint:
             logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
             for text in changed_files:

@@ -157,6 +157,7 @@ class StopRequestWatcher:
     Args:
         walltime_s: `--walltime`, from the start of the process; None for no limit.
         stop_file: on rank 0 the run folder's STOP file, None on the others.
+        on_force: Called in another thread if the STOP file asks to end the job at once.
         environment: where rank 0 looks up SLURM_JOB_END_TIME (seconds since the epoch).
 
     Raises:
@@ -168,6 +169,7 @@ class StopRequestWatcher:
         walltime_s: float | None = None,
         stop_file: Path | None = None,
         *,
+        on_force: Callable[[], None] = lambda: None,
         environment: Mapping[str, str] = os.environ,
         start_s: float | None = None,
         clock: Callable[[], float] = time.time,
@@ -183,7 +185,7 @@ class StopRequestWatcher:
         self._job = environment.get("SLURM_JOB_ID", "")
         self._queried_end_s = math.inf
         """The end time for which SLURM was last queried."""
-        self._stop_file = stop_file
+        self._stop_file, self._on_force = stop_file, on_force
         self._signaled = _early_signal
         self._reason = NONE
         self._stop_file_seen = False
@@ -264,6 +266,11 @@ class StopRequestWatcher:
             if self._closed.wait(_FILE_POLL_S):
                 return
         self._stop_file_seen = True
+        while not self._closed.wait(_FILE_POLL_S):
+            with suppress(OSError):
+                if self._stop_file.is_file() and self._stop_file.read_bytes() == b"force":
+                    self._on_force()
+                    return
 
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
         global _early_signal

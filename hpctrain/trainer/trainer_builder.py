@@ -27,6 +27,7 @@ from hpctrain.models.compile_and_recompute import compile_layers, enable_activat
 from hpctrain.models.complex_tensors import cast_module
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import check_class_labels
+from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
@@ -249,6 +250,8 @@ def build_model(
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True)
     if warm_start and run.model.start and comm.rank == 0:
         warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
+    if comm.rank == 0:
+        warn_if_batch_norm_stays_local(module, comm.size)
     flat.broadcast(comm)
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)

@@ -174,17 +174,19 @@ def test_loaded_tensors_are_on_the_objects_device_and_may_be_kept():
 @pytest.mark.parametrize("named_folder", [True, False])
 def test_each_training_of_a_script_needs_a_folder(named_folder, tmp_path, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "train.py", raising=False)
+    monkeypatch.chdir(tmp_path)
     if named_folder:
         monkeypatch.setenv("HPCTRAIN_OUT", str(tmp_path / "told"))
 
     def rank_program(comm):
         for fold in range(3):
             with attach(nn.Linear(3, 1), comm=comm) as sync:
-                sync.track(out=tmp_path / str(fold) if named_folder or fold < 2 else None)
+                sync.track(out=f"folds/{fold}" if fold < 2 else None)
 
     with pytest.raises(RankError, match="trains several times"):
         run_threads(1, rank_program)
-    assert len(list(tmp_path.iterdir())) == (1 if named_folder else 2)
+    runs = sorted(str(f.parent.relative_to(tmp_path)) for f in tmp_path.rglob("status.json"))
+    assert runs == (["told", "told/training-folds_1"] if named_folder else ["folds/0", "folds/1"])
 
 
 def test_a_cell_of_a_notebook_is_run_again(tmp_path, monkeypatch):

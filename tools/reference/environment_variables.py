@@ -68,7 +68,7 @@ VARIABLES: dict[str, dict[str, str]] = {
     },
     "Variables that `hpctrain run` sets for a script": {
         "HPCTRAIN_OUT": "The absolute path of the run folder, set if you pass `--out`. This "
-        "variable overrides the `out` argument of `hpctrain.track`.",
+        "variable overrides the `out` argument of the first `hpctrain.track`.",
         "HPCTRAIN_WALLTIME": "The time limit in seconds, set if you pass `--walltime`. If the "
         "script also passes `walltime` to `hpctrain.track`, the shorter limit applies.",
         "HPCTRAIN_START_FOLDER": "The working directory in which the script was started. A "
@@ -93,8 +93,9 @@ VARIABLES: dict[str, dict[str, str]] = {
         "MASTER_PORT": "A free TCP port on the node of rank 0.",
         "ROLE_NAME": "Always `default`.",
         "TORCHELASTIC_RUN_ID": "A random identifier of this launch.",
-        "TORCHELASTIC_RESTART_COUNT TORCHELASTIC_MAX_RESTARTS": "Always `0`, because the job "
-        "script restarts all ranks together.",
+        "TORCHELASTIC_RESTART_COUNT": "The number of the job's earlier attempts.",
+        "TORCHELASTIC_MAX_RESTARTS": "Always `0`, because the job script restarts all ranks.",
+        "ACCELERATE_USE_CPU": "`true` on a node without GPUs, unless you have set it.",
         "TORCHELASTIC_USE_AGENT_STORE": "Always `False`, because rank 0 serves the TCP store.",
     },
     "Variables that job scripts use": {

@@ -26,8 +26,9 @@ class GradientAccumulator:
     """Accumulates a number of backward passes for each update, and scales loss and learning rate.
 
     Gradients are divided by the number of passes as autograd produces them, which equals dividing
-    the loss. Only the last pass communicates. The learning rate is changed only during
-    `optimizer.step()`, so schedulers and checkpoints see the script's own value. Local.
+    the loss. A short batch, or a last update with fewer passes, counts less, so that all samples
+    have the same weight. Only the last pass communicates. The learning rate is changed only
+    during `optimizer.step()`, so schedulers and checkpoints see the script's own value. Local.
 
     Args:
         model: The script's model and optimizer.
@@ -42,6 +43,10 @@ class GradientAccumulator:
         self._no_sync = no_sync
         self.passes = 1
         """The number of backward passes of the running update."""
+        self.divisor = 1
+        """The number by which the gradients are divided: the passes that were planned."""
+        self.weigh_batch: Callable[[], float] = lambda: 1.0
+        """Returns the size of the current batch, as a share of a full one."""
         self._lr_factor = 1.0
         self.passes_done = 0
         self.last_lr_factor = 1.0
@@ -68,7 +73,7 @@ class GradientAccumulator:
 
     def begin_update(self, passes: int, lr_factor: float) -> None:
         """Start an update of `passes` backward passes, with this factor on the learning rate."""
-        self.passes = passes
+        self.passes = self.divisor = passes
         self._lr_factor = lr_factor
         self.passes_done = 0
         self._gradient_hooks.close()
@@ -83,6 +88,12 @@ class GradientAccumulator:
             self._grad_nodes = [get_gradient_edge(parameter).node for parameter in trained]
         for node in self._grad_nodes:
             self._gradient_hooks.callback(node.register_prehook(divide).remove)
+
+    def end_with_next_pass(self) -> None:
+        """Let the next backward pass complete the running update, because training ends there."""
+        if self.passes_done < self.passes - 1:
+            self.passes = self.passes_done + 1
+            self._without_sync.close()
 
     def count_pass(self) -> bool:
         """Count the backward pass that has just ended; return True if it completes the update.
@@ -140,9 +151,9 @@ class GradientAccumulator:
                     f"Clip and clear them only when an update is due: {LOOP_FORM}"
                 )
         (gradient,) = gradients
-        return (
-            (gradient / self.passes,) if self.divides_gradients and gradient is not None else None
-        )
+        if gradient is None or not self.divides_gradients:
+            return None
+        return (gradient / (self.divisor / self.weigh_batch()),)
 
     def _note_sync_mode(self, ddp: DistributedDataParallel, _: object) -> None:
         """Note whether DDP will average the gradients of this forward pass (a pre-hook)."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -54,6 +55,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._log_decision: Callable[[int, Decision, bool], None] | None = None
         self.accumulator = GradientAccumulator(model, loop.no_sync)
         self._cleanup.callback(self.accumulator.close)
+        if len(loaders) == 1:
+            self.accumulator.weigh_batch = partial(_weigh_batch, loaders[0])
 
     @property
     def lr_factor(self) -> float:  # type: ignore[override] # a constant in the base class
@@ -90,8 +93,10 @@ class AdaptiveBatchSize(DiversityMeasurement):
         if "times" in self._policy.needs:
             self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
-    def on_batch_boundary(self) -> None:
+    def on_batch_boundary(self, *, is_last: bool) -> None:
         self.accumulator.check_gradients_cleared()
+        if is_last:
+            self.accumulator.end_with_next_pass()
 
     def note_weighted_loss(self) -> None:
         self.accumulator.divides_gradients = False
@@ -148,7 +153,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         return self.accumulator.passes * self._per_pass
 
     def _gradient_scale(self) -> float:
-        return super()._gradient_scale() * self.accumulator.passes
+        return super()._gradient_scale() * self.accumulator.divisor
 
     def _use_reduced_totals(self, sums: SummedStepStats) -> None:
         super()._use_reduced_totals(sums)
@@ -181,3 +186,10 @@ class AdaptiveBatchSize(DiversityMeasurement):
         largest = getattr(self._policy, "batch_max", UNBOUNDED_SAMPLES) // self._per_pass
         passes = min(max(round(decision.batch_global / self._per_pass), 1), largest)
         return replace(decision, batch_global=passes * self._per_pass)
+
+
+def _weigh_batch(loader: PositionTrackingLoader) -> float:
+    """Return the share of a full batch that the loader's current one has; 1 but for its last."""
+    if not loader.is_exhausted or loader.num_prefetched or not loader.global_batch_size:
+        return 1.0
+    return min(loader.last_batch_samples / loader.global_batch_size, 1.0) or 1.0

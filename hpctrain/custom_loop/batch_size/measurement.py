@@ -106,8 +106,8 @@ class DiversityMeasurement:
     def record_loss(self, loss: Any) -> None:
         """Note a training loss, for a policy that watches it. Local."""
 
-    def on_batch_boundary(self) -> None:
-        """Check the loop between two batches. Local."""
+    def on_batch_boundary(self, *, is_last: bool) -> None:
+        """Check the loop before a batch; `is_last` if training ends with it. Local."""
 
     def note_weighted_loss(self) -> None:
         """Note that `sync.backward(loss, samples)` averages over all passes by itself. Local."""

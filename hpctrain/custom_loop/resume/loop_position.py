@@ -75,6 +75,18 @@ class LoopPosition:
         is_last_epoch = self.counts_epochs and self.loops.is_last_iteration
         return is_last_epoch and loader is next(iter(self.loaders.values())) and loader.is_exhausted
 
+    def next_batch_is_last(self, loader: PositionTrackingLoader | None) -> bool:
+        """Return True before the last batch of `epochs`, or the last iteration of `steps`. Local.
+
+        `loader` is the loader that is about to yield, or None at the start of an iteration.
+        """
+        if not self.loops.is_last_iteration:
+            return False
+        if loader is None:
+            return not self.counts_epochs
+        is_first = loader is next(iter(self.loaders.values()))
+        return self.counts_epochs and is_first and loader.batch + 1 == loader.length
+
     def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
         """Return True if this loader's next batch begins a new training step. Local.
 

@@ -245,7 +245,7 @@ class ResumeManager:
             if self.measurement:
                 self.measurement.restart_update()
         if self.measurement:
-            self.measurement.on_batch_boundary()
+            self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):
             self._before_end()  # so that what the last epoch evaluates and saves is the result
         if self.checkpoints.has_unsaved_update and not self._has_warmed_up:

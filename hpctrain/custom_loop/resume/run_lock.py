@@ -12,12 +12,13 @@ from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
+from hpctrain.runs.nested_runs import choose_training_folder
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.transport.communicator import Communicator
 
-_USED_FOLDERS: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDictionary()
-"""Run directories that this process has used, per communicator; None stands for the default one."""
+_USED_FOLDERS: WeakKeyDictionary[Communicator, list[str | None]] = WeakKeyDictionary()
+"""The `out=` of each training of this process so far, per communicator."""
 
 
 class RunDirectoryLock:
@@ -38,32 +39,35 @@ class RunDirectoryLock:
 
     def __init__(self, comm: Communicator, out: str | os.PathLike[str] | None) -> None:
         # The launcher's choice wins over `out`: job scripts watch the directory that they name.
-        requested = os.environ.get(RUN_DIR_VAR) or (None if out is None else os.fspath(out))
-        used = _USED_FOLDERS.setdefault(comm, set())
+        root, own = os.environ.get(RUN_DIR_VAR), None if out is None else os.fspath(out)
+        used = _USED_FOLDERS.setdefault(comm, [])
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
-        if used and (requested is None or requested in used) and not interactive:
+        if used and (own is None or own in used) and not interactive:
             raise UsageError(
-                "this script trains several times, and a run folder holds one training. Start the "
-                "script once for each; or start it without --out or hpctrain submit, and name a "
+                "this script trains several times, and a run folder holds one training. Name a "
                 "folder for each: track(..., out=...)"
             )
         self.script_name = Path(sys.argv[0]).stem or "python"
         self.exit_stack = ExitStack()
         start = get_initial_working_dir(interactive=interactive)
         name = make_run_name(self.script_name, start / RUNS_DIR)
+        requested = root or own
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _find_legacy_run_dir(name, folder, start) or folder
+            if root and folder and not interactive:
+                first = (used[0] or "") if used else None
+                folder = choose_training_folder(folder, own or "", first)
         folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir)
         self.run = self.exit_stack.enter_context(locked_run)
-        used.add(requested)
+        self._n_earlier = len(used)
+        used.append(own)
         self._used = used
-        self._requested = requested
 
     def release_unused(self) -> None:
         """Unlock a folder in which no training has started, so that the script can try again."""
-        self._used.discard(self._requested)
+        self._used[self._n_earlier :] = []
         self.exit_stack.close()
 
 

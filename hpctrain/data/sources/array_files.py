@@ -34,7 +34,7 @@ def open_array_datasets(
 def _open_split(root: str, inputs: str, targets: str, prefix: str) -> OnDiskArrayDataset:
     """Open and validate the input and target arrays of the training or the validation set."""
     names = ((inputs, "inputs"), (targets, "targets"))
-    arrays = [_open_array(root, name, prefix + key) for name, key in names]
+    arrays = [open_array(root, name, prefix + key) for name, key in names]
     for array, (name, _) in zip(arrays, names, strict=True):
         if array.dtype.kind not in "biufc":
             raise DataError(f"{name} is an array of {array.dtype}; it must hold numbers")
@@ -53,8 +53,8 @@ def _open_split(root: str, inputs: str, targets: str, prefix: str) -> OnDiskArra
     return OnDiskArrayDataset(*arrays)
 
 
-def _open_array(root: str, name: str, key: str) -> Any:
-    """Open an array in a NumPy or HDF5 file, memory-mapped where the format allows.
+def open_array(root: str, name: str, key: str) -> Any:
+    """Open an array in a NumPy or HDF5 file, memory-mapped where the format allows. Local.
 
     `name` is FILE, or FILE:NAME for one of several arrays in the file.
     """

@@ -6,13 +6,15 @@ import codecs
 import io
 import re
 import warnings
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import dropwhile, groupby, islice
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import DecompressingReader
+from hpctrain.data.file_io import DecompressingReader, open_decompressed
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.chunked_text_reader import iter_size_checked_chunks
 from hpctrain.errors import ConfigError, DataError
@@ -28,6 +30,7 @@ _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 """The first bytes of .xlsx and .zip files, and of .xls files."""
 _SUMMARY = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|average|mean):?", re.IGNORECASE)
 _PREVIEW_OPTIONS = {"dtype": str, "nrows": 1000}
+_SELECTING_OPTIONS = ("nrows", "skipfooter", "usecols")
 _AMBIGUOUS_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
 """A number with dots between its thousands, or with three decimals."""
 _TITLE_MIN_CELLS = 3
@@ -51,24 +54,82 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
 
     with DecompressingReader(path) as stream:
         raw = b"".join(iter_size_checked_chunks(stream))
-    if raw.startswith(_ARCHIVES):
+    kwargs = _choose_options(path, raw, lambda: io.BytesIO(raw), options)
+    with _explain_pandas_errors(path):
+        frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
+    if not isinstance(frame, pandas.DataFrame):
+        raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
+    frame = frame.dropna(how="all")  # spreadsheets leave such rows at the end
+    if "nrows" not in options:
+        _check_no_totals_row(path, frame)
+    return frame
+
+
+def iter_csv(
+    path: Path, options: dict[str, Any], text_columns: Collection[str], rows: int
+) -> Iterator[Any]:
+    """Yield a CSV file as DataFrames of `rows` rows, detecting its layout like `read_csv`. Local.
+
+    The columns in `text_columns` stay text. Options that select rows or columns are ignored,
+    because they were meant for the training file.
+    """
+    import pandas
+
+    options = {key: value for key, value in options.items() if key not in _SELECTING_OPTIONS}
+    with DecompressingReader(path) as stream, ExitStack() as files:
+        start = b"".join(islice(iter_size_checked_chunks(stream), 1))
+
+        def reopen() -> IO[bytes]:
+            return files.enter_context(open_decompressed(path))
+
+        kwargs = _choose_options(path, start, reopen, options)
+        with _explain_pandas_errors(path):
+            names = pandas.read_csv(reopen(), **kwargs | {"nrows": 1}).columns
+            texts = {
+                name: str for name in names if to_unicode_nfc(str(name).strip()) in text_columns
+            }
+            chunks = pandas.read_csv(reopen(), **kwargs | {"dtype": texts, "chunksize": rows})
+        while True:
+            with _explain_pandas_errors(path), stream.wrap_read_errors():
+                frame = next(chunks, None)
+            if frame is None:
+                return
+            yield frame
+
+
+def _choose_options(
+    path: Path, start: bytes, reopen: Callable[[], IO[bytes]], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of `pandas.read_csv` for a file that begins with `start`."""
+    import pandas
+
+    if start.startswith(_ARCHIVES):
         raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
-    encoding = options.get("encoding", _encoding_from_bom(raw))
-    lines = _read_first_lines(path, raw, encoding)
+    encoding = options.get("encoding", _encoding_from_bom(start))
+    lines = _read_first_lines(path, start, encoding)
     sniffed = _infer_read_csv_options(path, lines, options.get("sep", options.get("delimiter")))
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
     kwargs |= sniffed | options
     if "delimiter" in options:
         kwargs.pop("sep", None)
+    if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
+        with _explain_pandas_errors(path):
+            texts = pandas.read_csv(reopen(), **kwargs | _PREVIEW_OPTIONS)
+            if kwargs["sep"] == ";":
+                _reject_ambiguous_decimals(path, texts)
+            kwargs["decimal"] = "," if _has_decimal_commas(texts) else "."
+    return kwargs
+
+
+@contextmanager
+def _explain_pandas_errors(path: Path) -> Iterator[None]:
+    """Turn the errors and parser warnings of `pandas.read_csv` into errors with a remedy."""
+    import pandas
+
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", pandas.errors.ParserWarning)
-            if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
-                texts = pandas.read_csv(io.BytesIO(raw), **kwargs | _PREVIEW_OPTIONS)
-                if kwargs["sep"] == ";":
-                    _reject_ambiguous_decimals(path, texts)
-                kwargs["decimal"] = "," if _has_decimal_commas(texts) else "."
-            frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
+            yield
     except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
         raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
     except pandas.errors.ParserWarning:
@@ -89,12 +150,6 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
             f"{path}: {str(error).strip()}. Rows above the names are left out with data.options = "
             '{ skiprows = 1 }, comments with { comment = "#" }'
         ) from None
-    if not isinstance(frame, pandas.DataFrame):
-        raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
-    frame = frame.dropna(how="all")  # spreadsheets leave such rows at the end
-    if "nrows" not in options:
-        _check_no_totals_row(path, frame)
-    return frame
 
 
 def check_column_count(path: Path, n_columns: int) -> None:

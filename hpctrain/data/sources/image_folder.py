@@ -85,8 +85,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         workers = DataWorkerPool(n_procs, make_image_batch_reader, args, seed, config.kind)
     read = make_image_batch_reader(*args)
     limits = (config.limit_train, config.limit_test)
-    mean = tuple(255 * value for value in config.mean or _MEAN)
-    std = tuple(255 * value for value in config.std or _STD)
+    mean, std = channel_statistics(config)
     splits = []
     bad: set[str] = set()
     for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
@@ -107,6 +106,12 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         question=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
         unreadable=bad,
     )
+
+
+def channel_statistics(config: ImageFolder) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """Return the mean and the standard deviation of each channel, from 0 to 255. Local, pure."""
+    mean = tuple(255 * value for value in config.mean or _MEAN)
+    return mean, tuple(255 * value for value in config.std or _STD)
 
 
 def _test_folder_is_train_folder(config: ImageFolder) -> bool:
@@ -146,12 +151,12 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
-    for name in names if every else _drop_hidden_names(names):
+    for name in names if every else drop_hidden_names(names):
         files = by_class.setdefault(name, [])
         for parent, folders, entries in walk_following_links(folder / name):
-            folders[:] = sorted(folders if every else _drop_hidden_names(folders))
+            folders[:] = sorted(folders if every else drop_hidden_names(folders))
             images = sorted(file for file in entries if file.lower().endswith(IMAGE_SUFFIXES))
-            images = images if every else _drop_hidden_names(images)
+            images = images if every else drop_hidden_names(images)
             files += [os.path.join(parent, file) for file in images]
     if not any(by_class.values()):
         raise DataError(
@@ -160,8 +165,8 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
     return by_class if every else {name: files for name, files in by_class.items() if files}
 
 
-def _drop_hidden_names(names: Sequence[str]) -> list[str]:
-    """Remove hidden names and the system folders of file managers and NAS devices."""
+def drop_hidden_names(names: Sequence[str]) -> list[str]:
+    """Remove hidden names and the system folders of file managers and NAS devices. Local."""
     return [name for name in names if not name.startswith(".") and name not in _SYSTEM_FOLDERS]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -17,7 +17,7 @@ from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
-from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, read_csv
+from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, iter_csv, read_csv
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -62,7 +62,9 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
     mean, std = (tuple(meta["found"].get(key, ())) for key in ("target_mean", "target_std"))
     task, shape = meta["task"], train.inputs.shape[1:]
     spec = Spec(task, shape, "float32", meta["n_outputs"], target_mean=mean, target_std=std)
-    details = {key: meta[key] for key in ("found", "classes", "question", "columns")}
+    details = {
+        key: meta[key] for key in ("found", "classes", "question", "columns", "input_columns")
+    }
     return DataSets(train, test, spec, windows=shared.windows, **details)
 
 
@@ -148,6 +150,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
         return {}
 
     described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
+    meta["input_columns"] = inputs
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
     return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
@@ -189,6 +192,47 @@ def _read_dataframe(path: Path, config: NamedColumns) -> Any:
             raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
         if all(frame.index.names):  # other programs see a named index as a column
             frame = frame.reset_index()
+    return _clean_column_names(path, frame)
+
+
+def iter_table_chunks(
+    path: Path, options: dict[str, Any], text_columns: Collection[str], rows: int
+) -> Iterator[Any]:
+    """Yield a CSV or Parquet table as DataFrames of up to `rows` rows, numbered from 1. Local.
+
+    Args:
+        path: The table.
+        options: The value of `data.options`; Parquet needs none of them here.
+        text_columns: The columns of a CSV file that stay text, even if they look like numbers.
+        rows: The rows of a chunk. Those without any value are counted, but left out.
+
+    Raises the errors of `load_tabular_dataset`.
+    """
+    start = 1
+    is_parquet = _is_parquet(path)
+    for frame in (
+        _iter_parquet(path, rows) if is_parquet else iter_csv(path, options, text_columns, rows)
+    ):
+        frame.index, start = range(start, start + len(frame)), start + len(frame)
+        yield _clean_column_names(path, frame.dropna(how="all"))
+
+
+def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
+    try:
+        from pyarrow import dataset
+
+        batches = dataset.dataset(path, partitioning="hive").to_batches(
+            batch_size=rows, batch_readahead=1, fragment_readahead=1
+        )
+        yield from (batch.to_pandas(ignore_metadata=True) for batch in batches)
+    except ImportError:
+        raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
+    except (ValueError, OSError, NotImplementedError) as error:
+        raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
+
+
+def _clean_column_names(path: Path, frame: Any) -> Any:
+    """Strip the names of a DataFrame's columns, normalize them to NFC, and refuse duplicates."""
     check_column_count(path, len(frame.columns))
     frame.columns = [to_unicode_nfc(str(name).strip()) for name in frame.columns]
     if len(twice := frame.columns[frame.columns.duplicated()]):
@@ -321,7 +365,7 @@ def _raise_mixed_type_column(
             problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
     else:
         odd = max(texts[~is_number].unique(), key=len)
-        problem = f"which is not a number. {_number_format_hint(odd)}"
+        problem = f"which is not a number. {number_format_hint(odd)}"
         if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
@@ -334,7 +378,7 @@ def _missing_value_hint(odd: str) -> str:
     return f'data.options = {{ na_values = ["{odd[:40]}"] }} if that stands for an empty cell; '
 
 
-def _number_format_hint(odd: str) -> str:
+def number_format_hint(odd: str) -> str:
     """Return advice, for an error message, on a table cell that could not be parsed as a number.
 
     It may be a date or have a unit or a decimal comma. The advice names a pandas option if one

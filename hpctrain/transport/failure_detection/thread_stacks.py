@@ -54,6 +54,16 @@ def get_all_thread_stacks() -> dict[int, list[FrameType]]:
                 gc.enable()
 
 
+def format_all_thread_stacks() -> str:
+    """Return the stack of every thread as text, with the innermost call last. Local."""
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
+    lines = []
+    for thread, stack in get_all_thread_stacks().items():
+        lines.append(f"thread {names.get(thread, thread)}")
+        lines += [f"  {f.f_code.co_filename}:{f.f_lineno} {f.f_code.co_name}" for f in stack[::-1]]
+    return "\n".join(lines)
+
+
 def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
     """Find out whether a thread waits for other ranks, and at which line of code it is. Local.
 

@@ -36,7 +36,10 @@ from hpctrain.transport.failure_detection.stall_diagnosis import (
     StallReport,
     diagnose_stall,
 )
-from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
+from hpctrain.transport.failure_detection.thread_stacks import (
+    format_all_thread_stacks,
+    get_thread_wait_and_line,
+)
 from hpctrain.units import parse_duration_s
 
 log = logging.getLogger(__name__)
@@ -198,9 +201,13 @@ class Watchdog:
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(_JOIN_TIMEOUT_S)
 
+    def abort_all_ranks(self, exit_code: int, message: str) -> None:
+        """Report a message and end the job, whatever its ranks are doing. Local, in any thread."""
+        self._report_and_abort(exit_code, message)
+
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
-        polled_s = time.monotonic()
+        polled_s, has_logged_stacks = time.monotonic(), False
         while not self._stop.wait(self._heartbeat_s):
             asleep_s = time.monotonic() - polled_s - self._heartbeat_s
             if asleep_s > MAX_MISSED_BEATS * self._heartbeat_s:
@@ -210,6 +217,9 @@ class Watchdog:
             if self._ends_at_first_step and status.step >= 0:
                 return  # a single rank is monitored only during startup
             self._routes.beat(status)
+            if status.idle_s >= self._warn_s and not has_logged_stacks:
+                _log_stacks(status.idle_s)
+            has_logged_stacks = status.idle_s >= self._warn_s
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
                 self._report_and_abort(EXIT_PROCESS_LOST, *lost)
             elif self._comm.rank == 0:
@@ -330,6 +340,13 @@ class Watchdog:
         bucket = self._bucket_index if bucket < 0 else bucket
         idle_s = time.monotonic() - self._progress_at_s
         return RankProgressStatus(step, phase, bucket, idle_s, waits, at)
+
+
+def _log_stacks(idle_s: float) -> None:
+    """Write all stacks to this rank's log, in a new thread, since the file system may hang."""
+    text = f"stacks after {idle_s:.0f} s without progress:\n{format_all_thread_stacks()}"
+    with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
+        threading.Thread(target=log.info, args=("%s", text), daemon=True).start()
 
 
 def _read_heartbeat_timeout() -> float | None:

@@ -61,12 +61,15 @@ train+=(runs/novels-gpt.job/config-001.toml)
 train+=(--out="$out" --resume=auto)
 train+=(--walltime="$((limit_s - SECONDS))")
 
+current() { # print the run folder, or the subfolder of a script's later training
+    echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"
+}
 status_field() { # print a field of status.json, if this attempt has written the file
-    [ "$(cat "$out/status.json" 2>/dev/null)" = "$status_before" ] ||
-        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$out/status.json" 2>/dev/null
+    [ "$(cat "$(current)/status.json" 2>/dev/null)" = "$status_before" ] ||
+        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$(current)/status.json" 2>/dev/null
 }
 echo "job $job: attempt $attempt, $(date)"
-status_before=$(cat "$out/status.json" 2>/dev/null)
+status_before=$(cat "$(current)/status.json" 2>/dev/null)
 "${launch[@]}" "${train[@]}" &
 launcher_pid=$!
 ( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.

@@ -74,12 +74,15 @@ train+=(--out="$out" --resume=auto)
 left_s=$((limit_s - SECONDS))  # negative if the limit was extended
 [ -n "${SLURM_JOB_END_TIME:-}" ] || [ "$left_s" -le 0 ] || train+=(--walltime="$left_s")
 
+current() { # print the run folder, or the subfolder of a script's later training
+    echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"
+}
 status_field() { # print a field of status.json, if this attempt has written the file
-    [ "$(cat "$out/status.json" 2>/dev/null)" = "$status_before" ] ||
-        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$out/status.json" 2>/dev/null
+    [ "$(cat "$(current)/status.json" 2>/dev/null)" = "$status_before" ] ||
+        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$(current)/status.json" 2>/dev/null
 }
 echo "job $job: attempt $attempt, $(date)"
-status_before=$(cat "$out/status.json" 2>/dev/null)
+status_before=$(cat "$(current)/status.json" 2>/dev/null)
 "${launch[@]}" "${train[@]}" &
 launcher_pid=$!
 ( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.
@@ -131,7 +134,7 @@ if [ -n "$cancelled" ]; then
 fi
 [ "$attempt" -gt 1 ] || rm -f "$failure_file"
 exit_if_superseded() { # if another running job holds the run's lock, as after a resubmit
-    local locks=("$out"/claims/????????) heartbeat
+    local locks=("$(current)"/claims/????????) heartbeat
     local lock="${locks[-1]}"
     grep -qsF '"job_id": "'"$SLURM_JOB_ID"'"' "$lock/owner.json" && return
     heartbeat=$(cat "$lock/heartbeat" 2>/dev/null) || return
@@ -147,7 +150,7 @@ case "$rc" in
         ;;
     75) # stopped early with a good checkpoint
         rm -f "$failure_file"
-        if [ -e "$out/STOP" ]; then
+        if [ -e "$(current)/STOP" ]; then
             echo "job $job: ended by hpctrain stop; submit the script again to resume"
             exit "$rc"
         fi
@@ -159,7 +162,7 @@ case "$rc" in
         ;;
     *) # a rank, a node or the launcher was lost, or a wait timed out
         exit_if_superseded
-        checkpoints=("$out"/checkpoints/step-????????)
+        checkpoints=("$(current)"/checkpoints/step-????????)
         if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then
             rm -f "$failure_file"  # progress since the last failure
         fi

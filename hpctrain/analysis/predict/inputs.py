@@ -1,0 +1,163 @@
+"""Reads new tables, arrays and images in batches, with the preprocessing of a run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.analysis.predict.trained_model import TrainedModel
+from hpctrain.data.array_dataset import normalize_images
+from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
+from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.sources import image_folder, tabular
+from hpctrain.data.sources.array_files import open_array
+from hpctrain.data.sources.categorical_columns import to_unicode_nfc, unify_unicode_forms
+from hpctrain.errors import DataError, UsageError, warn_user
+from hpctrain.models.config import CustomModel
+
+_MAX_LISTED = 12
+_TABLE_ROWS = 10_000
+
+
+@dataclass(frozen=True)
+class InputBatch:
+    """Consecutive samples of the input."""
+
+    keys: list[Any]
+    """The row number or the file of each sample."""
+    inputs: Tensor
+    """(B, *input_shape), as the model takes them."""
+    unusable: set[int] = field(default_factory=set)
+    """The positions of samples that get no prediction."""
+
+
+def read_inputs(model: TrainedModel, source: str) -> Iterator[InputBatch]:
+    """Return the batches of a file or folder of the kind that the run was trained on. Local.
+
+    Raises:
+        UsageError: The run has another kind of data.
+        DataError: While iterating, if the input does not fit the run.
+    """
+    config = model.run.data
+    if isinstance(config, ArrayFiles) and not config.collate:
+        return _read_array(model, source)
+    if not isinstance(config, NamedColumns | ImageFolder):
+        raise UsageError(
+            'predict needs a run with data.kind = "table", "images", or "arrays" without collate, '
+            f'and this one has "{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
+        )
+    path = Path(source).expanduser()
+    if not path.exists():
+        raise DataError(f"{path}: there is no such file or folder")
+    if isinstance(config, ImageFolder):
+        return _read_images(config, path, model.run.evaluate.batch)
+    return _read_table(config, path, model.data.input_columns)
+
+
+def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
+    array, spec = open_array(os.curdir, source, "inputs"), model.data.spec
+    kinds = {"float32": "biuf", "int64": "biu", "complex64": "biufc"}[spec.input_dtype]
+    shape, is_custom = array.shape[1:], isinstance(model.run.model, CustomModel)
+    fits = shape == spec.input_shape or (is_custom and len(shape) == len(spec.input_shape))
+    if not array.shape or not fits or array.dtype.kind not in kinds:
+        raise DataError(
+            f"{source} is {array.dtype} of shape {array.shape}, and the run was trained on samples "
+            f"of {spec.input_dtype} {spec.input_shape}; give an array with one in each row"
+        )
+    dtype = np.dtype(spec.input_dtype)
+    if model.run.train.dtype == "float64" and dtype.kind != "i":
+        dtype = np.promote_types(dtype, np.float64)
+    for start in range(0, len(array), size := model.run.evaluate.batch):
+        values = np.array(array[start : start + size], bool if array.dtype == bool else dtype)
+        yield InputBatch([*range(start + 1, start + len(values) + 1)], torch.from_numpy(values))
+
+
+def _read_images(config: ImageFolder, path: Path, size: int) -> Iterator[InputBatch]:
+    read = image_folder.make_image_batch_reader(config.side, "none", 0)
+    files = _iter_image_files(path) if path.is_dir() else iter([str(path)])
+    while batch := list(islice(files, size)):
+        images, damaged = read((batch, False), range(len(batch)), 0)
+        for position, reason in damaged.items():
+            warn_user(f"warning: {batch[position]}: {reason}; it gets no prediction")
+        names = [os.path.relpath(file, path if path.is_dir() else path.parent) for file in batch]
+        inputs = normalize_images(images, *image_folder.channel_statistics(config))
+        yield InputBatch(names, inputs, set(damaged))
+
+
+def _iter_image_files(folder: Path) -> Iterator[str]:
+    """Yield the images in and below a folder, sorted by name, without hidden ones."""
+    for parent, folders, entries in walk_following_links(folder):
+        folders[:] = sorted(image_folder.drop_hidden_names(folders))
+        for name in sorted(image_folder.drop_hidden_names(entries)):
+            if name.lower().endswith(image_folder.IMAGE_SUFFIXES):
+                yield os.path.join(parent, name)
+
+
+def _read_table(config: NamedColumns, path: Path, columns: list[str]) -> Iterator[InputBatch]:
+    words = {to_unicode_nfc(name): known for name, known in config.words.items()}
+    warned: set[str] = set()
+    for frame in tabular.iter_table_chunks(path, config.options, words, _TABLE_ROWS):
+        if missing := [name for name in columns if name not in frame]:
+            raise DataError(
+                f"{path}: the run needs the column {missing[0]}, and the file has "
+                f"{', '.join(list(frame)[:_MAX_LISTED])}. If it is saved in another way than the "
+                "training file, say how, as in --set 'data.options={skiprows=1}'"
+            )
+        parts = [
+            _encode_categories(path, frame[name], words[name], warned)
+            if name in words
+            else _parse_numbers(path, frame[name])
+            for name in columns
+        ]
+        for name, part_NK in zip(columns, parts, strict=True):
+            if (is_empty_N := ~np.isfinite(part_NK).all(1)).any() and not config.drop_empty:
+                raise DataError(
+                    f"{path}: {name} is empty or infinite in row {frame.index[is_empty_N][0]}. "
+                    "With --set data.drop_empty=true, such rows get no prediction"
+                )
+        values_ND = np.concatenate(parts, axis=1)
+        if config.standardise:
+            values_ND = (values_ND - np.array(config.mean)) / np.array(config.std)
+        unusable = set(np.flatnonzero(~np.isfinite(values_ND).all(1)).tolist())
+        yield InputBatch(frame.index.tolist(), torch.from_numpy(values_ND).float(), unusable)
+
+
+def _encode_categories(path: Path, column: Any, known: list[str], warned: set[str]) -> np.ndarray:
+    """Return the one-hot encoding (N, categories), with NaN for an empty cell."""
+    texts = unify_unicode_forms(column.astype(object).fillna("").astype(str).str.strip(), known)
+    unknown = texts[~texts.isin([*known, ""])]
+    if len(unknown) and column.name not in warned:
+        warned.add(column.name)
+        warn_user(
+            f'warning: {path}: {column.name} holds "{unknown.iloc[0][:40]}" in row '
+            f"{unknown.index[0]}, but training knew only {', '.join(known[:_MAX_LISTED])}"
+            f"{' and more' * (len(known) > _MAX_LISTED)}. Unknown categories count as none of these"
+        )
+    encoded_NK = np.stack([(texts == value).to_numpy(np.float64) for value in known], axis=1)
+    encoded_NK[(texts == "").to_numpy(bool)] = np.nan
+    return encoded_NK
+
+
+def _parse_numbers(path: Path, column: Any) -> np.ndarray:
+    """Return a column as (N, 1) float64, with NaN for an empty cell."""
+    import pandas
+
+    if not pandas.api.types.is_numeric_dtype(column):
+        texts = column.astype(object).fillna("").astype(str).str.strip()
+        column = pandas.to_numeric(texts.replace({"True": "1", "False": "0"}), errors="coerce")
+        if len(odd := texts[column.isna() & (texts != "")]):
+            hint = tabular.number_format_hint(odd.iloc[0]).rstrip("; ")
+            raise DataError(
+                f'{path}: {column.name} holds "{odd.iloc[0][:40]}" in row {odd.index[0]}, and the '
+                f"run needs a number. {hint}"
+            )
+    values_N: np.ndarray = column.to_numpy(np.float64, na_value=np.nan)
+    return values_N[:, None]

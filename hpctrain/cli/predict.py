@@ -1,0 +1,59 @@
+"""The `hpctrain predict` command, which applies a run's model to new data."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from hpctrain.cli.arguments import RunArgument, SetOption
+from hpctrain.cli.console_output import load_run_config, print_escaped, print_to_stderr
+from hpctrain.errors import UsageError
+from hpctrain.transport.launcher_env import detect_launcher_from_env
+
+
+def predict(
+    run: RunArgument,
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="INPUT",
+            help="A table, an array (FILE.npy or FILE.h5:NAME) or a folder of images, like the "
+            "run's training data. It needs no targets.",
+        ),
+    ],
+    out: Annotated[
+        Path, typer.Option(metavar="FILE", help="The .csv file to write; for arrays also .npy.")
+    ] = Path("predictions.csv"),
+    best: Annotated[
+        bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")
+    ] = False,
+    set_: SetOption = None,
+) -> None:
+    """Write the predictions of a run's model for new data.
+
+    The command applies the run's own preprocessing, and writes the predictions in the order of the
+    input, in the original units and class names. It needs neither MPI nor the training data.
+
+    Example: hpctrain predict runs/a new.csv --out predictions.csv
+    """
+    if (detect_launcher_from_env().size or 1) > 1:
+        raise UsageError("predict runs in one process: start it without mpirun or srun")
+    from hpctrain.analysis.predict.predictions import write_predictions
+    from hpctrain.analysis.predict.trained_model import check_configured_run, load_trained_model
+
+    config = load_run_config(check_configured_run(run), set_ or []).run
+    model = load_trained_model(run, config, "best" if best else "last")
+    every_s, shown_s = 2.0 if sys.stderr.isatty() else 30.0, time.monotonic()
+
+    def show_progress(count: int) -> None:
+        nonlocal shown_s
+        if time.monotonic() - shown_s >= every_s:
+            shown_s = time.monotonic()
+            print_to_stderr(f"{count:,} samples so far")
+
+    count = write_predictions(model, source, out.expanduser(), show_progress)
+    print_escaped(f"{out}: predictions for {count:,} sample{'s' * (count > 1)}")

@@ -1,0 +1,61 @@
+"""Writes and reads data_spec.json, from which a model is rebuilt without its training data."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from hpctrain.data.spec import DataSets, Spec
+from hpctrain.errors import DataError
+from hpctrain.runs.checkpoint.atomic_io import write_atomic
+from hpctrain.runs.file_formats import FORMATS, check_file_format_version
+from hpctrain.runs.run_folder import make_write_error
+from hpctrain.runs.size_limited_read import read_with_size_limit
+
+DATA_FILE = "data_spec.json"
+
+
+@dataclass(frozen=True)
+class DataDescription:
+    """What a run has found out about its data, beyond what its config.toml holds."""
+
+    spec: Spec
+    classes: list[str]
+    input_columns: list[str]
+
+    @classmethod
+    def of(cls, data: DataSets) -> DataDescription:
+        """Describe loaded data sets. Local."""
+        return cls(data.spec, [*map(str, data.classes)], [*data.input_columns])
+
+
+def write_data_description(folder: Path, data: DataSets) -> None:
+    """Write a run's data_spec.json. Local, on rank 0.
+
+    Raises:
+        WriteError: The folder cannot be written.
+    """
+    content = {"format": FORMATS[DATA_FILE], **asdict(DataDescription.of(data))}
+    try:
+        write_atomic(folder / DATA_FILE, f"{json.dumps(content, default=int)}\n".encode())
+    except OSError as error:
+        raise make_write_error(folder / DATA_FILE, error) from None
+
+
+def read_data_description(folder: Path) -> DataDescription | None:
+    """Read a run's data_spec.json; return None for a run from before release 0.4.0. Local.
+
+    Raises:
+        DataError: The file is damaged, or has a newer format.
+    """
+    file = folder / DATA_FILE
+    if not file.exists():
+        return None
+    check_file_format_version(file, DATA_FILE)
+    try:
+        return TypeAdapter(DataDescription).validate_python(json.loads(read_with_size_limit(file)))
+    except (OSError, ValueError, RecursionError):
+        raise DataError(f"{file}: is damaged; without it, the training data are read") from None
