@@ -171,14 +171,14 @@ def _find_network(
         measured = _measure_this_job(inputs, measures_link=found is None)
         found, origins["link"] = (found, origins["link"]) if found else (measured, "measured")
     if not uplink:
-        return found and network.Network(found)
+        return network.Network(found) if found else None
     size, _, rate = uplink.partition(":")
     if not re.fullmatch(r"[1-9][0-9]{0,8}", size):
         raise UsageError(
             f"--uplink {uplink}: give the nodes per group and a rate, as in 32:100gbit"
         )
     shared = network.parse_network_link(rate, "--uplink")
-    return found and network.Network(found, shared, int(size))
+    return network.Network(found, shared, int(size)) if found else None
 
 
 def _measure_this_job(inputs: Inputs, *, measures_link: bool) -> NetworkLink | None:

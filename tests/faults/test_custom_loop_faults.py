@@ -8,6 +8,7 @@ import time
 import pytest
 
 from hpctrain.errors import EXIT_STOPPED
+from hpctrain.launch.job_monitor import stop_run
 from hpctrain.runs import status_text
 from hpctrain.runs.status import read_status
 from tests.faults.conftest import HANGS_S
@@ -92,3 +93,42 @@ def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, output, ru
     result = read_status(run)
     assert (done.returncode, result.exit_code, result.state) == (code, code, "failed"), done.stderr
     assert output in status_text.format_status(run)
+
+
+FOLDS = """
+import os, time, torch, hpctrain
+
+def read_sample_for_ever():
+    time.sleep(3600)
+
+for fold in range(2):
+    model = torch.nn.Linear(3, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with hpctrain.attach(model, optimizer, warn_s=1) as sync:
+        sync.track(out=f"fold{fold}")
+        for step in sync.steps(3):
+            if (fold, step, hpctrain.rank()) == (1, 2, 1) and os.environ["HANGS"]:
+                read_sample_for_ever()
+            optimizer.zero_grad()
+            model(torch.ones(2, 3)).sum().backward()
+            optimizer.step()
+"""
+
+
+def test_a_hung_second_training_logs_its_stack_and_is_forced_to_stop(
+    start_ranks, run_ranks, tmp_path
+):
+    script, run = tmp_path / "folds.py", tmp_path / "run"
+    script.write_text(FOLDS)
+    argv, second = ("-m", "hpctrain", "run", "--out", run, script), run / "training-fold1"
+    job, log = start_ranks(2, *argv, env={"HANGS": "1"}), second / "logs/rank-00001.log"
+    deadline_s = time.monotonic() + HANGS_S
+    while not (log.exists() and "read_sample_for_ever" in log.read_text()):
+        assert job.poll() is None and time.monotonic() < deadline_s
+        time.sleep(0.2)
+    assert "asked to end at once" in stop_run(run, force=True)
+    _, output = job.communicate(timeout=HANGS_S)
+    assert "ended by hpctrain stop --force" in output
+    assert (read_status(run).state, read_status(second).exit_code) == ("complete", EXIT_STOPPED)
+    assert run_ranks(2, *argv, env={"HANGS": ""}).returncode == 0
+    assert (read_status(second).state, read_status(second).step) == ("complete", 3)

@@ -76,6 +76,31 @@ def test_a_growing_batch_equals_one_process(world, folder, entry, steps_with_upd
     assert last["lr"] == pytest.approx(0.04 * decay(23))
 
 
+@pytest.mark.ranks(2)
+def test_all_samples_have_the_same_weight_and_the_last_ones_are_applied(world, folder):
+    """Two epochs have batches of 8, 8 and 4 samples, and an update takes four batches."""
+    data, reference = dataset(20), Net()
+    optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
+    for rows in ([*range(20), *range(8)], [*range(8, 20)]):
+        x, y = data[rows]
+        optimizer.zero_grad()
+        ((reference(x) - y).square().mean(1).sum() / 32).backward()
+        optimizer.step()
+
+    model = DistributedDataParallel(Net())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
+    policy = Fixed(batch_global=32)
+    with hpctrain.track(model, optimizer, loader=loader, batch=policy, out=folder) as track:
+        for _ in track.epochs(2):
+            for x, y in loader:
+                (model(x) - y).square().mean().backward()
+                if track.update_due():
+                    optimizer.step()
+                    optimizer.zero_grad()
+    torch.testing.assert_close(vector(model), vector(reference), atol=1e-6, rtol=0)
+
+
 @pytest.mark.ranks(1, 2, 4)
 def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
     policy = NormTest(batch_max=256, eta=0.3, measure="on", metric="optimizer", check_every=2)

@@ -8,7 +8,8 @@ With M nodes, a node sends these bytes per parameter in one exchange:
     Leader SGD           (M - 1) / M * 4                    a broadcast
 
 NCCL's ring passes through all GPUs, so there M is the number of ranks. The other figures are from
-docs/benchmarks: steps and CPU times from slow-networks.md, GPU times and memory from gpu-counts.md.
+docs/benchmarks: steps and CPU times from slow-networks.md, GPU times from gpu-counts.md. The memory
+is that of docs/guides/gpus.md.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ METHODS = (
         dict.fromkeys(_SAME_STEPS, 1.02),
         cpu_ns=3.6,
         gpu_ns=0.11,
-        node_memory=5.0,
+        node_memory=8.0,
         uses_groups=True,
     ),
     Method(
@@ -101,7 +102,7 @@ METHODS = (
         {"sgd": 1.0},
         cpu_ns=5.5,
         gpu_ns=0.15,
-        node_memory=4.0,
+        node_memory=16.0,
     ),
     Method(
         "ortholoco",

@@ -82,7 +82,7 @@ def _count_operations(module: nn.Module, data: DataSets) -> float:
     inputs, targets = (part.to("meta") for part in data.train.batch(np.zeros(2, np.int64), 0))
     with FlopCounterMode(display=False) as counter:
         per_sample_loss(module, data.spec, inputs, targets)
-    return 3 * counter.get_total_flops() / 2
+    return 3 * float(counter.get_total_flops()) / 2
 
 
 def _time_step(loaded: LoadedConfig, comm: Communicator, batch: int) -> float:

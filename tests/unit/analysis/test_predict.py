@@ -127,14 +127,12 @@ def test_unknown_categories_and_empty_cells_keep_their_rows(beams, tmp_path, mon
 @pytest.mark.slow
 def test_the_memory_does_not_grow_with_the_rows(beams, tmp_path, monkeypatch):
     monkeypatch.setattr(inputs, "_TABLE_ROWS", 1000)
-    monkeypatch.setattr(
-        pandas, "read_csv", lambda *a, read=pandas.read_csv, **k: k and read(*a, **k)
-    )
     peaks = []
     for rows in (5_000, 5_000, 25_000):
         make_table(rows, 2).to_csv(tmp_path / "new.csv", index=False)
+        argv = [beams[0].folder, tmp_path / "new.csv", "--out", tmp_path / "out.csv"]
         tracemalloc.start()
-        predict(beams[0].folder, tmp_path / "new.csv")
+        CliRunner().invoke(app, ["predict", *map(str, argv)], catch_exceptions=False)
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[2] < 1.3 * peaks[1]

@@ -95,6 +95,16 @@ def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
     assert [call[3] for call in tracker.calls if call[0] == "begin"] == ["there-1", None, "there-1"]
 
 
+def test_another_server_gets_the_whole_run(tmp_path):
+    append(tmp_path, ("step", 1, {"loss": 2.0}))
+    state(tmp_path, "complete")
+    tracker, counts = FakeTracker(), []
+    for tracker.server in ("https://me:secret@one", "https://me:secret@one/", "https://two"):
+        counts.append(upload_run_metrics(tmp_path, "mlflow", tracker)[0])
+        assert "secret" not in (tmp_path / STATE_FILE).read_text()
+    assert counts == [1, 0, 1]
+
+
 def test_missing_metrics_and_bad_upload_state_are_rejected(tmp_path):
     with pytest.raises(UsageError, match="no run with a metrics.jsonl"):
         upload_run_metrics(tmp_path, "mlflow", FakeTracker())
