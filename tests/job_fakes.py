@@ -35,6 +35,10 @@ mkdir -p "$out/checkpoints"
 rm -f "$out/STOP"
 case "$step" in
 says:*) IFS=: read -r _ name code <<<"$step"; cp "$FAKE/$name" "$out/status.json"; exit "$code" ;;
+later:*) # a script's second training stops, after its first has completed
+    mkdir -p "$out/training-b"; printf 'training-a\ntraining-b\n' >"$out/trainings"
+    cp "$FAKE/complete" "$out/status.json"
+    cp "$FAKE/stopped" "$out/training-b/status.json"; exit 1 ;;
 stop:*) touch "$out/STOP"; exit "${step#stop:}" ;;
 lost:*) echo "${step#lost:}" >>"$HPCTRAIN_FAILED_NODES"; exit 71 ;;
 kill) kill -9 $$ ;;

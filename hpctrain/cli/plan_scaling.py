@@ -18,8 +18,8 @@ from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.units import parse_duration_option
 
 if TYPE_CHECKING:
+    from hpctrain.analysis.plan.inputs import Inputs
     from hpctrain.analysis.plan.network import Network, NetworkLink
-    from hpctrain.analysis.plan.workload import Inputs
 
 _run = partial(typer.Option, rich_help_panel="Training run")
 _cluster = partial(typer.Option, rich_help_panel="Target cluster")
@@ -88,7 +88,7 @@ def plan(
     set_: SetOption = None,
     json_: Json = False,
 ) -> None:
-    """Estimate step time and node-hours on more nodes, and choose a method.
+    """Estimate the costs on more nodes, and choose a method.
 
     The forecast comes from formulas, so the command runs on a login node. If you launch it with
     mpirun on two nodes, it measures the network between them.
@@ -97,8 +97,9 @@ def plan(
     """
     from hpctrain.analysis.plan import forecast_table as table
     from hpctrain.analysis.plan.forecast import iter_forecasts
+    from hpctrain.analysis.plan.inputs import Inputs
     from hpctrain.analysis.plan.methods import OPTIMIZERS
-    from hpctrain.analysis.plan.workload import Inputs, complete_workload
+    from hpctrain.analysis.plan.workload import complete_workload
 
     counts, batches = _parse_positive_ints("--nodes", nodes), _parse_positive_ints("--batch", batch)
     if optimizer.lower() not in ("", *OPTIMIZERS):
@@ -107,6 +108,7 @@ def plan(
         raise UsageError("each GPU has one rank: give --gpus-per-node without --ranks-per-node")
     if not math.isfinite((noise or 0) + (overlap or 0)):
         raise UsageError("--noise and --overlap must be finite numbers")
+    _check_job_size(counts[-1], gpus_per_node or ranks_per_node or 1)
     inputs = Inputs()
     inputs.offer("given", parameters=_parse_count(parameters), step_s=_parse_step_time(step_time))
     inputs.offer("given", steps=steps, optimizer=optimizer.lower() or None, overlap=overlap)
@@ -126,8 +128,7 @@ def plan(
     if not work.batch and (batches or noise):
         raise UsageError("--batch and --noise need the run's batch size: give --parameters, "
                          "--step-time and --batch, without a run")  # fmt: skip
-    if counts[-1] * work.ranks_per_node > MAX_PLANNED_RANKS:
-        raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
+    _check_job_size(counts[-1], work.ranks_per_node)
     results = list(iter_forecasts(work, links, counts, batches))
     for count in counts:
         for size in batches or [work.batch]:
@@ -142,6 +143,11 @@ def plan(
         table.format_advice(results, links),
     )
     print_escaped("\n\n".join(map("\n".join, parts)))
+
+
+def _check_job_size(nodes: int, ranks_per_node: int) -> None:
+    if nodes * ranks_per_node > MAX_PLANNED_RANKS:
+        raise UsageError(f"--nodes {nodes}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
 
 def _find_network(

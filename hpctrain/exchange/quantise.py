@@ -58,7 +58,7 @@ class QuantizeExchange(CompressedExchange):
     def __init__(
         self, config: Quantise, flat: FlatModel, comm: Communicator, seed: int = 0
     ) -> None:
-        self._seed = seed
+        self._seed = seed if config.scheme == "qsgd" else 0
         self.bucket_names = ["dense parameters", "quantized parameters"]
         super().__init__(config.kind, flat, comm)
         self._config = config
@@ -139,15 +139,17 @@ class QuantizeExchange(CompressedExchange):
 
     def load_state(self, state: State) -> None:
         """Restore the state. A run from before release 0.4.0 keeps the stream of seed 0. Local."""
-        super().load_state(state)
         self._seed = int(state.counters.get("seed") or 0)
+        super().load_state(state)
 
     def state(self) -> State:
         """Return this rank's error-feedback residual and the step count for a checkpoint.
 
         The sum of the residuals is conserved on a resume with another world size.
         """
-        counters: dict[str, Counter] = {"steps": self._steps, "seed": self._seed}
+        counters: dict[str, Counter] = {"steps": self._steps}
+        if self._seed:
+            counters["seed"] = self._seed
         if not self._config.feedback:
             return State(counters=counters)
         residual = self._residual_checkpoint(self._residual[: self._quantized.n], self._quantized)

@@ -124,7 +124,8 @@ def test_a_hung_second_training_logs_its_stack_and_is_forced_to_stop(
     job, log = start_ranks(2, *argv, env={"HANGS": "1"}), second / "logs/rank-00001.log"
     deadline_s = time.monotonic() + HANGS_S
     while not (log.exists() and "read_sample_for_ever" in log.read_text()):
-        assert job.poll() is None and time.monotonic() < deadline_s
+        assert job.poll() is None
+        assert time.monotonic() < deadline_s
         time.sleep(0.2)
     assert "asked to end at once" in stop_run(run, force=True)
     _, output = job.communicate(timeout=HANGS_S)

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from hpctrain.analysis.plan.forecast import CPU_FLOPS, GPU_FLOPS
-from hpctrain.analysis.plan.workload import Inputs
+from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import HpctrainError, UsageError

@@ -6,13 +6,13 @@ import json
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from hpctrain.analysis.plan.forecast import Workload
+from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.analysis.plan.methods import OPTIMIZERS
 from hpctrain.config.loader import load_config
 from hpctrain.config.run_config import Run
@@ -24,20 +24,6 @@ from hpctrain.runs.status import read_status
 
 _ASSUMED = {"steps": 10_000, "ranks_per_node": 1, "optimizer": "adamw", "overlap": 0.5}
 _LAST_LINES = 50
-
-
-@dataclass
-class Inputs:
-    """The known fields of a `Workload`, each with its origin, such as "given" or "assumed"."""
-
-    values: dict[str, Any] = field(default_factory=dict)
-    origins: dict[str, str] = field(default_factory=dict)
-
-    def offer(self, origin: str, **values: Any) -> None:
-        """Take the values that are not None and not known yet."""
-        for name, value in values.items():
-            if value is not None and name not in self.values:
-                self.values[name], self.origins[name] = value, origin
 
 
 def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[str]) -> Workload:

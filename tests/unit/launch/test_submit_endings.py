@@ -60,6 +60,14 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptSandbox:
     return ScriptSandbox(tmp_path, monkeypatch)
 
 
+def test_the_latest_training_of_a_script_decides(runs):
+    runs.prepare_status("complete", "complete", 0)
+    runs.prepare_status("stopped", "stopped", 75)
+    runs.plan("later:")
+    assert runs.run_script()[0] == 75
+    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
+
+
 def without_sleeps(script: str) -> str:
     assert script.count("sleep 10\n") == script.count("sleep 12\n") == 1
     return script.replace("sleep 10\n", "sleep 0.1\n").replace("sleep 12\n", "sleep 0.5\n")

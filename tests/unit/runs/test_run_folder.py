@@ -366,7 +366,7 @@ def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
 
 def test_status_of_killed_and_of_distant_runs(tmp_path):
     run = make_run(tmp_path / "a", "running")
-    as_of(run, pid=dead_pid())
+    as_of(run, pid=dead_pid(), step=101)  # beyond its checkpoint
     text = status_text.format_status(run.path)
     assert "killed without notice" in text
     assert f"--out {run.path} --resume auto" in text
@@ -398,7 +398,7 @@ def test_stop_writes_the_file_only_for_a_running_run(tmp_path):
     with pytest.raises(UsageError, match=r"is not running \(complete"):
         status_text.request_stop(run.path)
     as_of(run, state="running", host=os.uname().nodename, pid=dead_pid())
-    with pytest.raises(UsageError, match="nothing to stop; killed"):
+    with pytest.raises(UsageError, match="nothing to stop; interrupted, saved at step 100"):
         status_text.request_stop(run.path)
     assert not run.stop_request_file.exists()
 

@@ -91,7 +91,7 @@ def test_qsgd_follows_the_seed_unless_it_resumes_an_older_run():
             state = trainer.ctx.exchange.state()
             new = state.counters.pop("seed")
             trainer.ctx.exchange.load_state(state)
-            return new, trainer.ctx.exchange.state().counters["seed"]
+            return new, trainer.ctx.exchange.state().counters.get("seed", 0)
 
     assert run_threads(2, seeds) == [(5, 0)] * 2
 

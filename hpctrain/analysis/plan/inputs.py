@@ -1,0 +1,20 @@
+"""The inputs of a forecast, of which the first source to offer a value wins."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass
+class Inputs:
+    """The known fields of a `Workload`, each with its origin, such as "given" or "assumed"."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    origins: dict[str, str] = field(default_factory=dict)
+
+    def offer(self, origin: str, **values: Any) -> None:
+        """Take the values that are not None and not known yet."""
+        for name, value in values.items():
+            if value is not None and name not in self.values:
+                self.values[name], self.origins[name] = value, origin
