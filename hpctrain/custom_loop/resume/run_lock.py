@@ -17,8 +17,10 @@ from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.transport.communicator import Communicator
 
-_USED_FOLDERS: WeakKeyDictionary[Communicator, list[str | None]] = WeakKeyDictionary()
-"""The `out=` of each training of this process so far, per communicator."""
+_USED_FOLDERS: WeakKeyDictionary[Communicator, list[tuple[str | None, str | None]]] = (
+    WeakKeyDictionary()
+)
+"""The launcher's folder and the `out=` of this process's trainings so far, per communicator."""
 
 
 class RunDirectoryLock:
@@ -42,7 +44,9 @@ class RunDirectoryLock:
         root, own = os.environ.get(RUN_DIR_VAR), None if out is None else os.fspath(out)
         used = _USED_FOLDERS.setdefault(comm, [])
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
-        if used and (own is None or own in used) and not interactive:
+        earlier = [name for launcher_folder, name in used if launcher_folder == root]
+        lacks_name = own is None and bool(earlier if root else used)
+        if (lacks_name or own in earlier) and not interactive:
             raise UsageError(
                 "this script trains several times, and a run folder holds one training. Name a "
                 "folder for each: track(..., out=...)"
@@ -56,13 +60,13 @@ class RunDirectoryLock:
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _find_legacy_run_dir(name, folder, start) or folder
             if root and folder and not interactive:
-                first = (used[0] or "") if used else None
+                first = (earlier[0] or "") if earlier else None
                 folder = choose_training_folder(folder, own or "", first)
         folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir)
         self.run = self.exit_stack.enter_context(locked_run)
         self._n_earlier = len(used)
-        used.append(own)
+        used.append((root, own))
         self._used = used
 
     def release_unused(self) -> None:
