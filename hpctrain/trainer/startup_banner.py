@@ -158,7 +158,8 @@ def format_startup_summary(
         scaling = "adascale" if run.optimiser.kind == "sgd" else "sqrt"
         cautions.append(
             "the learning rate stays the same when goodput grows the batch; to scale it, as a "
-            f'script does by default, set lr.kind = "{scaling}"'
+            f'script does by default, set lr.kind = "{scaling}" and '
+            f"lr.reference_batch = {run.batch.batch_global}"
         )
     cautions += idle_rank_warnings(run, comm.size)
     is_compact = run.checkpoint.compact
