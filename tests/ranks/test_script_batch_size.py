@@ -142,7 +142,7 @@ def test_seesaw_follows_the_scripts_schedule_without_a_loader(world, folder):
                 optimizer.step()
                 optimizer.zero_grad()
                 due.append(step)
-    assert due == [0, 1, 2, 4, 8]
+    assert due == [0, 1, 2, 4, 8, 10], "the last step ends an update early"
 
 
 @pytest.mark.ranks(1, 2)
