@@ -79,7 +79,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._peak_lr = max(self._peak_lr, self._script_lr) if self._policy.follows_schedule else 0
         if not self.accumulator.count_pass():
             return False
-        self._last_passes = self.accumulator.passes
+        self._last_passes = self.accumulator.divisor
         self._clock.step += 1
         self._clock.samples += self._samples_of_update()
         if self._losses:
@@ -102,7 +102,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self.accumulator.divides_gradients = False
 
     def collect_metrics(self) -> dict[str, Any]:
-        passes = self._last_passes or self.accumulator.passes
+        passes = self._last_passes or self.accumulator.divisor
         return super().collect_metrics() | {
             "batch_global": passes * self._per_pass,
             "passes": passes,
