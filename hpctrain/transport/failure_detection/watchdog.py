@@ -207,7 +207,7 @@ class Watchdog:
 
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
-        polled_s, has_logged_stacks = time.monotonic(), False
+        polled_s, logged_stall_at_s = time.monotonic(), 0.0
         while not self._stop.wait(self._heartbeat_s):
             asleep_s = time.monotonic() - polled_s - self._heartbeat_s
             if asleep_s > MAX_MISSED_BEATS * self._heartbeat_s:
@@ -217,9 +217,9 @@ class Watchdog:
             if self._ends_at_first_step and status.step >= 0:
                 return  # a single rank is monitored only during startup
             self._routes.beat(status)
-            if status.idle_s >= self._warn_s and not has_logged_stacks:
+            if status.idle_s >= self._warn_s and logged_stall_at_s != self._progress_at_s:
+                logged_stall_at_s = self._progress_at_s
                 _log_stacks(status.idle_s)
-            has_logged_stacks = status.idle_s >= self._warn_s
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
                 self._report_and_abort(EXIT_PROCESS_LOST, *lost)
             elif self._comm.rank == 0:
