@@ -102,7 +102,8 @@ class ReplicaSynchronizer:
                 shard_comm,
             )
         by_rule = self.rules.sync_group_indices
-        warnings = sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)
+        warnings = [*sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
+        warnings += filter(None, (rule.caution("iid") for rule in rules))
         for warning in warnings if comm.rank == 0 and not (shard_comm and shard_comm.rank) else ():
             warn_user(f"warning: {warning}")
         self._norm: GradientNormTracker | None = None

@@ -9,8 +9,10 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config
+from hpctrain.custom_loop import replica_sync
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.exchange import Topk
 from hpctrain.launch import torch_distributed_env
@@ -65,6 +67,18 @@ def test_poor_defaults_name_the_better_setting():
     shapes = [torch.Size([512, 512])]
     assert "leave out tune" in Topk(tune={}).caution(shapes)
     assert not Topk().caution(shapes)
+
+
+def test_a_script_gets_the_warning_of_fedaware_too(monkeypatch):
+    monkeypatch.setattr(replica_sync, "warn_user", (warnings := []).append)
+
+    def script(comm):
+        model = torch.nn.Linear(3, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        hpctrain.reconcile(model, optimizer, [FedAware()], comm=comm).join()
+
+    run_threads(2, script)
+    assert ["alpha = 1" in text for text in warnings] == [True]
 
 
 @pytest.mark.parametrize(("ranks", "count"), [(1, 0), (2, 1)])
