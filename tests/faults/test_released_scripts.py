@@ -1,4 +1,4 @@
-"""Scripts that 0.2.0 and 0.3.0 stopped half way resume with today's code, for each entry point.
+"""Scripts that releases stopped half way resume with today's code, for each entry point.
 
 `make.py.txt` in the folder of each release wrote the run folders and the expected losses.
 """
@@ -17,7 +17,7 @@ from tests.released.arithmetic import rounds_alike
 RELEASED = ROOT / "tests" / "released"
 RELEASES = [
     json.loads((RELEASED / commit / "expected.json").read_text())
-    for commit in ("a6534b3", "ef64b50")
+    for commit in ("a6534b3", "ef64b50", "3d784f8")
 ]
 RELEASE_OF = {name: release for release in RELEASES for name in release["scripts"]}
 LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}

@@ -35,9 +35,15 @@ V020 = RELEASED / "a6534b3"
 V020_EXPECTED = json.loads((V020 / "expected.json").read_text())
 V030 = RELEASED / "ef64b50"
 V030_EXPECTED = json.loads((V030 / "expected.json").read_text())
+V040 = RELEASED / "3d784f8"
+V040_EXPECTED = json.loads((V040 / "expected.json").read_text())
+RELEASE_OF = {
+    name: release for release in (V030_EXPECTED, V040_EXPECTED) for name in release["runs"]
+}
+"""The release that wrote each run with several replicas."""
 STOPPED_AT = {
     f"{expected['commit']}/{name}": run["stopped"]
-    for expected in (V020_EXPECTED, V030_EXPECTED)
+    for expected in (V020_EXPECTED, V030_EXPECTED, V040_EXPECTED)
     for name, run in (expected["runs"] | expected["scripts"]).items()
 }
 
@@ -100,19 +106,19 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
 @pytest.mark.parametrize(
     ("name", "overrides"),
     [
-        *((name, []) for name in V030_EXPECTED["runs"]),
+        *((name, []) for name in RELEASE_OF),
         ("sparseloco", ['sync=[{kind="sparseloco"}]']),
         ("diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
-def test_replicas_of_0_3_0_resume_with_the_losses_of_an_uninterrupted_run(
-    name, overrides, tmp_path
-):
-    run = shutil.copytree(V030 / name, tmp_path / "run")
-    released = V030_EXPECTED["runs"][name]
+def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
+    """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
+    release = RELEASE_OF[name]
+    run = shutil.copytree(RELEASED / release["commit"] / name, tmp_path / "run")
+    released = release["runs"][name]
     expected = released["losses"]
-    result = resume(run, released["ranks"], per_node=2, overrides=overrides)
-    same = rounds_alike(V030_EXPECTED)
+    result = resume(run, released["ranks"], released.get("per_node", 2), overrides)
+    same = rounds_alike(release)
     assert {key: result[key] for key in expected} == (expected if same else near(expected))
     steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
     assert min(steps) > released["stopped"], "the run started over instead of resuming"
@@ -124,6 +130,17 @@ def test_status_and_export_read_a_folder_of_a_release(name, stopped, run, capsys
     assert re.search(rf"stopped \(attempt 1\).*step-{stopped:08d}", capsys.readouterr().out, re.S)
     assert run_command_line(["export", str(run)]) == 0, capsys.readouterr()
     assert (run / "model.safetensors").is_file()
+
+
+def test_a_table_run_reads_its_training_file_with_the_same_encoding(tmp_path, monkeypatch):
+    """The table has codes such as 01, which the release read as numbers or as categories."""
+    monkeypatch.chdir(V040 / "predictions")
+    config, run = load_config(V040 / "table" / "config.toml"), tmp_path / "run"
+    run_threads(
+        1, lambda comm: run_training(ProcessGroupInfo(comm), config, TrainCommandOptions(out=run))
+    )
+    assert losses(run)
+    assert losses(run) == near(losses(V040 / "table"))
 
 
 @pytest.mark.parametrize("size", [1, 3])

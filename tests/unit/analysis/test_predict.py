@@ -206,3 +206,12 @@ def test_released_runs(tmp_path):
         predict(run, "new.csv")
     with pytest.raises(UsageError, match="trained by a script"):
         hpctrain.load(ROOT / "tests/released/ef64b50/exchange-topk")
+
+
+def test_a_released_table_run_predicts_what_its_release_did(tmp_path):
+    """Its table has text, and codes such as 01 that are numbers in one column and not in others."""
+    released = ROOT / "tests/released/3d784f8"
+    run = shutil.copytree(released / "table", tmp_path / "run")
+    expected = pandas.read_csv(released / "predictions/predicted.csv")
+    found = predict(run, released / "predictions/new.csv")
+    pandas.testing.assert_frame_equal(found, expected, rtol=1e-5)
