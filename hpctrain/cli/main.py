@@ -1,8 +1,9 @@
 """Entry point of the command line: registers the commands, dispatches them and reports errors.
 
-Commands import what they need when they run, so `--help` loads neither torch nor MPI. Under a
-launcher every rank runs this file, but only rank 0 prints: the others see the same arguments and,
-as a rule, the same configuration file, so their errors would only repeat it.
+Only the module of the command that runs is imported, and commands import what they need when they
+run, so `--help` loads neither torch nor MPI. Under a launcher every rank runs this file, but only
+rank 0 prints: the others see the same arguments and, as a rule, the same configuration file, so
+their errors would only repeat it.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
-from copy import copy
+from collections.abc import Container
+from importlib import import_module
 from pathlib import Path
 from shlex import quote
 from typing import Annotated
@@ -24,27 +25,8 @@ import typer
 from hpctrain import __version__
 from hpctrain.cli import startup_timeout
 from hpctrain.cli.arguments import Checkpoint, ConfigArgument, RunArgument, SetOption, Walltime
-from hpctrain.cli.calibrate_batch_size import calibrate
-from hpctrain.cli.check_config import check
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
-from hpctrain.cli.container import app as container
-from hpctrain.cli.doctor import doctor, topology
-from hpctrain.cli.download_data import data
-from hpctrain.cli.evaluate import evaluate
-from hpctrain.cli.gradient_diversity import diversity
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
-from hpctrain.cli.install_horovod import horovod
-from hpctrain.cli.plan_scaling import plan
-from hpctrain.cli.predict import predict
-from hpctrain.cli.print_config import config, schema
-from hpctrain.cli.publish_metrics import publish
-from hpctrain.cli.report import report
-from hpctrain.cli.run_script import run
-from hpctrain.cli.site_profiles import app as site
-from hpctrain.cli.submit import submit
-from hpctrain.cli.sweep import sweep
-from hpctrain.cli.verify_script import verify
-from hpctrain.cli.watch_run import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
@@ -54,17 +36,6 @@ _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-
 """Options of `hpctrain` itself, which belong to no command."""
 _COMPLETION_ENV_VAR = "_HPCTRAIN_COMPLETE"
 """Environment variable that the shell sets when it requests tab completion."""
-
-app = typer.Typer(
-    cls=SectionedHelpGroup,
-    # Completion support costs 20 ms, so it is enabled only where it may be used.
-    add_completion=_COMPLETION_ENV_VAR in os.environ
-    or sys.argv[1:2] in [[flag] for flag in _GLOBAL_OPTIONS],
-    no_args_is_help=False,
-    rich_markup_mode=None,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
-)
 
 EPILOG = """Examples:
 
@@ -88,7 +59,6 @@ process was lost, 73 cannot write, 75 stopped early with a good checkpoint (run 
 """
 
 
-@app.callback(invoke_without_command=True, epilog=EPILOG)
 def hpctrain(
     version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
 ) -> None:
@@ -248,24 +218,86 @@ def export(
         print_escaped(f"for from_pretrained, name a folder: {command}")
 
 
-COMMAND_SECTIONS: dict[str, tuple[Callable[..., None], ...]] = {
-    "Everyday commands": (train, run, check, submit, status, watch, logs, stop),
-    "Configuration and data": (config, data, schema),
-    "Results": (report, evaluate, predict, export, publish),
-    "Tuning and scaling": (sweep, plan, calibrate, diversity),
-    "Diagnostics": (doctor, verify, topology),
-    "Cluster setup": (horovod,),
+COMMAND_SECTIONS = {
+    "Everyday commands": {
+        "train": "main",
+        "run": "run_script",
+        "check": "check_config",
+        "submit": "submit",
+        "status": "main",
+        "watch": "watch_run",
+        "logs": "main",
+        "stop": "main",
+    },
+    "Configuration and data": {
+        "config": "print_config",
+        "data": "download_data",
+        "schema": "print_config",
+    },
+    "Results": {
+        "report": "report",
+        "evaluate": "evaluate",
+        "predict": "predict",
+        "export": "main",
+        "publish": "publish_metrics",
+    },
+    "Tuning and scaling": {
+        "sweep": "sweep",
+        "plan": "plan_scaling",
+        "calibrate": "calibrate_batch_size",
+        "diversity": "gradient_diversity",
+    },
+    "Diagnostics": {"doctor": "doctor", "verify": "verify_script", "topology": "doctor"},
+    "Cluster setup": {
+        "horovod": "install_horovod",
+        "site": "site_profiles",
+        "container": "container",
+    },
 }
-"""The commands under their headings, in the order in which `hpctrain --help` lists them."""
+"""The commands under their headings, in the order in which `hpctrain --help` lists them.
 
-for _title, _commands in COMMAND_SECTIONS.items():
-    for _command in _commands:
-        # Options that follow a user's script belong to that script.
-        _ctx = {"allow_interspersed_args": _command not in (run, verify)}
-        _add = app.command(cls=SectionedHelpCommand, context_settings=_ctx, rich_help_panel=_title)
-        _add(_command)
-app.add_typer(site, name="site", rich_help_panel="Cluster setup")
-app.add_typer(container, name="container", rich_help_panel="Cluster setup")
+Each names its module in this package. The module has a function with the command's name or, for a
+command with subcommands, a typer app called `app`.
+"""
+_ALL_COMMANDS = {name for section in COMMAND_SECTIONS.values() for name in section}
+_COMMANDS_WITH_SUBCOMMANDS = ("site", "container")
+
+
+def _build_app(commands: Container[str]) -> typer.Typer:
+    """Build the typer app with these commands, and import only their modules."""
+    program = typer.Typer(
+        cls=SectionedHelpGroup,
+        # Completion support costs 20 ms, so it is enabled only where it may be used.
+        add_completion=_COMPLETION_ENV_VAR in os.environ
+        or sys.argv[1:2] in [[flag] for flag in _GLOBAL_OPTIONS],
+        no_args_is_help=False,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
+    )
+    program.callback(invoke_without_command=True, epilog=EPILOG)(hpctrain)
+    for title, section in COMMAND_SECTIONS.items():
+        for name, module_name in section.items():
+            if name not in commands:
+                continue
+            module = import_module(f"hpctrain.cli.{module_name}")
+            if name in _COMMANDS_WITH_SUBCOMMANDS:
+                program.add_typer(module.app, name=name, rich_help_panel=title)
+            else:
+                program.command(
+                    cls=SectionedHelpCommand,
+                    # Options that follow a user's script belong to that script.
+                    context_settings={"allow_interspersed_args": name not in ("run", "verify")},
+                    rich_help_panel=title,
+                )(getattr(module, name))
+    return program
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Build `app`, the typer app with all commands, only for those who ask for it."""
+    if name == "app":
+        return _build_app(_ALL_COMMANDS)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def run_command_line(arguments: list[str]) -> int:
@@ -300,7 +332,9 @@ def run_command_line(arguments: list[str]) -> int:
                 f"{first} takes no argument, but got {arguments[1]!r}. It detects the shell that "
                 "runs it, so run it in the shell that you want completion for"
             )
-        program = app if is_global else _app_with_single_command(arguments[0])
+        # Help, completion and the suggestion for a mistyped command need all commands.
+        needs_all = is_global or arguments[0] not in _ALL_COMMANDS
+        program = _build_app(_ALL_COMMANDS if needs_all else arguments[:1])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)
     except HpctrainError as error:
         _report_startup_error(rank, str(error))
@@ -323,18 +357,6 @@ def run_command_line(arguments: list[str]) -> int:
     finally:
         startup_timeout.cancel_startup_timeout()
     return result if isinstance(result, int) else EXIT_COMPLETE
-
-
-def _app_with_single_command(command: str) -> typer.Typer:
-    """Return a copy of the typer app with only this command, which is faster to build."""
-    program = copy(app)
-    program.registered_commands = [
-        info
-        for info in app.registered_commands
-        if info.callback is not None and (info.name or info.callback.__name__) == command
-    ]
-    program.registered_groups = [info for info in app.registered_groups if info.name == command]
-    return program if program.registered_commands or program.registered_groups else app
 
 
 def _find_resumed_config(out: Path | None, resume: str) -> Path | None:
