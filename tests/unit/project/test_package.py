@@ -39,6 +39,8 @@ def test_a_wheel_holds_nothing_of_an_earlier_build(tmp_path):
     assert files == ["hpctrain/__init__.py", "hpctrain/launch/image_source/tools/fresh_build.py"]
 
 
-def test_the_citation_is_of_this_version():
+def test_the_citation_is_of_the_latest_release():
+    latest = re.findall(r"^## \[([\d.]+)\]", (ROOT / "CHANGELOG.md").read_text(), re.M)[0]
     text = (ROOT / "CITATION.cff").read_text()
-    assert re.findall(r"^version: (.+)$", text, re.M) == [hpctrain.__version__]
+    assert re.findall(r"^version: (.+)$", text, re.M) == [latest]
+    assert hpctrain.__version__ == latest or ".dev" in hpctrain.__version__
