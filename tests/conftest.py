@@ -24,6 +24,8 @@ from hypothesis import settings
 
 from tests import isolation, leaks
 
+pytest_plugins = ["tests.warm_start.plugin"]
+
 ROOT = Path(__file__).resolve().parent.parent
 # Tests start more ranks than a workstation has GPUs, and their numbers are those of a CPU.
 os.environ["CUDA_VISIBLE_DEVICES"] = ""

@@ -6,6 +6,7 @@ pydantic can read them when it builds the models, but that costs every rank 0.4 
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
 import textwrap
 from collections.abc import Iterator
@@ -38,12 +39,19 @@ def _read_field_docstrings(table: type[Table]) -> dict[str, str]:
     """Return the docstring of each field of a configuration class, inherited ones included."""
     by_field: dict[str, str] = {}
     for base in reversed(table.__mro__):
-        if not issubclass(base, Table):
-            continue
-        tree = ast.parse(textwrap.dedent(inspect.getsource(base))).body[0]
-        assert isinstance(tree, ast.ClassDef)
-        for before, after in zip(tree.body, tree.body[1:], strict=False):
-            match before, after:
-                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
-                    by_field[name] = inspect.cleandoc(text)
+        if issubclass(base, Table):
+            by_field |= _read_own_field_docstrings(base)
+    return by_field
+
+
+@functools.cache  # `getsource` parses the whole module, and most tables share their base classes
+def _read_own_field_docstrings(table: type[Table]) -> dict[str, str]:
+    """Return the docstring of each field that a configuration class defines itself."""
+    tree = ast.parse(textwrap.dedent(inspect.getsource(table))).body[0]
+    assert isinstance(tree, ast.ClassDef)
+    by_field = {}
+    for before, after in zip(tree.body, tree.body[1:], strict=False):
+        match before, after:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
+                by_field[name] = inspect.cleandoc(text)
     return by_field

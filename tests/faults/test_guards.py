@@ -126,13 +126,15 @@ def test_a_state_with_nan_replaces_no_checkpoint(run):
         assert set(with_nan) <= {"batch/times.steps"}  # where NaN means "not measured yet"
 
 
-def test_a_run_with_harmless_oddities_completes_and_is_saved(run):
+def test_a_run_with_harmless_oddities_completes_and_is_saved(run, monkeypatch):
     """One launch shows the guards that must not end a run, and the second one a finished run.
 
     Rank 0 is late until the watchdog has named it. The program changes its working directory, has
     -inf in a buffer, lets a GradScaler skip a step, stops early, and catches a SystemExit.
     """
-    code, output = run.start("late")
+    with monkeypatch.context() as patch:
+        patch.delenv("WARM_START", raising=False)  # each entry point runs cold once, start to exit
+        code, output = run.start("late")
     assert (code, run.status.state, run.status.step) == (0, "complete", 12), output
     assert "missing: rank 0 (" in output
     assert manifest.find_latest_checkpoint(run.folder / "checkpoints").step == 12

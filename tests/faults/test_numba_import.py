@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 CONFIG = """
 [data]
 kind = "digits"
@@ -76,6 +78,7 @@ assert "hpctrain.compress.int4_numba" in sys.modules
 """
 
 
+@pytest.mark.cold
 def test_numba_is_imported_only_where_a_kernel_runs(tmp_path):
     (tmp_path / "dense.toml").write_text(CONFIG)
     for name, tables in COMPRESSED.items():

@@ -170,6 +170,7 @@ def take_the_names_of_mpirun(tmp: Path) -> None:
         (tmp / f"ompi.{name}").mkdir()
 
 
+@pytest.mark.cold
 def test_planted_files_have_no_effect_and_secrets_stay_unreadable(place):
     tmp, runs = place / "tmp", place / "work/runs"
     undisturbed = train_and_read_model(place, "first")

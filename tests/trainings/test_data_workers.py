@@ -127,6 +127,7 @@ def test_workers_ignore_stop_signals():
     assert [worker.exitcode for worker in workers] == [0]
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("end", ["kill", "exit"])
 def test_no_worker_outlives_its_rank(end, tmp_path):
     """Also one that is in the middle of an item."""

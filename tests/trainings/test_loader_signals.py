@@ -31,6 +31,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("context", ["fork", "forkserver"])
 def test_workers_stay_until_the_rank_ends(context, tmp_path):
     """A worker that outlived the rank would keep the pipes open, and the call would time out."""

@@ -10,11 +10,8 @@ from __future__ import annotations
 
 import argparse
 import json
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,14 +21,22 @@ from hpctrain.config.toml_read import parse_toml
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from tests.cluster.cluster import Cluster
+from tests.warm_start import fork_servers, warm_environment
 
 NODES = 4
 PERIOD = 4
 """A number of updates that holds whole rounds of every method."""
 PAUSE_S = 0.5
 """The pause after each update before a stop, which replicas agree on only every few seconds."""
-SOCKET = "/tmp/preloaded.socket"
-"""Where `preloaded.py` listens, in the /tmp that each virtual node has to itself."""
+PRELOADED = (
+    "accelerate",
+    "datasets",
+    "lightning",
+    "transformers.models.llama.modeling_llama",
+    "transformers.models.auto.tokenization_auto",
+    "transformers.trainer",
+)
+"""Libraries whose import takes longer than a short training, so a fork server imports them once."""
 
 
 @dataclass(frozen=True)
@@ -92,30 +97,13 @@ def bytes_per_update(received_by_node: list[list[int]]) -> float:
     return sum(node[last - 1] - node[PERIOD - 1] for node in received_by_node) / (last - PERIOD)
 
 
-@contextmanager
-def preloaded_libraries(cluster: Cluster, work: Path) -> Iterator[None]:
-    """Run the server of `preloaded.py` on each node."""
-    settings = ["OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", f"HF_HOME={work / 'cache'}"]
-    serve = [sys.executable, str(HERE / "preloaded.py"), "serve", SOCKET]
-    command = ["env", *settings, f"PYTHONPATH={HERE}", *serve]
-    servers = [cluster.start(command, node=n, stdout=subprocess.PIPE) for n in cluster.plan.names]
-    try:
-        if not all(server.stdout and "ready\n" in server.stdout for server in servers):
-            raise RuntimeError("the libraries could not be imported")
-        yield
-    finally:
-        for server in servers:
-            server.kill()
-            server.wait()
-
-
-def launch(cluster: Cluster, training: ScriptRun, stop_at: int = 0) -> None:
+def launch(cluster: Cluster, servers: Path, training: ScriptRun, stop_at: int = 0) -> None:
     """Run a training on all nodes, to its end or to a stop that is requested at that update."""
     variables = training.environment | {"STOP_AT": str(stop_at), "LINK": "eth0"}
     variables["PAUSE_S"] = str(PAUSE_S if stop_at else 0.0)
+    variables |= warm_environment(servers, PRELOADED)
     command = ["env", *(f"{name}={value}" for name, value in variables.items())]
-    command += ["hpctrain", "run", "--ddp", "--out=run", "--"]
-    command += [sys.executable, "-S", str(HERE / "preloaded.py"), "run", SOCKET, *training.command]
+    command += ["hpctrain", "run", "--ddp", "--out=run", "--", sys.executable, *training.command]
     with (training.folder / "log").open("a") as log:
         mpirun = cluster.mpirun(command, NODES, per_node=1)
         code = cluster.start(mpirun, cwd=training.folder, stdout=log, stderr=log).wait(600)
@@ -137,13 +125,13 @@ def describe_progress(run: Path) -> str:
 
 
 def check_method(
-    cluster: Cluster, script: Script, method: Method, sources: Path, folder: Path
+    cluster: Cluster, servers: Path, script: Script, method: Method, sources: Path, folder: Path
 ) -> str:
     """Train uninterrupted and with a stop, and return what was measured."""
     whole, stopped = (ScriptRun(script, sources, folder / n, 0.0) for n in ("whole", "stopped"))
-    launch(cluster, whole)
-    launch(cluster, stopped, method.stop_at)
-    launch(cluster, stopped)
+    launch(cluster, servers, whole)
+    launch(cluster, servers, stopped, method.stop_at)
+    launch(cluster, servers, stopped)
     links = [(whole.updates / f"{rank}.link").read_text().splitlines() for rank in range(NODES)]
     n_parameters = int(links[0][0].split()[1])
     measured = bytes_per_update([[int(line.split()[0]) for line in link] for link in links])
@@ -178,12 +166,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="public.") as work:
         materials.write_materials(Path(work, "materials"))
         cluster = Cluster.up(NODES, "none", shared=[Path(work)], measure=False)
-        with cluster, preloaded_libraries(cluster, Path(work)):
+        with cluster, fork_servers(Path(work)) as servers:
             for name, method in cases:
                 script = script_with_method(table[name], method)
                 folder = Path(work, f"{name}-{method}")
                 try:
-                    result = check_method(cluster, script, METHODS[method], args.sources, folder)
+                    result = check_method(
+                        cluster, servers, script, METHODS[method], args.sources, folder
+                    )
                 except RuntimeError as error:
                     result = f"FAILED: {error}"
                 print(f"{name}:{method}: {result}", flush=True)

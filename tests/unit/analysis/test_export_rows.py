@@ -164,6 +164,7 @@ def test_what_a_configuration_calls_is_not_loaded(tmp_path, monkeypatch):
     assert [row["exchange.kind"] for row in rows] == [None, "of_a_stranger:Own"]
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_reading_loads_no_torch(tmp_path):
     code = "import sys, hpctrain; hpctrain.read(sys.argv[1]); sys.exit('torch' in sys.modules)"

@@ -185,6 +185,7 @@ def test_a_large_configuration_is_counted_and_never_allocated():
     assert work["step_s"] == pytest.approx(6 * 64 * 1e12 / 50e9, rel=1e-3)
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_formulas_need_neither_torch_nor_memory():
     argv = ["-m", "hpctrain", "plan", *LARGE.split(), "--link=1gbit"]

@@ -6,6 +6,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from hpctrain.cli.main import COMMAND_SECTIONS
 
 MODULE_OF = {
@@ -27,6 +29,7 @@ main()
 """
 
 
+@pytest.mark.cold
 def test_run_starts_the_script_without_importing_another_command():
     argv = [sys.executable, "-c", RUN_UNTIL_EXEC, "run", "program", "--lr", "0.1"]
     report = json.loads(subprocess.check_output(argv, text=True))

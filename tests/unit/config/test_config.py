@@ -392,6 +392,7 @@ def test_schema_describes_every_key_and_allows_base():
     json.dumps(schema)
 
 
+@pytest.mark.cold
 def test_check_runs_without_a_launcher(write):
     code = (
         "import sys\nfrom hpctrain.cli.main import run_command_line\n"

@@ -93,6 +93,7 @@ def test_a_wrong_request_prints_no_example(argv, message, capfd, monkeypatch):
     assert message in output.err
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_check_warns_of_missing_data_without_torch():
     code = (

@@ -254,6 +254,7 @@ def test_a_table_that_does_not_fit_into_memory(tmp_path, monkeypatch):
         table(tmp_path, ["1,2"])
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 @pytest.mark.parametrize(("cell", "code"), [("2.5", 0), ("1e200", 65)])
 def test_check_reads_a_small_table_without_torch(cell, code, tmp_path):

@@ -166,6 +166,7 @@ def test_top_k_warns_once_in_a_custom_loop(dense_below, count, capfd):
     assert capfd.readouterr().err.count("dense_below to at most 32") == count
 
 
+@pytest.mark.cold
 def test_the_warnings_load_nothing_large():
     code = (
         "import sys, hpctrain.config.topology_warnings; "

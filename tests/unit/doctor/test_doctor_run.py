@@ -62,6 +62,7 @@ def test_wrong_options() -> None:
     assert run_command_line(["topology", "--groups", "rack"]) == 2
 
 
+@pytest.mark.cold
 def test_topology_alone_loads_no_mpi() -> None:
     code = (
         "import sys\n"

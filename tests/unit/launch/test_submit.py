@@ -457,6 +457,7 @@ def test_every_key_of_a_profile_is_documented():
     assert [key for key in Site.model_fields if f"`{key}`" not in text] == []
 
 
+@pytest.mark.cold
 def test_help_is_printed_without_loading_torch_or_mpi():
     code = (
         "import sys\nfrom hpctrain.cli.main import run_command_line\n"

@@ -332,6 +332,7 @@ def test_after_a_reset_it_updates_as_a_new_one(table, batch):
     assert torch.equal(*moved)
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_torchs_compiler_is_not_imported():
     """Each rank would read some hundred files more at start."""

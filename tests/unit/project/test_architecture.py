@@ -320,6 +320,7 @@ def loaded_by(*commands: str) -> tuple[int, set[str]]:
     return answer["code"], set(answer["loaded"])
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["--help", "train --help", "diversity --help", "--version"])
 def test_help_loads_next_to_nothing(command):
@@ -328,6 +329,7 @@ def test_help_loads_next_to_nothing(command):
     assert not loaded & {"mpi4py", "horovod", "torch", "numpy", "sklearn"}
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_commands_of_a_login_node_load_no_mpi():
     code, loaded = loaded_by("check", "config", "schema")
@@ -335,6 +337,7 @@ def test_commands_of_a_login_node_load_no_mpi():
     assert not loaded & {"mpi4py", "horovod", "torch"}
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
@@ -345,6 +348,7 @@ def test_a_configuration_is_read_without_torch(command):
     assert not loaded & {"torch", "numpy"}
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"), [("status", 0), ("logs", 0), ("stop", 2), ("watch --once", 0)]
@@ -355,12 +359,14 @@ def test_commands_about_a_run_load_neither_mpi_nor_torch(command, code, run_fold
     assert not loaded & {"mpi4py", "horovod", "torch"}
 
 
+@pytest.mark.cold
 def test_looking_at_a_machine_loads_no_torch():
     """`doctor` and `topology` then start on thousands of ranks in a moment."""
     code = "import sys, hpctrain.doctor.topology_command; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
 
 
+@pytest.mark.cold
 def test_importing_the_package_loads_neither_mpi_nor_torch():
     code = "import hpctrain, sys; hpctrain.submit; print(*{n.split('.')[0] for n in sys.modules})"
     done = subprocess.run(
@@ -369,6 +375,7 @@ def test_importing_the_package_loads_neither_mpi_nor_torch():
     assert not set(done.stdout.split()) & {"mpi4py", "horovod", "torch"}
 
 
+@pytest.mark.cold
 @pytest.mark.slow
 def test_what_is_offered_loads_no_mpi_before_it_starts_it():
     """Lightning asks a loaded MPI for the number of ranks, and one that has not started aborts."""

@@ -101,6 +101,7 @@ def in_job(job: str, **extra: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # it compares process ids
 def test_of_many_processes_one_gets_the_folder(tmp_path):
     children = [contender(tmp_path) for _ in range(6)]
     try:
@@ -117,6 +118,7 @@ def test_of_many_processes_one_gets_the_folder(tmp_path):
             child.communicate()
 
 
+@pytest.mark.cold  # it compares process ids
 def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages, monkeypatch):
     child = contender(tmp_path)
     child.stdin.write("go\n")

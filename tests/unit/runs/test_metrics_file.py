@@ -295,6 +295,7 @@ def test_other_ranks_are_silent(tmp_path, capsys):
     assert "only in the file" in (tmp_path / "rank-00003.log").read_text()
 
 
+@pytest.mark.cold
 def test_metrics_file_needs_no_torch():
     code = (
         "import sys; from hpctrain.trainer import stop_request; "

@@ -16,6 +16,7 @@ print(describe_stop_reason(StopRequestWatcher().poll_stop_reason(0)))"""
 SET_HANDLER = "import signal; signal.signal(signal.SIGUSR1, lambda *_: print('mine'))\n"
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize(
     ("program", "launched", "expected"),
     [
@@ -48,6 +49,7 @@ def test_a_script_that_imports_hpctrain(program, launched, expected):
         assert process.stdout.strip() == expected
 
 
+@pytest.mark.cold
 def test_a_script_of_hpctrain_run_that_has_imported_nothing_yet():
     argv = ["-m", "hpctrain", "run", "--", sys.executable, "-c", SEND_SIGUSR1 + PRINT_REASON]
     process = subprocess.run([sys.executable, *argv], capture_output=True, text=True)

@@ -60,6 +60,7 @@ def test_a_signal_requests_a_stop(number, code):
     assert (out.strip(), errors, child.returncode) == (describe_stop_reason(code), "", 0)
 
 
+@pytest.mark.cold
 def test_a_signal_before_training_is_remembered():
     """hpctrain notes SIGUSR1 from its first line on; this one comes while it loads torch."""
     program = """

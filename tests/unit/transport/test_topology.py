@@ -99,6 +99,7 @@ def test_a_broadcast_reaches_every_rank_and_enters_each_node_once(
     assert all(len(destinations) <= 2 for _, destinations in routes)
 
 
+@pytest.mark.cold
 def test_importing_it_loads_neither_torch_nor_mpi() -> None:
     code = (
         "import sys, hpctrain.transport.topology, hpctrain.transport.launcher_env\n"
