@@ -18,8 +18,8 @@ WORKERS := 2
 MARKERS := not frameworks
 ONE_THREAD = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1}
 PYTEST = $(BIN)/python -m pytest --durations=15
-# Whole jobs wait a third of their time, so one more runs at a time.
-JOB_OPTIONS = -n $$(($(WORKERS) + 1)) --maxschedchunk=1 --timeout 900
+# Whole jobs wait for much of their time, so twice as many run at once and keep the cores busy.
+JOB_OPTIONS = -n $$((2 * $(WORKERS))) --dist worksteal --timeout 900
 # Asked for explicitly, or the environment that is active, else .venv.
 HOROVOD_PYTHON = $(or $(PYTHON),$(if $(VIRTUAL_ENV)$(CONDA_PREFIX),python3,$(BIN)/python))
 
@@ -48,23 +48,23 @@ demo: ## Train the built-in run, a CNN on handwritten digits, with 2 ranks
 
 test: setup ## Run the fast tests: unit, and ranks with 2 ranks (ARGS=--shuffle=SEED for another order)
 test-slow: setup ## Run the rest of these: the slow unit tests, and ranks with 1, 3 and 4 ranks
-test-runs: setup ## Run the longer tests: whole trainings, also killed and stopped (trainings, faults)
-test test-slow: SUITES = unit ranks
 test: SELECTION = MARKERS="not slow and not frameworks" SIZES=2
 test-slow: SELECTION = MARKERS="slow and not frameworks" SIZES="1 3 4"
-test-runs: SUITES = trainings faults
-test test-slow test-runs:
-	@times=; for suite in $(SUITES); do \
+test test-slow:
+	@times=; for suite in unit ranks; do \
 	  start=$$SECONDS; $(MAKE) $$suite $(SELECTION); times+=", $$suite $$((SECONDS - start)) s"; \
 	done; echo "make $@: all passed$$times"
 
 unit: setup ## Run the tests of one process, WORKERS=2 at a time (0: none beside the first)
-trainings: setup ## Run the tests that train whole models, with threads as ranks
-unit trainings:
-	@$(ONE_THREAD) $(PYTEST) tests/$@ -m "$(MARKERS)" -n $(WORKERS) --dist worksteal $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/unit -m "$(MARKERS)" -n $(WORKERS) --dist worksteal $(ARGS)
 
+test-runs: setup ## Run the longer tests: whole trainings, also killed and stopped (trainings, faults)
+trainings: setup ## Run the tests that train whole models, with threads as ranks
 faults: setup ## Run the tests that start whole jobs and let something go wrong
-	@$(ONE_THREAD) $(PYTEST) tests/faults -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
+test-runs: FOLDERS = tests/faults tests/trainings
+trainings faults: FOLDERS = tests/$@
+test-runs trainings faults:
+	@$(ONE_THREAD) $(PYTEST) $(FOLDERS) -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
 
 test-frameworks: ## Add Lightning, Transformers, Accelerate, peft, torchdata and Triton, and run their tests
 	@tools/setup frameworks

@@ -21,7 +21,7 @@ import socket
 import sys
 import tempfile
 import types
-from typing import Any, NoReturn
+from typing import Any
 
 Request = dict[str, Any]
 """The command and the state of a stand-in; see `stand_in.request_worker`."""
@@ -52,7 +52,10 @@ class Server:
                 self._report_end(ended)
             if self.listener in ready and (forked := self._fork_worker()):
                 return forked
-        self._exit()
+        for pid, _ in self.workers.values():
+            os.killpg(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+        os._exit(0)
 
     def _fork_worker(self) -> tuple[Request, list[int]] | None:
         """Answer one request. Return it in the worker, and None in the server."""
@@ -92,12 +95,6 @@ class Server:
         _, status = os.waitpid(pid, 0)
         with connection, contextlib.suppress(OSError):
             connection.send(b"%d" % os.waitstatus_to_exitcode(status))
-
-    def _exit(self) -> NoReturn:
-        for pid, _ in self.workers.values():
-            os.killpg(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-        os._exit(0)
 
 
 def kill_group_on_hangup(connection: socket.socket, pid: int) -> None:

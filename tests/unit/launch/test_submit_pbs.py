@@ -20,6 +20,8 @@ from hpctrain.runs.schedulers.base import QueuedJob
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from tests.isolation import system_path
 
+pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
+
 CONFIG = str(Path(__file__).resolve().parents[3] / "configs" / "digits.toml")
 
 

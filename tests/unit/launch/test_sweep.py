@@ -18,6 +18,8 @@ from hpctrain.launch.slurm_script import render_slurm_script
 from hpctrain.launch.sweep import run_sweep
 from hpctrain.launch.sweep_grid import expand_search_grid
 
+pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
+
 JOB = BatchJob("a", "runs/a", "runs/a.job", "runs/a.job/job.sh", 3600, "requeue")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import json
 import re
 import socket
@@ -71,6 +72,7 @@ class Import:
         return f"{self.file.relative_to(ROOT)}:{self.line}: {self.text}"
 
 
+@functools.cache
 def is_module(dotted: str) -> bool:
     path = ROOT.joinpath(*dotted.split("."))
     return path.is_dir() or path.with_suffix(".py").is_file()
@@ -88,11 +90,14 @@ def imports(file: Path) -> Iterator[Import]:
             targets = [name if is_module(name) else base for name in full]
         else:
             continue
+        text = ast.unparse(node)
         for target in targets:
-            yield Import(file, node.lineno, ast.unparse(node), target, node in tree.body)
+            yield Import(file, node.lineno, text, target, node in tree.body)
 
 
-ALL_IMPORTS = [statement for file in FILES for statement in imports(file)]
+@functools.cache  # not a constant, which every process would compute when it collects the tests
+def all_imports() -> list[Import]:
+    return [statement for file in FILES for statement in imports(file)]
 
 
 def layer_of(dotted: str) -> str:
@@ -133,7 +138,7 @@ def layering_error(statement: Import) -> str | None:
 def test_imports_go_down():
     faults = [
         f"{statement}\n    {fault}"
-        for statement in ALL_IMPORTS
+        for statement in all_imports()
         if (fault := layering_error(statement))
     ]
     assert not faults, "\n".join(["", *faults])
@@ -160,7 +165,7 @@ def test_no_import_runs_in_a_circle():
     """Also not through TYPE_CHECKING or a function's body; only a config imports what it builds."""
     modules = {module_of(file) for file in FILES}
     below: dict[str, list[Import]] = {module: [] for module in modules}
-    for statement in ALL_IMPORTS:
+    for statement in all_imports():
         built = statement.file.name == "config.py" and not statement.loads
         if statement.target in modules - {module_of(statement.file), "hpctrain"} and not built:
             below[module_of(statement.file)].append(statement)
@@ -184,7 +189,7 @@ def test_only_the_transport_knows_mpi4py_and_horovod():
         "horovod": ("transport/horovod_reducer.py",),
     }
     faults, seen = [], set()
-    for statement in ALL_IMPORTS:
+    for statement in all_imports():
         library = statement.target.split(".")[0]
         if library in allowed:
             seen.add(library)
@@ -236,7 +241,7 @@ def test_the_loop_does_not_know_methods_by_name(name):
 def test_implementations_import_their_config_only_for_types():
     """A config imports what it builds, so an import back at run time would close a cycle."""
     graph: dict[str, set[str]] = {module_of(file): set() for file in FILES}
-    for statement in ALL_IMPORTS:
+    for statement in all_imports():
         graph[module_of(statement.file)] |= {statement.target} & graph.keys() - {"hpctrain"}
     importers = set()
     for config in (module_of(file) for file in PACKAGE.glob("*/config.py")):
@@ -246,7 +251,7 @@ def test_implementations_import_their_config_only_for_types():
             reachable |= new
             queue += new
         importers |= {
-            module_of(s.file) for s in ALL_IMPORTS if s.loads and s.target == config
+            module_of(s.file) for s in all_imports() if s.loads and s.target == config
         } & reachable
     assert importers == {
         "hpctrain.sync.average",  # documented as the place from which to import Average

@@ -54,6 +54,7 @@ def write_program(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
+@pytest.mark.cold
 def test_a_test_sees_nothing_of_the_place_where_pytest_was_started(tmp_path):
     for folder in ("runs/digits-001", "home/.config/hpctrain/sites", "data"):
         (tmp_path / folder).mkdir(parents=True)
@@ -79,6 +80,7 @@ def test_a_test_sees_nothing_of_the_place_where_pytest_was_started(tmp_path):
     assert "4 passed" in done.stdout
 
 
+@pytest.mark.cold
 def test_launched_ranks_start_in_the_working_directory_of_their_test(run_ranks):
     done = run_ranks(1, "-c", "import os; print(os.getcwd())")
     assert Path(done.stdout.strip()) == Path.cwd() != ROOT

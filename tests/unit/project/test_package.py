@@ -9,7 +9,11 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 import hpctrain
+
+pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
 
 ROOT = Path(__file__).resolve().parents[3]
 

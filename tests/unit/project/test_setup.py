@@ -23,6 +23,8 @@ from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
 from hpctrain.launch.install.command_runner import SetupError
 from tests import needs
 
+pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
+
 if sys.version_info >= (3, 11):
     import tomllib
 else:
