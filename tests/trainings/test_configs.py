@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import io
 import json
 import math
 from dataclasses import replace
@@ -12,6 +14,7 @@ from data_files import write_cifar
 from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.loader import load_config
+from hpctrain.data import file_io
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -30,11 +33,31 @@ def test_the_embedded_run_stands_under_configs():
     assert load_config(None).run == load_config(ROOT / "configs" / "digits.toml").run
 
 
+@pytest.fixture(scope="module")
+def each_file_is_decompressed_once():
+    """Most configurations read the same few files, which take longer than their three steps."""
+
+    @functools.cache
+    def read(open_file, path):
+        with open_file(path, "rb") as file:
+            return file.read()
+
+    def open_cached(open_file, path, mode):
+        return io.BytesIO(read(open_file, path))
+
+    with pytest.MonkeyPatch.context() as patch:
+        for ending, open_file in file_io.COMPRESSED.items():
+            patch.setitem(file_io.COMPRESSED, ending, functools.partial(open_cached, open_file))
+        yield
+    read.cache_clear()
+
+
 def case(path):
     marks = [pytest.mark.frameworks("transformers")] if '"transformers:' in path.read_text() else []
     return pytest.param(path, marks=marks, id=path.stem)
 
 
+@pytest.mark.usefixtures("each_file_is_decompressed_once")
 @pytest.mark.parametrize("path", [case(path) for path in CONFIGS])
 def test_config_trains_three_steps(path, tmp_path, request):
     run = load_config(path).run
