@@ -94,9 +94,10 @@ def waits(monkeypatch):
 )
 def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monkeypatch):
     """The host syncs only for what it sends or decides, for any number of buckets."""
-    begin = StepTimer.begin_step
+    begin, waits_before_step = StepTimer.begin_step, {}
 
     def begun(watch, began):
+        waits_before_step.setdefault(waits.here.step, gpu.waits - waits.late)
         waits.next_step()
         begin(watch, began)
 
@@ -105,14 +106,11 @@ def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monk
         table: keys if keys in (OWN, ADAMW) else TREE.get(table, {}) | keys
         for table, keys in tables.items()
     }
-    result = []
-    for steps in (8, 24):
-        waits.late = 0
-        with one_gpu(monkeypatch) as gpu:
-            with_nccl(monkeypatch)
-            train(tree | {"train": TREE["train"] | {"steps": steps}}, tmp_path / str(steps))
-        result.append(gpu.waits - waits.late)
-    assert (result[1] - result[0]) / (2 * 16) == pytest.approx(max_waits, abs=0.1)
+    with one_gpu(monkeypatch) as gpu:
+        with_nccl(monkeypatch)
+        train(tree | {"train": TREE["train"] | {"steps": 25}}, tmp_path / "run")
+    n_waits = waits_before_step[24] - waits_before_step[8]
+    assert n_waits / (2 * 16) == pytest.approx(max_waits, abs=0.1)
 
 
 def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
