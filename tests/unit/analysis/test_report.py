@@ -202,6 +202,7 @@ def test_a_smooth_line_is_the_mean_of_its_surroundings():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("charts")
 def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
     run = load_run_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan

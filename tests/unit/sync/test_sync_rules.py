@@ -21,7 +21,9 @@ POLLED = {
 @pytest.mark.parametrize("name", rules.CASES)
 def test_rules_match_their_textbook_formulas(name, size):
     case = rules.CASES[name]
-    for nodes in ([0] * size, [rank % 2 for rank in range(size)], list(range(size))):
+    # With one or two ranks, some of the three layouts are the same.
+    for n_nodes in sorted({1, min(2, size), size}):
+        nodes = [rank % n_nodes for rank in range(size)]
         run_threads(size, lambda comm: rules.equals_textbook(comm, case), node_of=nodes)
 
 
