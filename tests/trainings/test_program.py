@@ -29,8 +29,7 @@ print(json.dumps([first.step, second.step, second.results["loss"] < first.result
 
 def test_functions_defined_in_the_program_are_used(tmp_path):
     done = subprocess.run(
-        [sys.executable, "-"],
-        input=CELLS,
+        [sys.executable, "-c", CELLS],
         cwd=tmp_path,
         capture_output=True,
         text=True,

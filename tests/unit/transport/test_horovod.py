@@ -24,7 +24,7 @@ for value in (1.0, 2.0):
 @pytest.mark.slow
 @needs_horovod
 def test_a_cycle_time_of_the_user_does_not_crash_a_second_exchange(run_ranks):
-    done = run_ranks(1, "-W", "ignore", "-c", TWICE, env={"HOROVOD_CYCLE_TIME": "0.2"})
+    done = run_ranks(1, "-c", TWICE, env={"HOROVOD_CYCLE_TIME": "0.2"})
     assert (done.returncode, done.stdout.split()) == (0, ["3.0", "6.0"]), done.stderr
 
 
@@ -81,5 +81,5 @@ print("done")
 @pytest.mark.slow
 @needs_horovod
 def test_custom_loops_and_changing_sets_use_horovod_on_some_of_the_ranks(run_ranks):
-    done = run_ranks(3, "-W", "ignore", "-c", PARTS)
+    done = run_ranks(3, "-c", PARTS)
     assert (done.returncode, done.stdout.count("done")) == (0, 3), done.stderr
