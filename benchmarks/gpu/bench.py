@@ -61,7 +61,7 @@ class GpuBenchmark:
         log = self.out / "ranks.log"
         if self._job is None or ranks != self._job_ranks:
             self.end_job()
-            launch = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable, "-Wignore"]
+            launch = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable]
             with log.open("a") as errors:
                 self._job = subprocess.Popen(
                     [*launch, "-m", "benchmarks.gpu.worker"],

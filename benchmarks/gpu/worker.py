@@ -10,6 +10,7 @@ import gc
 import importlib
 import json
 import sys
+import warnings
 
 from hpctrain.transport import mpi
 
@@ -17,6 +18,7 @@ DONE = "the part is done\n"
 
 
 def main() -> None:
+    warnings.simplefilter("ignore")
     # Each training runs the garbage collector, which need not visit torch's modules every time.
     gc.disable()
     importlib.import_module("torch._dynamo")
