@@ -46,6 +46,8 @@ from tests.fake_gpu_streams import (
 )
 
 CPU = torch.device("cpu")
+WITHOUT_TENSORS = {type(None), bool, int, float, str, torch.dtype, torch.device, torch.Size}
+"""Frequent types of arguments and results. `isinstance(value, Tensor)` is slow to reject them."""
 
 
 class OnGpu(torch.Tensor):
@@ -210,20 +212,27 @@ class FakeGpu:
             advance(self.host.clock, clock)
         self.waits += 1
         self._waits_here[0] += 1
-        time.sleep(max(0.0, self._free_at - time.perf_counter()))
+        if (remaining_s := self._free_at - time.perf_counter()) > 0:
+            time.sleep(remaining_s)
 
 
 def on_gpu(value: Any) -> bool:
     """Return whether a value is a tensor on the simulated GPU; every DTensor counts as one."""
-    return isinstance(value, OnGpu) or (type(value) is not Tensor and is_dtensor(value))
+    if (kind := type(value)) is OnGpu or kind is Tensor:
+        return kind is OnGpu
+    return isinstance(value, OnGpu) or is_dtensor(value)
 
 
 def move(value: Any, kind: type[Tensor]) -> Any:
     """Recast tensors, also inside tuples and lists, as another tensor subclass."""
-    if isinstance(value, Tensor):
-        return value if type(value) is kind or is_dtensor(value) else value.as_subclass(kind)
+    if type(value) is kind or type(value) in WITHOUT_TENSORS:
+        return value
+    if type(value) is Tensor:
+        return value.as_subclass(kind)
     if type(value) in (tuple, list):
-        return type(value)(move(part, kind) for part in value)
+        return type(value)([move(part, kind) for part in value])
+    if isinstance(value, Tensor):
+        return value if is_dtensor(value) else value.as_subclass(kind)
     if isinstance(value, tuple) and not isinstance(value, torch.Size):  # as torch.topk returns
         return type(value)(move(part, kind) for part in value)
     return value
@@ -233,6 +242,8 @@ def collect_tensors(values: Iterable[Any]) -> list[Tensor]:
     """All tensors in nested arguments."""
     result = []
     for value in values:
+        if type(value) in WITHOUT_TENSORS:
+            continue
         if isinstance(value, Tensor):
             result.append(value)
         elif isinstance(value, (list, tuple)):
@@ -266,7 +277,11 @@ WITHOUT_KERNEL = {
 native_functions.yaml, those with a dispatch key for the one and none for the other."""
 METADATA = {Tensor.numel, Tensor.dim, Tensor.size, Tensor.stride, Tensor.__len__, Tensor.data_ptr}
 METADATA |= {Tensor.element_size, Tensor.is_complex, Tensor.is_contiguous, Tensor.is_floating_point}
+METADATA |= {torch.device, torch._C._nn._parse_to}
 """Frequent calls to which no rule applies."""
+GPU_ATTRIBUTES = {"device": GPU, "is_cuda": True, "is_cpu": False}
+TO_NUMPY = {Tensor.numpy, Tensor.__array__}
+TRANSFERS = {Tensor.to, Tensor.cpu, Tensor.cuda}
 IN_PLACE_OPERATORS = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__idiv__", "__itruediv__"}
 IN_PLACE_OPERATORS |= {"__iand__", "__ior__", "__ixor__", "__ilshift__", "__irshift__"}
 WITHOUT_ACCESS = {"requires_grad_", "detach_", "squeeze_", "unsqueeze_", "set_", "record_stream"}
@@ -276,13 +291,16 @@ WITHOUT_ACCESS |= {"empty", "empty_like", "new_empty", "empty_strided"}
 
 
 def find_accesses(
-    func: Any, args: Any, kwargs: Any, result: Any
+    func: Any, args: Any, kwargs: Any, inputs: list[Tensor], result: Any
 ) -> tuple[list[Tensor], list[Tensor]]:
-    """Return the tensors that a call has read, and those that it has written."""
+    """Return the tensors that a call has read, and those that it has written.
+
+    `inputs` are all tensors in `args` and `kwargs`.
+    """
     name = getattr(func, "__name__", "")
     if name in WITHOUT_ACCESS:
         return [], []
-    reads = collect_tensors([*args, *kwargs.values()])
+    reads = inputs
     if func is Tensor.__setitem__ and not collect_tensors([args[1]]):
         part = move(args[0].detach()[args[1]], OnGpu if on_gpu(args[0]) else Tensor)
         return reads[1:], [part if find_memory(part) is find_memory(args[0]) else args[0]]
@@ -291,7 +309,7 @@ def find_accesses(
         return reads[len(writes) :], writes
     if kwargs.get("out") is not None:
         return reads, collect_tensors([kwargs["out"]])
-    if func in SYNCHRONIZING or func in (Tensor.numpy, Tensor.__array__):
+    if func in SYNCHRONIZING or func in TO_NUMPY:
         return reads, []
     if not (results := collect_tensors([result])):
         return [], []
@@ -299,6 +317,11 @@ def find_accesses(
     created = [tensor for tensor in results if id(find_memory(tensor)) not in given]
     reads_values = created and not (name.startswith("new_") or name.endswith("_like"))
     return reads if reads_values else [], created
+
+
+def select_queued(tensors: list[Tensor]) -> list[Tensor]:
+    """Return the tensors that a stream accesses: those on the GPU and those in pinned memory."""
+    return [t for t in tensors if type(t) is OnGpu or on_gpu(t) or is_pinned(t)]
 
 
 def forget_accesses(tensor: Tensor) -> None:
@@ -322,24 +345,22 @@ class FakeGpuMode(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        kwargs = dict(kwargs or {})
+        kwargs = dict(kwargs) if kwargs else {}
         if func in METADATA:
             return func(*args, **kwargs)
         first = args[0] if args else None
         from_gpu = on_gpu(first)
         name = getattr(func, "__name__", "")
-        if func in (torch.device, torch._C._nn._parse_to):
-            return func(*args, **kwargs)
         if name == "__get__" or name == "__set__":
-            attributes = {"device": GPU, "is_cuda": True, "is_cpu": False}
-            attribute = getattr(func.__self__, "__name__", "")
-            if from_gpu and attribute in attributes:
-                return attributes[attribute]
-            return move(func(*args, **kwargs), OnGpu) if from_gpu else func(*args, **kwargs)
+            if not from_gpu:
+                return func(*args, **kwargs)
+            if (attribute := getattr(func.__self__, "__name__", "")) in GPU_ATTRIBUTES:
+                return GPU_ATTRIBUTES[attribute]
+            return move(func(*args, **kwargs), OnGpu)
         if func in HOOKS:  # autograd calls them outside any mode
             kind = OnGpu if from_gpu else Tensor
             return func(first, self._wrap_hook(args[1], kind, func is not Tensor.register_hook))
-        if func in (Tensor.numpy, Tensor.__array__) and from_gpu:
+        if from_gpu and func in TO_NUMPY:
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if func is Tensor.view_as and isinstance(first, OnGpu):
             view = func(*args, **kwargs)
@@ -350,16 +371,17 @@ class FakeGpuMode(TorchFunctionMode):
         if func is Tensor.pin_memory:
             self._gpu.touch()
             return pin(first.clone())
-        if func in (Tensor.to, Tensor.cpu, Tensor.cuda):
+        if func in TRANSFERS:
             return self._to(func, first, args[1:], kwargs)
         if pins := kwargs.pop("pin_memory", None):
             self._gpu.pinned += 1
             self._gpu.touch()
-        inputs = collect_tensors([*args, *kwargs.values()])
-        uses_gpu = any(map(on_gpu, inputs))
-        if uses_gpu and func not in CROSS_DEVICE:
-            on_cpu = [t for t in inputs if not on_gpu(t) and (t.dim() or name in SAME_DEVICE_ONLY)]
-            assert not on_cpu, f"{name}: tensors on cuda:0 and cpu in one call"
+        inputs = collect_tensors([*args, *kwargs.values()] if kwargs else args)
+        on_cpu = [t for t in inputs if type(t) is not OnGpu and not on_gpu(t)]
+        uses_gpu = len(on_cpu) < len(inputs)
+        if uses_gpu and on_cpu and func not in CROSS_DEVICE:
+            is_allowed = name not in SAME_DEVICE_ONLY and not any(t.dim() for t in on_cpu)
+            assert is_allowed, f"{name}: tensors on cuda:0 and cpu in one call"
         if uses_gpu and name in WITHOUT_KERNEL:
             raise NotImplementedError(f"{name} has no CUDA kernel in torch 2.4")
         blocks = uses_gpu and (
@@ -374,9 +396,9 @@ class FakeGpuMode(TorchFunctionMode):
                 blocks = blocks or func in FROM_HOST
         result = move(func(*args, **kwargs), OnGpu if to_gpu else Tensor)
         if uses_gpu or to_gpu:
-            self._launch(name, *find_accesses(func, args, kwargs, result))
+            self._launch(name, *find_accesses(func, args, kwargs, inputs, result))
         elif any(map(is_pinned, inputs)):
-            reads, writes = find_accesses(func, args, kwargs, result)
+            reads, writes = find_accesses(func, args, kwargs, inputs, result)
             pinned = filter(is_pinned, reads), filter(is_pinned, writes)
             check_accesses(name, *pinned, self._gpu.host.clock)
         if blocks:
@@ -388,8 +410,7 @@ class FakeGpuMode(TorchFunctionMode):
     def _launch(self, name: str, reads: list[Tensor], writes: list[Tensor]) -> None:
         """Queue an operation on the current stream. Unpinned host memory is copied at once."""
         if reads or writes:
-            queued = ([t for t in part if on_gpu(t) or is_pinned(t)] for part in (reads, writes))
-            self._gpu.stream.launch(name, *queued)
+            self._gpu.stream.launch(name, select_queued(reads), select_queued(writes))
 
     def _wrap_hook(
         self, hook: Callable[[Any], Any], kind: type[Tensor], accumulates: bool

@@ -14,6 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 import torch
@@ -27,7 +28,7 @@ GPU = torch.device("cuda", 0)
 _LOCK = threading.RLock()
 
 
-@dataclass
+@dataclass(slots=True)
 class Memory:
     """The history of one allocation."""
 
@@ -36,6 +37,8 @@ class Memory:
         default_factory=dict
     )
     """The time and the name of the last operation, by stream and (start, stop, writes)."""
+    latest: Clock = field(default_factory=dict)
+    """The time of each stream's last access. A clock that has reached it needs no search."""
 
 
 def find_memory(tensor: Tensor) -> Memory | None:
@@ -75,15 +78,16 @@ def check_accesses(
 ) -> None:
     """Fail if an operation of a stream, or of the host, races with an earlier one."""
     with _LOCK, torch._C.DisableTorchFunction():
-        for tensor, is_write in [*((t, False) for t in reads), *((t, True) for t in writes)]:
+        for tensor, is_write in [*zip(reads, repeat(False)), *zip(writes, repeat(True))]:
             memory = find_memory(tensor)
             if memory is None or not tensor.numel():
                 continue
             start = tensor.data_ptr()
             stop = start + _count_spanned_bytes(tensor)
-            for other in memory.accesses.keys() - {stream}:
-                known = clock.get(other, 0)
-                for (low, high, wrote), (time, earlier) in memory.accesses[other].items():
+            for other, accesses in list(memory.accesses.items()):
+                if other is stream or memory.latest[other] <= (known := clock.get(other, 0)):
+                    continue
+                for (low, high, wrote), (time, earlier) in accesses.items():
                     if time > known and (wrote or is_write) and low < stop and start < high:
                         raise AssertionError(
                             f"{name} on {stream or 'the host'} {'writes' if is_write else 'reads'} "
@@ -91,6 +95,7 @@ def check_accesses(
                             "event orders them"
                         )
             if stream is not None:
+                memory.latest[stream] = clock[stream]
                 memory.accesses.setdefault(stream, {})[start, stop, is_write] = clock[stream], name
 
 
