@@ -12,6 +12,7 @@ import pytest
 import torch.distributed as dist
 
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection import heartbeat_routes
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.watchdog_clock import HEARTBEAT_S, WatchdogClock
@@ -31,6 +32,12 @@ def clock(comm: Communicator, rank_tmp_path: Path, monkeypatch) -> WatchdogClock
         np.zeros(1 + comm.size).tofile(rank_tmp_path / "clock")
     comm.barrier()
     return WatchdogClock(monkeypatch, np.memmap(rank_tmp_path / "clock", np.float64), comm.rank)
+
+
+@pytest.fixture
+def short_goodbye(monkeypatch) -> None:
+    """Shorten the wait for the goodbye of a watchdog that has aborted, since it never comes."""
+    monkeypatch.setattr(heartbeat_routes, "_GOODBYE_TIMEOUT_S", 0.1)
 
 
 def watch(
@@ -91,6 +98,7 @@ def test_the_missing_rank_is_named(missing: int, comm: Communicator, rank_tmp_pa
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.usefixtures("short_goodbye")
 def test_a_long_stall_ends_all_ranks(comm: Communicator) -> None:
     dog, messages, codes = watch(comm, abort_s=1.0)
     dog.mark_progress(3, "compute")
@@ -133,6 +141,7 @@ def test_other_ranks_report_when_rank_0_is_frozen(comm: Communicator) -> None:
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("reader", [0, 1])
+@pytest.mark.usefixtures("short_goodbye")
 def test_a_rank_that_hangs_before_the_first_step_ends_all(
     reader: int, comm: Communicator, rank_tmp_path: Path
 ) -> None:
@@ -158,6 +167,7 @@ def test_a_rank_that_hangs_before_the_first_step_ends_all(
 
 
 @pytest.mark.ranks(2)
+@pytest.mark.usefixtures("short_goodbye")
 def test_an_idle_gloo_group_does_not_hide_a_hang(comm: Communicator, rank_tmp_path: Path) -> None:
     store = init_torch_distributed("gloo", comm, 60.0)
     test_a_rank_that_hangs_before_the_first_step_ends_all(1, comm, rank_tmp_path)
