@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import torch
 from contract.custom_loops import LOOPS, assert_matches_single_process
@@ -36,6 +38,13 @@ def test_ranks_reach_the_weights_of_a_single_process_with_horovod(comm):
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
-def test_example_scripts_reach_the_weights_of_a_single_process(script, rank_tmp_path, monkeypatch):
+def test_example_scripts_reach_the_weights_of_a_single_process(
+    script, rank_tmp_path, tmp_path, monkeypatch
+):
+    """Two of the four epochs include a new order of the data, and the unfreezing of a layer."""
+    text, n_loops = re.subn(r"\b(epochs|range)\(4\)", r"\1(2)", script.read_text())
+    assert n_loops
+    shortened = tmp_path / script.name
+    shortened.write_text(text)
     monkeypatch.chdir(rank_tmp_path)
-    assert relative_weight_distance(script, torch.float64) < 1e-9
+    assert relative_weight_distance(shortened, torch.float64) < 1e-9

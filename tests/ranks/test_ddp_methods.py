@@ -99,7 +99,8 @@ def test_compression_gives_the_bits_of_attach(world, folder, exchange):
     ids=["int4", "topk", "node topk", "powersgd", "sign", "sparse", "leaders", "pairs", "both"],
 )
 def test_a_stopped_script_resumes_with_the_same_bits(world, folder, methods, options):
-    Script(methods, epochs=4, **options).assert_resumes_exactly(world, folder)
+    epochs = 4 if "sync" in methods else 2  # under a rule, a stop may take 32 steps
+    Script(methods, epochs=epochs, **options).assert_resumes_exactly(world, folder)
 
 
 def test_the_residual_follows_the_loss_scale(world, folder):

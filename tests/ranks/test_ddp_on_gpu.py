@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
+from pathlib import Path
 
 import pytest
 import torch
@@ -38,43 +41,67 @@ METHODS = {name: {"exchange": exchange} for name, exchange in EXCHANGES.items()}
 SCRIPT = Script(ddp={"bucket_cap_mb": 0.002}, epochs=1, batch=16, clip=1.0, sgd=True)
 
 
+def create_script(name):
+    """Return the method's script. An epoch has 6 steps, and under a rule a stop may take 32."""
+    return replace(SCRIPT, methods=METHODS[name], epochs=1 if name in EXCHANGES else 6)
+
+
 def relative_error(model, expected):
-    """Return the distance of two trained models, as a fraction of what training has changed."""
+    """Return a model's distance from these parameters, as a fraction of what training changed."""
     start = vector(Net())
-    return float(
-        (vector(model).cpu() - vector(expected)).norm() / (vector(expected) - start).norm()
-    )
+    return float((vector(model).cpu() - expected).norm() / (expected - start).norm())
+
+
+@contextmanager
+def threaded_pipelines(world):
+    """Make top-k use its thread where MPI allows it, although the model is small."""
+    create = bucket_pipeline.BucketPipeline.__init__
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            bucket_pipeline.BucketPipeline,
+            "__init__",
+            lambda self, **options: create(self, **options | {"threaded": world.any_thread}),
+        )
+        yield
+
+
+@pytest.fixture(scope="module")
+def train_on_cpu(world, tmp_path_factory):
+    """Return a function that gives a method's final parameters and last metrics in float32."""
+
+    @cache
+    def train(name):
+        out = Path(world.broadcast_json(str(tmp_path_factory.mktemp("cpu"))))
+        with threaded_pipelines(world):
+            model = create_script(name).run(world, out)
+        return vector(model), step_lines(world, out)[-1]
+
+    return train
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, monkeypatch):
+def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, train_on_cpu):
     """The script never selects its GPU, and creates DDP on a side stream, as Lightning does."""
-    create = bucket_pipeline.BucketPipeline.__init__
-    monkeypatch.setattr(
-        bucket_pipeline.BucketPipeline,
-        "__init__",
-        lambda self, **options: create(self, **options | {"threaded": world.any_thread}),
-    )
-    script = replace(SCRIPT, methods=METHODS[name], epochs=1 if name in EXCHANGES else 6)
-    expected = script.run(world, folder / "cpu")
-    with one_gpu_with_ddp(), torch.cuda.device(1):
-        script = replace(script, device=GPU)
+    expected, on_cpu = train_on_cpu(name)
+    with threaded_pipelines(world), one_gpu_with_ddp(), torch.cuda.device(1):
+        script = replace(create_script(name), device=GPU)
         assert script.run(world, folder / "gpu", stop_at=2) is None
         model = script.run(world, folder / "gpu")
         assert vector(model).is_cuda
         # NCCL's slices for 4 bits differ from MPI's, and so does the rounding.
         assert relative_error(model, expected) < (0.05 if name == "int4" else 1e-3)
     if name == "batch":
-        on_cpu, on_gpu = (step_lines(world, folder / device)[-1] for device in ("cpu", "gpu"))
+        on_gpu = step_lines(world, folder / "gpu")[-1]
         assert on_gpu["batch_global"] == on_cpu["batch_global"] > 32
         assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=1e-3)
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
-def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, name):
-    script = replace(SCRIPT, methods=METHODS[name])
-    expected = script.run(world, folder / "float32")
-    model = replace(script, bfloat16=True).assert_resumes_exactly(world, folder, stop_at=2)
+def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, name, train_on_cpu):
+    expected, _ = train_on_cpu(name)
+    model = replace(create_script(name), bfloat16=True).assert_resumes_exactly(
+        world, folder, stop_at=2
+    )
     assert {p.dtype for p in model.parameters()} == {torch.bfloat16, torch.float32}
     assert relative_error(model, expected) < 0.2
 
@@ -85,7 +112,8 @@ def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, nam
 def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, exchange):
     batch = NormTest(batch_max=16, measure="on", metric=metric)  # is not throttled
     methods = {"exchange": exchange, "diversity": metric, "batch": batch}
-    script = replace(SCRIPT, methods=methods, epochs=2, batch=8, sgd=False)
+    epochs = 2 if metric == "optimizer" else 1  # that metric needs a warm-up
+    script = replace(SCRIPT, methods=methods, epochs=epochs, batch=8, sgd=False)
     script.run(world, folder / "cpu")
     with one_gpu_with_ddp():
         replace(script, device=GPU, bfloat16=True).run(world, folder / "gpu")

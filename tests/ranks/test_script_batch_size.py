@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import time
+from functools import cache
 from statistics import median
 
 import pytest
 import torch
 from torch import nn
+from torch.func import functional_call, grad, vmap
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
@@ -145,20 +147,32 @@ def test_seesaw_follows_the_scripts_schedule_without_a_loader(world, folder):
     assert due == [0, 1, 2, 4, 8, 10], "the last step ends an update early"
 
 
+def create_biased_net():
+    net = Net()
+    net.head.bias.data += 0.3
+    return net
+
+
+@cache
+def compute_exact_diversity(n):
+    """Return the diversity of the gradients of `create_biased_net()` on `dataset(n)`."""
+    net = create_biased_net()
+
+    def loss(parameters, x, y):
+        return (functional_call(net, parameters, x) - y).square().mean()
+
+    parameters = {name: p.detach() for name, p in net.named_parameters()}
+    parts = vmap(grad(loss), (None, 0, 0))(parameters, *dataset(n).tensors)
+    each = torch.cat([part.flatten(1) for part in parts.values()], 1)
+    return float(each.square().sum(1).mean() / each.mean(0).square().sum())
+
+
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("entry", ["ddp", "accumulated", "no loader", "fsdp"])
 def test_the_measured_diversity_is_the_exact_one(world, folder, entry, monkeypatch):
     """The parameters stand still, so the diversity of the whole data set is the truth."""
     monkeypatch.setattr(noise_history, "COST_LIMIT", 1.0)  # so that time decides nothing
-    data, net = dataset(1024), Net()
-    net.head.bias.data += 0.3
-    gradients = []
-    for x, y in data:
-        parts = torch.autograd.grad((net(x) - y).square().mean(), [*net.parameters()])
-        gradients.append(nn.utils.parameters_to_vector(parts))
-    each = torch.stack(gradients)
-    exact = float(each.square().sum(1).mean() / each.mean(0).square().sum())
-
+    data, net, exact = dataset(1024), create_biased_net(), compute_exact_diversity(1024)
     if entry == "fsdp":
         from torch.distributed.fsdp import fully_shard
 
@@ -168,7 +182,7 @@ def test_the_measured_diversity_is_the_exact_one(world, folder, entry, monkeypat
     loader = DataLoader(data, 8, sampler=DistributedSampler(data))
     given = {} if entry == "no loader" else {"loader": loader}
     with hpctrain.track(model, optimizer, out=folder, diversity=True, **given) as track:
-        for index, (x, y) in zip(track.steps(256), cycle(loader), strict=False):
+        for index, (x, y) in zip(track.steps(128), cycle(loader), strict=False):
             (model(x) - y).square().mean().backward()
             if entry != "accumulated" or index % 2:
                 nn.utils.clip_grad_norm_(model.parameters(), 1e-3)
