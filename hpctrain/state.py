@@ -47,6 +47,14 @@ EXTRA = "extra"
 """Counter name and tensor prefix for the entries of a module's `state_dict()` that are neither
 parameters nor buffers, and for an optimizer's parameters that belong to no saved module.
 """
+FROM_RANK_0 = "from_rank_0"
+"""Name of the counter that marks a component that no optimizer trains, such as an averaged model.
+Perhaps only rank 0 updates it, so rank 0's tensors take the place of a mean over ranks or replicas.
+"""
+ORDER = "order"
+"""Name of a model's counter that lists its parameters and buffers as JSON, in the order in which
+flat vectors and other unnamed state hold them.
+"""
 LOCAL, LOCAL_LAYOUT = "own", "own.layout"
 """The prefix of a rank's tensors that differ from rank 0's, and the name of the tensor that holds
 this rank's counters and tensor names as JSON.

@@ -8,7 +8,7 @@ in `callbacks/`, beside the checks of their versions.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from operator import attrgetter, methodcaller
 from types import FrameType
@@ -275,9 +275,34 @@ def get_ddp_buckets_if_rebuilt(ddp: Any) -> list[Any] | None:
     return ddp.reducer._get_zeros_like_grad_buckets() if ddp._has_rebuilt_buckets else None
 
 
-def rebuild_ddp_buckets(ddp: Any) -> None:
-    """Rebuild DDP's buckets in the order of the last backward pass. Collective."""
-    ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
+def rebuild_ddp_buckets(ddp: Any) -> bool:
+    """Rebuild DDP's buckets in the order of its first backward pass, if that is due. Collective.
+
+    Returns True if the buckets have their final layout.
+    """
+    if not ddp._has_rebuilt_buckets:
+        ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
+    return bool(ddp._has_rebuilt_buckets)
+
+
+def simulate_ddp_backward(ddp: Any, order: Sequence[int]) -> None:
+    """Tell DDP that its parameters' gradients have arrived in this order. Collective.
+
+    DDP all-reduces its buckets and sets `.grad`. Autograd never reaches the parameters, so none of
+    their hooks runs.
+    """
+
+    def report_gradients(_: Tensor) -> None:
+        for position in order:
+            ddp.reducer._autograd_hook(position)
+
+    ddp.reducer.prepare_for_forward()
+    ddp.reducer.prepare_for_backward([])
+    # DDP finishes in a callback of autograd, so a backward pass must be running.
+    stand_in = torch.zeros((), device="cpu", requires_grad=True)
+    stand_in.register_hook(report_gradients)
+    with torch.enable_grad():
+        torch.autograd.backward(stand_in.clone())
 
 
 def process_group_timeouts(group: Any) -> set[timedelta]:

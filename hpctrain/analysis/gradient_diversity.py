@@ -96,7 +96,7 @@ def measure_gradient_diversity(
     set_thread_count(run.train.threads, comm)
     data = load_data(run, comm)
     rng = RngState(run.seed, comm.rank)
-    flat = build_model(run, data, device, rng, comm, warm_start=ckpt is None)
+    flat = build_model(run, data, device, rng, comm, None if ckpt is None else ckpt.path)
     if ckpt is not None:
         _load_weights(flat, ckpt)
     flat.module.eval()

@@ -26,8 +26,9 @@ a bfloat16 parameter is a view of a second vector, which is copied to `grads_P` 
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 
@@ -42,7 +43,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
 from hpctrain.models.memory_format import is_channels_last, view_flat_as_weight
 from hpctrain.models.rank_consistency_check import check_shapes_match_on_ranks
-from hpctrain.state import CHANNELS_LAST, Counter, State, strip_wrapper_prefixes
+from hpctrain.state import CHANNELS_LAST, ORDER, Counter, State, strip_wrapper_prefixes
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
@@ -83,6 +84,7 @@ class FlatModel:
         *,
         allows_complex: bool = False,
         allows_bfloat16: bool = False,
+        order: Sequence[str] = (),
     ) -> None:
         """Flatten the module: overwrite `.data` and `.grad` of its parameters with views. Local.
 
@@ -95,6 +97,8 @@ class FlatModel:
             allows_complex: Accept complex parameters. It does not suit a script's own model, since
                 `torch.save` refuses real and complex tensors that share one storage.
             allows_bfloat16: Accept bfloat16 in place of float32, if `params_P` is not needed.
+            order: The names of the parameters and buffers in the order of a checkpoint, whose flat
+                vectors then fit even if the module now defines its layers in another order.
 
         Raises:
             ConfigError: There is no trainable parameter, or the parameters do not share one device
@@ -110,6 +114,8 @@ class FlatModel:
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
         _check_dtype_and_device(named, allows_complex, allows_bfloat16)
+        self._saved_places = {name: place for place, name in enumerate(order)}
+        named.sort(key=lambda item: self._saved_place(item[0]))
         named.sort(key=lambda item: not item[1].is_complex())
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
@@ -147,6 +153,10 @@ class FlatModel:
         self._make_params_flat_views(p.detach() for p in self.parameters)
         self._make_gradient_views()
         self.attach_gradients()
+
+    def _saved_place(self, name: str) -> int:
+        """Return a name's place in the order of the checkpoint; new names come last."""
+        return self._saved_places.get(name, len(self._saved_places))
 
     @cached_property
     def grads_P(self) -> Tensor:
@@ -266,12 +276,14 @@ class FlatModel:
 
     @property
     def layout(self) -> dict[str, Counter]:
-        """Which weights are stored in channels-last memory format, for a checkpoint. Local.
+        """The order and the memory format of the weights in flat vectors, for a checkpoint. Local.
 
-        Each such weight has an entry "channels_last.<name>" with the value True.
+        The entry "order" lists the parameters and buffers. Each channels-last weight has an entry
+        "channels_last.<name>" with the value True.
         """
         named = zip(self.names, self._channels_last, strict=True)
-        return {f"{CHANNELS_LAST}{name}": True for name, last in named if last}
+        formats: dict[str, Counter] = {f"{CHANNELS_LAST}{n}": True for n, last in named if last}
+        return formats | {ORDER: json.dumps([*self.names, *self.buffers])}
 
     def take_layout(self, counters: Mapping[str, Counter]) -> None:
         """Convert each weight to the memory format that a checkpoint recorded for it. Local.
@@ -457,7 +469,8 @@ class FlatModel:
         """The module's persistent buffers, such as running statistics, by name."""
         from hpctrain.models.module_state import persistent_buffers
 
-        return persistent_buffers(self.module)
+        named = persistent_buffers(self.module).items()
+        return dict(sorted(named, key=lambda item: self._saved_place(item[0])))
 
     def broadcast(self, comm: Communicator, root: int = 0) -> None:
         """Broadcast all parameters, buffers and the memory layout from rank `root`. Collective.

@@ -6,6 +6,7 @@ Every entry point saves and restores modules through `get_module_state` and `loa
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,7 +19,7 @@ from hpctrain.errors import ConfigError, UsageError
 from hpctrain.models.complex_tensors import view_complex128_as_real
 from hpctrain.models.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
 from hpctrain.models.state_serialization import deserialize, serialize
-from hpctrain.state import EXTRA, Placed, State, strip_wrapper_prefixes
+from hpctrain.state import EXTRA, ORDER, Placed, State, strip_wrapper_prefixes
 
 FSDP1_KEY = "fsdp1"
 """Name of the checkpoint counter that marks parameters as the flat shards of FSDP1."""
@@ -89,6 +90,7 @@ def get_module_state(module: nn.Module) -> State:
     - The counter "tied.NAME" is the first name of a tensor that `state_dict()` has under another.
     - The counter "extra" and the tensors "extra.N" hold all other entries, such as extra state and
       what hooks add.
+    - The counter "order" lists the names of the parameters and buffers.
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
     """
@@ -109,10 +111,28 @@ def get_module_state(module: nn.Module) -> State:
     for key, name in contents.aliases.items():
         if strip_wrapper_prefixes(key) != (first := name.partition(".")[2]):
             state.counters[f"tied.{strip_wrapper_prefixes(key)}"] = first
+    state.counters[ORDER] = json.dumps([name.partition(".")[2] for name in contents.tensors])
     if contents.is_fsdp1:
         state.counters[FSDP1_KEY] = True
     _pack_extra_state(state, _extra_state_entries(module, contents))
     return state
+
+
+def saved_order(state: State) -> list[str]:
+    """Return a model's parameter and buffer names in order; [] before release 0.5.0. Local."""
+    return list(json.loads(str(state.counters.get(ORDER, "[]"))))
+
+
+def describe_reordering(before: State, now: State) -> str:
+    """Say which tensors of a model have changed places, or return "" if none has. Local."""
+    old, new = saved_order(before), saved_order(now)
+    common = set(old) & set(new)
+    old = [name for name in old if name in common]
+    new = [name for name in new if name in common]
+    for was_first, is_first in zip(old, new, strict=True):
+        if was_first != is_first:
+            return f"{is_first} now comes before {was_first}"
+    return ""
 
 
 def load_module_state(module: nn.Module, state: State) -> None:

@@ -27,10 +27,13 @@ from hpctrain.models.compile_and_recompute import compile_layers, enable_activat
 from hpctrain.models.complex_tensors import cast_module
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import check_class_labels
+from hpctrain.models.module_state import saved_order
 from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
 from hpctrain.models.warm_start import load_initial_weights
+from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
+from hpctrain.state import State
 from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 from hpctrain.trainer.device_setup import (
     apply_tf32_and_determinism,
@@ -123,9 +126,8 @@ def build_or_resume_trainer(
         )
         data = load_data(run.model_copy(update={"data": data_config}), comm)
         rng = RngState(run.seed, comm.rank)
-        flat = build_model(
-            run, data, device, rng, comm, warm_start=run_manager.resume_checkpoint is None
-        )
+        checkpoint = run_manager.resume_checkpoint
+        flat = build_model(run, data, device, rng, comm, checkpoint.path if checkpoint else None)
         ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
         trainer, exchange = Trainer(ctx), ctx.exchange
         watchdog.set_buckets_and_async_mode(
@@ -231,12 +233,11 @@ def build_model(
     device: torch.device,
     rng: RngState,
     comm: Communicator,
-    *,
-    warm_start: bool = True,
+    checkpoint: Path | None = None,
 ) -> FlatModel:
     """Build the model and broadcast rank 0's initial parameters. Collective.
 
-    `warm_start` is False if a checkpoint will be restored, which makes `model.start` needless.
+    With a `checkpoint` to restore, the parameters take its order, and `model.start` is not read.
 
     Raises:
         ConfigError: The model does not fit the data, or `model.start` does not fit the model.
@@ -247,8 +248,10 @@ def build_model(
     module = run.model.build(data.spec)
     check_class_labels(module, data)
     module = cast_module(module, device, dtype)
-    flat = FlatModel(module, run.exchange.comes_last, allows_complex=True)
-    if warm_start and run.model.start and comm.rank == 0:
+    stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
+    order = saved_order(stored.get("model", State()))
+    flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
+    if not checkpoint and run.model.start and comm.rank == 0:
         warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
     if comm.rank == 0:
         warn_if_batch_norm_stays_local(module, comm.size)

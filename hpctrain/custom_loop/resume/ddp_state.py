@@ -5,17 +5,23 @@ torch has no public interface for this; the private attributes are read through 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch import distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.state import strip_wrapper_prefixes
+
+_STATELESS_HOOKS = (
+    default_hooks.allreduce_hook,
+    default_hooks.bf16_compress_hook,
+    default_hooks.fp16_compress_hook,
+)
 
 
 def comm_hook_states(ddp: DistributedDataParallel) -> list[Any]:
@@ -37,35 +43,72 @@ def replicated_parameter_names(ddp: DistributedDataParallel, world_size: int) ->
     return [f"param.{strip_wrapper_prefixes(name)}" for name in names]
 
 
-def gradient_bucket_order(ddp: DistributedDataParallel) -> list[int]:
-    """Return parameter indices in DDP's bucket order; [] before its bucket rebuild. Local.
+class BucketOrder:
+    """Saves and restores the order of the parameters in a DDP wrapper's gradient buckets.
 
-    DDP rebuilds its buckets after the first step, in the order in which gradients arrived.
+    DDP rebuilds its buckets after its first step, in the order in which the gradients arrived. An
+    element's place in its bucket decides in which order the ranks add it up, and PowerSGD keeps its
+    residuals by bucket. So the first step after a resume needs the rebuilt buckets already.
     """
-    if ddp.static_graph or (buckets := torch_compat.get_ddp_buckets_if_rebuilt(ddp)) is None:
-        return []
-    indices = {id(parameter): index for index, parameter in enumerate(ddp.module.parameters())}
-    return [indices[id(parameter)] for bucket in buckets for parameter in bucket.parameters()]
 
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self._ddp = ddp
+        self._rebuilt: list[Tensor] = []
+        """The parameters in their final order. Asking DDP for it allocates all buckets again."""
 
-@torch.enable_grad()
-def restore_bucket_order(ddp: DistributedDataParallel, order: Sequence[int]) -> None:
-    """Make DDP rebuild its gradient buckets now, in the parameter order of a checkpoint.
+    def save(self, tracked: Iterable[object]) -> list[str]:
+        """Return the parameter names in bucket order; [] if it cannot be restored. Collective.
 
-    It does so with a backward pass of zeros that reaches the parameters in that order. A hook such
-    as PowerSGD keeps its residuals by bucket, so they fit only the rebuilt buckets. Collective.
-    """
-    parameters = dict(enumerate(ddp.module.parameters()))
-    reduced = {index for index, parameter in parameters.items() if _is_reduced_by_ddp(parameter)}
-    if torch_compat.get_ddp_buckets_if_rebuilt(ddp) is not None or reduced != set(order):
-        return
-    ddp.reducer.prepare_for_forward()
-    ddp.reducer.prepare_for_backward([])
-    for index in order:
-        (parameters[index].sum() * 0).backward()
-    for index in order:
-        parameters[index].grad = None
-    torch_compat.rebuild_ddp_buckets(ddp)
+        Args:
+            tracked: The objects that the script has given to `track`.
+        """
+        if not self._can_be_restored(tracked):
+            return []
+        if not self._rebuilt and dist.is_initialized():  # a script may end without its group
+            # Right after the first step, this is what the next forward pass would do.
+            torch_compat.rebuild_ddp_buckets(self._ddp)
+            buckets = torch_compat.get_ddp_buckets_if_rebuilt(self._ddp) or []
+            self._rebuilt = [p for bucket in buckets for p in bucket.parameters()]
+        names = {id(parameter): name for name, parameter in self._named_parameters().items()}
+        if not all(id(parameter) in names for parameter in self._rebuilt):
+            return []  # the script has replaced parameters
+        return [names[id(parameter)] for parameter in self._rebuilt]
+
+    def restore(self, order: Sequence[str | int]) -> None:
+        """Make DDP rebuild its buckets now, in the order that `save` has returned. Collective.
+
+        Releases up to 0.4.0 saved the positions of the parameters in place of their names.
+        """
+        named = self._named_parameters()
+        names = list(named)
+        saved = [names[key] if isinstance(key, int) else key for key in order]
+        reduced = [name for name in names if _is_reduced_by_ddp(named[name])]
+        # A script that has run a backward pass before `track` has decided the order itself.
+        if torch_compat.rebuild_ddp_buckets(self._ddp) or set(saved) != set(reduced):
+            return
+        positions = {name: position for position, name in enumerate(reduced)}
+        gradients = {name: named[name].grad for name in reduced}
+        torch_compat.simulate_ddp_backward(self._ddp, [positions[name] for name in saved])
+        for name, gradient in gradients.items():
+            named[name].grad = gradient
+        torch_compat.rebuild_ddp_buckets(self._ddp)
+
+    def _named_parameters(self) -> dict[str, Tensor]:
+        return {strip_wrapper_prefixes(n): p for n, p in self._ddp.module.named_parameters()}
+
+    def _can_be_restored(self, tracked: Iterable[object]) -> bool:
+        """Return False if DDP or a communication hook would not stand the all-reduce of zeros."""
+        ddp = self._ddp
+        if ddp.static_graph or torch_compat.ddp_option_that_bypasses_hooks(ddp):
+            return False
+        if any(getattr(layer, "sparse", False) is True for layer in ddp.module.modules()):
+            return False  # DDP cannot stand in for a sparse gradient
+        hooks = [hook for hook, _ in torch_compat.ddp_comm_hooks(ddp)]
+        if all(hook in _STATELESS_HOOKS for hook in hooks):
+            return True
+        # The checkpoint then undoes what the extra call does to the hook's state.
+        ids = set(map(id, tracked))
+        return any(id(state) in ids for state in comm_hook_states(ddp))
 
 
 def register_unfrozen_parameters(

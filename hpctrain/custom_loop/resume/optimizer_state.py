@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, unwrap_optimizers
+from hpctrain.custom_loop.resume.optimizer_order import match_by_name, reorder_state_dict
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError
 from hpctrain.models.dtensor import is_dtensor
@@ -18,13 +19,16 @@ from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.state import EXTRA, Placed, State
 
 _ADDED_GROUPS_KEY = "added_groups"
+NAMES_KEY = "names"
+"""The counter that lists each optimizer's parameters by name, as JSON; null stands for no name."""
 
 
 class OptimizerCheckpointer(StateDictCheckpointer):
     """Saves and restores an optimizer, or a model's list of optimizers. Every method is local.
 
     In addition to `state_dict()` it saves the parameters that belong to no saved module, such as a
-    learned temperature, and the names of the parameters in groups that the loop has added.
+    learned temperature, and the names of all others. A resume matches the state by these names, and
+    adds the groups that the loop had added.
 
     Args:
         name, obj, sharded, gpu: See `StateDictCheckpointer`.
@@ -43,6 +47,8 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         self._named_parameters = named_parameters
         self.optimizers = unwrap_optimizers(obj)
         self._n_initial_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
+        self._saved_positions: list[list[int]] = []
+        """During a restore, where each parameter of each optimizer stood in the checkpoint."""
 
     def state_dict(self) -> Any:
         states = [_local_optim_state_dict(optimizer) for optimizer in self.optimizers]
@@ -52,7 +58,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
     def load_state_dict(self, state: Any) -> None:
         is_list = isinstance(self.obj, MultiOptimizer)
         for index, optimizer in enumerate(self.optimizers):
-            _load_local_optim_state_dict(optimizer, state[str(index)] if is_list else state)
+            saved = state[str(index)] if is_list else state
+            saved = reorder_state_dict(saved, optimizer, self._saved_positions[index])
+            _load_local_optim_state_dict(optimizer, saved)
 
     def state(self) -> State:
         """Return the optimizer's state for a checkpoint.
@@ -65,6 +73,8 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         if standalone := self._params_outside_modules(names):
             state.tensors |= {f"param.{i}": Placed(p.detach()) for i, p in standalone.items()}
             state.counters[EXTRA] = len(standalone)
+        listed = [[names.get(id(p)) for p in _parameters_of(opt)] for opt in self.optimizers]
+        state.counters[NAMES_KEY] = json.dumps(listed)
         added = []
         for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True):
             groups = list(enumerate(optimizer.param_groups))[first:]
@@ -81,7 +91,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         """Restore the optimizer from a checkpoint, first adding saved parameter groups it lacks.
 
         Raises:
-            ConfigError: The checkpoint is of another kind of optimizer.
+            ConfigError: The checkpoint is of another kind of optimizer, or of other parameters.
         """
         named = self._named_parameters()
         for optimizer, names in self._missing_param_groups(state):
@@ -90,6 +100,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
             [getattr(opt, "defaults", {}).keys() & group.keys() for group in opt.param_groups]
             for opt in self.optimizers
         ]
+        self._saved_positions = self._match_parameters(state, named)
         super().load_state(state)
         self._restore_in_place = True
         for optimizer, settings in zip(self.optimizers, needed, strict=True):
@@ -99,9 +110,21 @@ class OptimizerCheckpointer(StateDictCheckpointer):
                         f"the stored state lacks {', '.join(missing)}, so it is not that of "
                         f"{type(optimizer).__name__}"
                     )
+        saved_indices: list[int] = []  # these count through all optimizers
+        for positions in self._saved_positions:
+            first = len(saved_indices)
+            saved_indices += [first + position for position in positions]
         for index, parameter in self._params_outside_modules(set(map(id, named.values()))).items():
-            if stored := state.tensors.get(f"param.{index}"):
+            if stored := state.tensors.get(f"param.{saved_indices[index]}"):
                 parameter.detach().copy_(stored.tensor)
+
+    def _match_parameters(self, state: State, named: Mapping[str, Tensor]) -> list[list[int]]:
+        """Return the position in the checkpoint of each parameter of each optimizer."""
+        saved = json.loads(str(state.counters.get(NAMES_KEY, "[]")))
+        if len(saved) != len(self.optimizers):  # releases up to 0.4.0 saved no names
+            return [list(range(len(_parameters_of(opt)))) for opt in self.optimizers]
+        pairs = zip(saved, self.optimizers, strict=True)
+        return [match_by_name(names, _parameters_of(opt), named) for names, opt in pairs]
 
     def _missing_param_groups(self, state: State) -> list[tuple[Any, list[str]]]:
         """Return (optimizer, parameter names) for each saved group that does not exist yet."""
@@ -118,7 +141,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
 
         A learned temperature is an example.
         """
-        params = [p for opt in self.optimizers for g in opt.param_groups for p in g["params"]]
+        params = [p for optimizer in self.optimizers for p in _parameters_of(optimizer)]
         return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_dtensor(p)}
 
 
@@ -139,6 +162,10 @@ class OptimizerWrapperState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that an optimizer wrapper keeps beside its inner optimizer's."""
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
+
+
+def _parameters_of(optimizer: Any) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _is_zero_redundancy_optimizer(optimizer: Any) -> bool:
@@ -182,8 +209,7 @@ def _restore_state_dtypes(optimizer: torch.optim.Optimizer, state: Any) -> None:
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         return
     indices = [index for group in state["param_groups"] for index in group["params"]]
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    for index, parameter in zip(indices, parameters, strict=True):
+    for index, parameter in zip(indices, _parameters_of(optimizer), strict=True):
         stored = state["state"].get(index)
         for key, value in stored.items() if isinstance(stored, dict) else ():
             loaded = optimizer.state[parameter].get(key)

@@ -121,8 +121,6 @@ class ResumeManager:
             if self.measurement:
                 on_error.callback(self.measurement.close, collective=False)
                 components = {**components, MEASUREMENT: self.measurement}
-                # Otherwise rounding errors could change a later batch size.
-                state.keeps_bucket_order = self.measurement.logs_decisions
             lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out)
             on_error.callback(lock.release_unused)
             self._open_run(lock, config, min(limits_s, default=None))

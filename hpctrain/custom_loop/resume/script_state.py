@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,15 +11,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from hpctrain import torch_compat
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.model_registration import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
-from hpctrain.custom_loop.resume import ddp_state, state_adapters
+from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.rng import LoopRngState
@@ -28,10 +25,10 @@ from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.models import stateful_objects
 from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates
 from hpctrain.models.memory_format import match_optimizer_state_strides
-from hpctrain.models.module_state import UNSAVED_KEY, get_module_state
+from hpctrain.models.module_state import UNSAVED_KEY, describe_reordering, get_module_state
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.resume_warnings import ResumeWarnings
-from hpctrain.state import State, strip_wrapper_prefixes
+from hpctrain.state import FROM_RANK_0, State, strip_wrapper_prefixes
 from hpctrain.transport.communicator import Communicator
 
 _RESERVED_NAMES = frozenset({"random", "loop"})
@@ -71,8 +68,9 @@ class ScriptCheckpointState:
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
         self.ddp_wrappers = [model.ddp for model in models if model.ddp is not None]
-        self.keeps_bucket_order = False
-        """True if DDP's own all-reduce is to add in the same order after a resume."""
+        self._bucket_orders = [ddp_state.BucketOrder(wrapper) for wrapper in self.ddp_wrappers]
+        self._reordering = ""
+        """Which layers have changed places since the checkpoint that is being restored, if any."""
         self._has_ddp_replicas = self.replicas is not None and bool(self.ddp_wrappers)
         self.modules = {f"model.{number}": model.user_model for number, model in enumerate(models)}
         known = {id(obj) for obj in (*self.optimizers, *map(unwrap_model, self.modules.values()))}
@@ -149,10 +147,23 @@ class ScriptCheckpointState:
         for number, model in enumerate(self.models):  # first, since FSDP2 may have to reshard
             parts |= model.checkpoint_states(str(number))
         parts |= {name: adapter.state() for name, adapter in self.adapters.items()}
+        for name in self._untrained_names():
+            parts[name].counters[FROM_RANK_0] = True
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
         return self._with_replicas(parts)
+
+    def _trained_names(self) -> set[str]:
+        """Return the names of the models, the optimizers, and other modules that these train."""
+        optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
+        trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
+        modules = {n for n, m in self.modules.items() if trained & set(map(id, m.parameters()))}
+        return {*self.model_and_optim_names, *modules}
+
+    def _untrained_names(self) -> set[str]:
+        """Return the names of the objects that the script updates itself, such as an EMA."""
+        return self.adapters.keys() - self._trained_names() - self.loaders.keys()
 
     def _with_replicas(self, parts: dict[str, State]) -> dict[str, State]:
         """Label the tensors with their replica, and add the assignment of ranks to replicas."""
@@ -175,11 +186,8 @@ class ScriptCheckpointState:
         self, parts: Mapping[str, State]
     ) -> dict[str, RankConsistencySpec]:
         """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
-        optimizers = [adapter.obj for adapter in self._optimizer_adapters.values()]
-        trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
-        sharded = set(self.model_and_optim_names)
-        sharded |= {n for n, m in self.modules.items() if trained & set(map(id, m.parameters()))}
+        sharded = self._trained_names()
         expectations = {
             name: RankConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
@@ -224,6 +232,9 @@ class ScriptCheckpointState:
                 "state that the script has given it, and is saved from now on",
             )
         current = {name: part for name, part in current.items() if name in stored}
+        modules = [name for name in self.modules if name in current]
+        reorderings = (describe_reordering(stored[name], current[name]) for name in modules)
+        self._reordering = next(filter(None, reorderings), "")
         if self._shard_replica:
             adapters = ((name, a) for name, a in self.adapters.items() if name in stored)
             shards = {name: a.local_shards_to_load(stored[name]) for name, a in adapters}
@@ -244,6 +255,10 @@ class ScriptCheckpointState:
         Raises:
             ConfigError: A component could not be restored; the message gives the cause.
         """
+        if self._reordering and not at_batch:
+            with _wrap_restore_errors(checkpoint, "the order of the parameters"):
+                parameters = self.named_parameters()
+                state_by_position.refuse(parts, self.modules, parameters, self._reordering)
         optimizers = self._optimizer_adapters
         for name, adapter in self.adapters.items():
             if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
@@ -261,29 +276,14 @@ class ScriptCheckpointState:
             match_optimizer_state_strides(opt)
 
     def ddp_bucket_orders(self) -> str:
-        """Return the order of the parameters in DDP's gradient buckets as JSON, for a checkpoint.
-
-        There is an entry for each DDP wrapper; it is false unless the state of the wrapper's
-        communication hook is checkpointed, or it has no hook and its sums must resume exactly.
-        """
-        is_saved = self._is_bucket_order_saved
-        orders = [is_saved(w) and ddp_state.gradient_bucket_order(w) for w in self.ddp_wrappers]
-        return json.dumps(orders)
+        """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""
+        return json.dumps([order.save(self.objects.values()) for order in self._bucket_orders])
 
     def restore_ddp_buckets(self, orders: str) -> None:
         """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""
-        for wrapper, order in zip(self.ddp_wrappers, json.loads(orders), strict=False):
-            if order:
-                ddp_state.restore_bucket_order(wrapper, order)
-
-    def _is_bucket_order_saved(self, wrapper: DistributedDataParallel) -> bool:
-        if not torch_compat.ddp_comm_hooks(wrapper):
-            # Rules may amplify rounding errors. A sum of two ranks does not depend on the order.
-            sizes = Counter(self.replicas.replica_of_rank if self.replicas else ()).values()
-            has_rules = any(model.synchronizer and model.ddp is wrapper for model in self.models)
-            return self.keeps_bucket_order or (has_rules and max(sizes) > 2)
-        tracked = {id(obj) for obj in self.objects.values()}
-        return any(id(state) in tracked for state in ddp_state.comm_hook_states(wrapper))
+        for order, saved in zip(self._bucket_orders, json.loads(orders), strict=False):
+            if saved:
+                order.restore(saved)
 
     def _tag_tensors_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
         """Label checkpoint tensors with the index of the model replica that they belong to.

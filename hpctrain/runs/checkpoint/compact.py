@@ -16,7 +16,7 @@ from torch import Tensor
 from hpctrain.runs.checkpoint import flat_vectors, writers
 from hpctrain.runs.checkpoint.shared_reads import SharedReads
 from hpctrain.runs.checkpoint.size_estimate import is_dropped_when_compact
-from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
+from hpctrain.state import FROM_RANK_0, FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.transport.communicator import Communicator
 
 
@@ -35,9 +35,12 @@ def compact_states(comm: Communicator, parts: Mapping[str, State]) -> dict[str, 
         shapes = {n: [*p.shape] for n, p in of_replica.items() if p.resize == "mean"}
         # Replicas may differ in their tensors, as when one has not used a parameter yet.
         if len(set(shared.gather(writers.digest(shapes)))) == 1:
+            # The mean of rank 0's replica alone is its own copy.
+            is_left_out = FROM_RANK_0 in result[part].counters and comm.rank > 0
             for name in shapes:
                 writer = order[numbers[name] % comm.size]
-                tensors[name] = _mean_of_replicas(comm, shared, tensors[name], writer)
+                takes_part = tensors[name].owner == comm.rank and not is_left_out
+                tensors[name] = _mean_of_replicas(comm, shared, tensors[name], writer, takes_part)
         vectors = {n: _describe_vector(p) for n, p in tensors.items() if _has_several_groups(p)}
         for name, facts in shared.merge(vectors).items():
             tensors[name] = _reduce_pieces(comm, shared, tensors.get(name), facts)
@@ -59,13 +62,16 @@ def _sum_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def _mean_of_replicas(
-    comm: Communicator, shared: SharedReads, placed: Placed, writer: int
+    comm: Communicator, shared: SharedReads, placed: Placed, writer: int, takes_part: bool
 ) -> Placed:
-    """Return the replicas' mean as a replicated tensor, whose values only `writer` keeps."""
+    """Return the replicas' mean as a replicated tensor, whose values only `writer` keeps.
+
+    One rank of each replica `takes_part` in the mean.
+    """
     tensor = placed.tensor.detach()
     dtype = _sum_dtype(tensor.dtype)
     total = torch.zeros(tensor.numel() + 1, dtype=dtype, device="cpu")
-    if placed.owner == comm.rank:
+    if takes_part:
         total[:-1].view(tensor.shape).copy_(tensor)
         total[-1] = 1  # counts the replicas
     shared.sum(total)

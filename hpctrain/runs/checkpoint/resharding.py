@@ -8,7 +8,7 @@ files that belong to it, and an all-reduce adds the rest.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -41,6 +41,7 @@ class Resharder:
         size: The present world size.
         replica_ratio: The number of new replicas divided by that of the old ones.
         regrouped: True if the ranks form other replicas than before.
+        from_rank_0: The components that take rank 0's tensors in place of a mean.
     """
 
     files: CheckpointReader
@@ -50,6 +51,7 @@ class Resharder:
     size: int
     replica_ratio: float = 1.0
     regrouped: bool = False
+    from_rank_0: Collection[str] = ()
 
     def load_tensors(self, only: str = "", part: str = "") -> dict[str, Placed]:
         """Load the tensors with the placements "per_rank", "replica" and "shard".
@@ -75,6 +77,8 @@ class Resharder:
             is_mean = first["resize"] == "mean"
             if first["placement"] == "shard":
                 tensor = self._resplit_shards(key, first)
+            elif is_mean and key.partition("/")[0] in self.from_rank_0:
+                tensor = self._take_from_rank_0(key, first, own.get(key, {}))
             elif n_other or (is_mean and n_alike < self.old_size):
                 raise DataError(
                     f"{self.files.folder}: {key} differs in shape between the {self.old_size} "
@@ -105,6 +109,14 @@ class Resharder:
                 pieces.append(self.files.read(old, key, entry, where))
             offset += entry["shape"][0]
         return torch.cat(pieces)
+
+    def _take_from_rank_0(self, key: str, first: dict[str, Any], own: _Entries) -> Tensor:
+        """Return the tensor of the old rank 0, which one rank reads for all."""
+        if 0 not in own:
+            return self._sum_or_mean(key, first, {}, n_writers=1)
+        entry = own[0]
+        # Another rank of its replica may have written it.
+        return self._sum_or_mean(key, first, {entry.get("owner", 0): entry}, n_writers=1)
 
     def _sum_or_mean(
         self, key: str, first: dict[str, Any], own: _Entries, n_writers: int

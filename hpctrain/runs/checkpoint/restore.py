@@ -28,6 +28,7 @@ from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import (
     CONTENT,
     EXTRA,
+    FROM_RANK_0,
     LOCAL,
     LOCAL_LAYOUT,
     PER_RANK,
@@ -102,7 +103,8 @@ def load_checkpoint_states(
     old, new = (s.get("replicas", State()).counters for s in (parts, initial))
     files, shared = CheckpointReader(folder), SharedReads(comm)
     ratio = _count_replicas(new) / _count_replicas(old)
-    resharder = Resharder(files, shared, index["size"], rank, size, ratio, regrouped=new != old)
+    from_rank_0 = {part for part, state in initial.items() if FROM_RANK_0 in state.counters}
+    resharder = Resharder(files, shared, index["size"], rank, size, ratio, new != old, from_rank_0)
     own = files.tensor_metadata(rank) if rank < index["size"] else {}
     saved = _replicated_tensors(index, same_size=same_size)
     if same_size:

@@ -191,6 +191,12 @@ def check_distributed():
     (bucket,) = compat.get_ddp_buckets_if_rebuilt(ddp)
     assert bucket.parameters()[0] is layer[0].weight
     assert compat.ddp_option_that_bypasses_hooks(ddp) == ""
+    fresh = DistributedDataParallel(nn.Linear(2, 2))
+    assert not compat.rebuild_ddp_buckets(fresh)
+    compat.simulate_ddp_backward(fresh, [1, 0])
+    assert compat.rebuild_ddp_buckets(fresh)
+    (bucket,) = compat.get_ddp_buckets_if_rebuilt(fresh)
+    assert bucket.parameters()[0] is fresh.module.bias
     other_group = dist.new_group([0])
     compat.set_ddp_process_group(ddp, other_group)
     assert ddp.process_group is other_group

@@ -1,0 +1,59 @@
+"""Refuses a resume after layers have changed places, if some state follows their order.
+
+Modules and optimizers are restored by name. But the flat vectors of an exchange or a rule have no
+names, and neither has a list of weights in an object of the script.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+
+from torch import Tensor
+
+from hpctrain.custom_loop.resume.optimizer_state import NAMES_KEY
+from hpctrain.errors import ConfigError
+from hpctrain.state import CONTENT, State
+
+
+def refuse(
+    parts: Mapping[str, State],
+    modules: Collection[str],
+    parameters: Mapping[str, Tensor],
+    reordering: str,
+) -> None:
+    """Raise `ConfigError` if a component holds state for the parameters by position. Local.
+
+    Args:
+        parts: The components of the checkpoint.
+        modules: The names of the components that are modules.
+        parameters: The modules' parameters, by "MODULE/PARAMETER".
+        reordering: Says which layers have changed places.
+    """
+    for name, state in parts.items():
+        if name not in modules and _is_by_position(name, state, parameters):
+            raise ConfigError(
+                f"{reordering}, and {name.removesuffix('.0')} keeps its state by position. Define "
+                "the layers in the earlier order"
+            )
+
+
+def _is_by_position(name: str, state: State, parameters: Mapping[str, Tensor]) -> bool:
+    if name.startswith(("exchange.", "sync.")):
+        # A rule has small tensors too, such as its count of rounds.
+        tensors = state.tensors.values()
+        return any(placed.pieces or placed.shape.numel() >= len(parameters) for placed in tensors)
+    if NAMES_KEY in state.counters:  # an optimizer, which may train copies of the weights
+        optimizers = json.loads(str(state.counters[NAMES_KEY]))
+        shapes = [p.shape for key, p in state.tensors.items() if key.startswith("param.")]
+        return any(None in names for names in optimizers) and _are_weights(shapes, parameters)
+    content = str(state.counters.get(CONTENT, ""))
+    has_names = any(key.partition("/")[2] in content for key in parameters)
+    shapes = [placed.shape for placed in state.tensors.values()]
+    return bool(content) and not has_names and _are_weights(shapes, parameters)
+
+
+def _are_weights(shapes: Collection[object], parameters: Mapping[str, Tensor]) -> bool:
+    """Return True if several tensors have the shapes of parameters that are not scalars."""
+    known = {parameter.shape for parameter in parameters.values() if parameter.dim()}
+    return sum(shape in known for shape in shapes) > 1
