@@ -28,6 +28,7 @@ _MAGIC_BYTES = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz"}
 """The extension of each compression format, by its magic bytes."""
 
 CHUNK_BYTES = 4 << 20
+_BLOCK_BYTES = 16 << 10
 
 _WORKING_DIRECTORY = "the working directory"
 
@@ -122,7 +123,7 @@ def is_compressed(path: Path) -> bool:
         DataError: The file cannot be read.
     """
     with DecompressingReader(path).wrap_read_errors():
-        return _detect_compression_opener(path) is not open
+        return bool(detect_compression(path))
 
 
 def check_regular_file(path: Path) -> None:
@@ -133,17 +134,35 @@ def check_regular_file(path: Path) -> None:
 
 def open_decompressed(path: Path) -> IO[bytes]:
     """Open a plain or compressed file for reading, and raise `OSError` if that fails. Local."""
-    stream: IO[bytes] = _detect_compression_opener(path)(path, "rb")
+    stream: IO[bytes] = COMPRESSED.get(detect_compression(path), open)(path, "rb")
     return stream
 
 
-def _detect_compression_opener(path: Path) -> Callable[[Path, str], Any]:
-    """Return the `open` function for a file's compression format, from its magic bytes."""
+def detect_compression(path: Path) -> str:
+    """Return the extension of a file's compression, from its magic bytes; "" if none. Local."""
     check_regular_file(path)
     with open(path, "rb") as file:
         start = file.read(6)
     kinds = [ending for first, ending in _MAGIC_BYTES.items() if start.startswith(first)]
-    return COMPRESSED[kinds[0]] if kinds else open
+    return kinds[0] if kinds else ""
+
+
+def read_spread_blocks(path: Path, n_blocks: int) -> bytes:
+    """Read two or more blocks of 16 KiB, evenly spread from a file's start to its end. Local.
+
+    A file that is no larger than the blocks is read whole. Each block begins at a multiple of 8
+    bytes, so that the result can be viewed as the numbers that the file holds.
+    """
+    size = path.stat().st_size
+    with open(path, "rb") as file:
+        if size <= n_blocks * _BLOCK_BYTES:
+            return file.read(size)
+        blocks = []
+        for index in range(n_blocks):
+            start = index * (size - _BLOCK_BYTES) // (n_blocks - 1)
+            file.seek(start + -start % 8)
+            blocks.append(file.read(_BLOCK_BYTES))
+    return b"".join(blocks)
 
 
 def strip_bom(path: Path, start: bytes) -> bytes:
@@ -182,7 +201,7 @@ def check_memmap_not_truncated(array: Any) -> None:
 def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
     """Return the size and modification time of each dataset file that exists. Local.
 
-    They are saved in env.json, so that a resumed job can warn about changed data.
+    They are saved in env.json, so that a job can tell at its end whether they were written to.
     """
     stats: dict[str, dict[str, str | int]] = {}
     for key, path in files.items():
@@ -253,7 +272,7 @@ class DecompressingReader:
 
     def __enter__(self) -> DecompressingReader:
         with self.wrap_read_errors():
-            self._file = _detect_compression_opener(self.path)(self.path, "rb")
+            self._file = open_decompressed(self.path)
         return self
 
     def __exit__(self, *_: Any) -> None:

@@ -16,7 +16,11 @@ import numpy as np
 from hpctrain.data.file_io import DecompressingReader, is_compressed, strip_bom
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources.text_corpus import CharVocabulary, ChunkedTextCorpus, TokenWindowDataset
-from hpctrain.data.sources.token_id_file import MappedTokenFile, open_token_id_file
+from hpctrain.data.sources.token_id_file import (
+    MappedTokenFile,
+    looks_like_token_ids,
+    open_token_id_file,
+)
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
@@ -53,7 +57,7 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
     test = TokenWindowDataset(parts["test"], config.context, None, limit)
     for dataset in (train, test):
         dataset.check_ids(dataset.tokens[:_CHECKED_AT_START])
-    return DataSets(train, test, spec, windows=shared.windows)
+    return DataSets(train, test, spec, windows=shared.windows, question=shared.metadata["question"])
 
 
 def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
@@ -103,12 +107,31 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
                 _write_tokens_to_arrays(corpus, codebook, dests)
         return {}
 
-    return ArrayLoadPlan(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
+    question = _question_token_type(config, train, n_tokens)
+    metadata = {"mapped": mapped, "n_tokens": n_tokens, "question": question}
+    return ArrayLoadPlan(shapes, fill, metadata)
+
+
+def _question_token_type(config: Text, file: _TextFile, n_tokens: int) -> str:
+    """Return a hint for the start lines if `data.tokens` is possible but doubtful, else ""."""
+    is_by_bytes = config.tokens == "byte" and isinstance(file, MappedTokenFile)
+    if is_by_bytes and looks_like_token_ids(file.path):
+        return (
+            f"{file.path.name} is read by bytes, but seems to hold token ids: if so, set "
+            'data.tokens = "uint16" or "uint32"'
+        )
+    if config.tokens == "uint16" and n_tokens > 2**16:
+        return (
+            f"uint16 holds no id above 65,535: if {file.path.name} should have larger ones, write "
+            'it again as uint32, and set data.tokens = "uint32"'
+        )
+    return ""
 
 
 def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
     if config.has_token_ids:
-        return open_token_id_file(path, config.tokens)
+        n_tokens = config.vocabulary_size or vocabulary_size(tokenizer)
+        return open_token_id_file(path, config.tokens, n_tokens)
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
     if config.tokens == "char" or is_compressed(path):

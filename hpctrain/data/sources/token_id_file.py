@@ -1,18 +1,28 @@
-"""Finds the token ids in a binary file, so that they can be memory-mapped."""
+"""Finds the token ids in a binary file, so that they can be memory-mapped.
+
+A raw file does not say how wide its ids are, so a few blocks of it are checked against the
+configured type.
+"""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from hpctrain.data.file_io import is_compressed
+from hpctrain.data.file_io import is_compressed, read_spread_blocks
 from hpctrain.errors import DataError
 
 _HEADER_BYTES = 1024
 _HEADER_DTYPES = {20240520: "uint16", 20240801: "uint32"}
 """The ids' type by the first int32 of a file with the header of llm.c and modded-nanogpt."""
+_CHECKED_BLOCKS = 16
+_MIN_EVIDENCE = 64
+"""The number of ids from which a pattern is not taken for chance."""
+_CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1a]")
+"""Matches the bytes that no text has."""
 
 
 @dataclass(frozen=True)
@@ -25,37 +35,141 @@ class MappedTokenFile:
     offset: int = 0
 
 
-def open_token_id_file(path: Path, dtype: str) -> MappedTokenFile:
+def open_token_id_file(path: Path, dtype: str, vocabulary_size: int) -> MappedTokenFile:
     """Describe a file of token ids: raw and little-endian, with llm.c's header, or .npy. Local.
 
     Raises:
-        DataError: The file does not hold one sequence of ids of the type `dtype`.
+        DataError: The file does not hold one sequence of ids of the type `dtype`, or holds more or
+            fewer than its header says.
     """
     wanted = np.dtype(dtype).newbyteorder("<")
     with open(path, "rb") as file:
-        start = file.read(6)
-    if start == b"\x93NUMPY":
-        try:
-            array = np.load(path, mmap_mode="r", allow_pickle=False)
-        except ValueError as error:
-            raise DataError(f"{path}: cannot be read as an array: {error}") from None
-        is_alike = array.dtype.kind in "iu" and array.dtype.itemsize == wanted.itemsize
-        if not (is_alike and array.flags.c_contiguous):
-            raise DataError(
-                f'{path}: holds {array.dtype}, and data.tokens = "{dtype}" needs integers of that '
-                f'size in row order; correct the key, or save array.astype("{dtype}", order="C")'
-            )
-        return MappedTokenFile(path, array.size, array.dtype.str.replace("i", "u"), array.offset)
+        start = file.read(12)
+    if start.startswith(b"\x93NUMPY"):
+        return _open_npy_file(path, dtype)
     if path.suffix in (".gz", ".bz2", ".xz") and is_compressed(path):
         raise DataError(f"{path}: token ids are memory-mapped, so unpack the file first")
     announced = _HEADER_DTYPES.get(int.from_bytes(start[:4], "little"))
     if announced not in (None, dtype):
         raise DataError(f'{path}: its header says {announced}; set data.tokens = "{announced}"')
     offset = _HEADER_BYTES if announced else 0
-    count, rest = divmod(path.stat().st_size - offset, wanted.itemsize)
+    count, rest = divmod(max(path.stat().st_size - offset, 0), wanted.itemsize)
+    if announced:
+        _check_count_in_header(path, int.from_bytes(start[8:], "little"), count)
+    else:
+        _check_width(path, wanted, vocabulary_size)
     if rest:
         raise DataError(
             f"{path}: its size is no multiple of {wanted.itemsize} bytes, so it is truncated or "
             f'does not hold the ids of data.tokens = "{dtype}"'
         )
     return MappedTokenFile(path, count, wanted.str, offset)
+
+
+def looks_like_token_ids(path: Path) -> bool:
+    """Return True if a file that is to be read by bytes seems to hold wider ids. Local."""
+    sample = read_spread_blocks(path, _CHECKED_BLOCKS)
+    if int.from_bytes(sample[:4], "little") in _HEADER_DTYPES:
+        return True
+    low_N, high_N = _view_as(sample, 2).view(np.uint8).reshape(-1, 2).T
+    if not _CONTROL_BYTE.search(sample) or len(np.unique(low_N)) < _MIN_EVIDENCE:
+        return False
+    # Frequent tokens have small ids, so every second byte is much smaller than its neighbor.
+    return bool(high_N.mean() < low_N.mean() / 2)
+
+
+def _open_npy_file(path: Path, dtype: str) -> MappedTokenFile:
+    try:
+        array = np.load(path, mmap_mode="r", allow_pickle=False)
+    except ValueError as error:
+        if "greater than file size" in str(error):
+            raise DataError(
+                f"{path}: is shorter than its header says, so it is truncated; copy or write it "
+                "again"
+            ) from None
+        raise DataError(f"{path}: cannot be read as an array: {error}") from None
+    is_alike = array.dtype.kind in "iu" and array.dtype.itemsize == np.dtype(dtype).itemsize
+    if not (is_alike and array.flags.c_contiguous):
+        raise DataError(
+            f'{path}: holds {array.dtype}, and data.tokens = "{dtype}" needs integers of that '
+            f'size in row order; correct the key, or save array.astype("{dtype}", order="C")'
+        )
+    if surplus := path.stat().st_size - array.offset - array.nbytes:
+        raise DataError(
+            f"{path}: has {surplus:,} bytes after the {array.size:,} ids that its header "
+            "announces, as if several arrays were saved to it; join them with numpy.concatenate, "
+            "and save one array"
+        )
+    return MappedTokenFile(path, array.size, array.dtype.str.replace("i", "u"), array.offset)
+
+
+def _check_count_in_header(path: Path, announced: int, count: int) -> None:
+    """Raise `DataError` unless a file with llm.c's header holds as many ids as that says."""
+    if count % 2**32 == announced:  # the header has 32 bits for the count
+        return
+    without_header = f"tail -c +{_HEADER_BYTES + 1} {path.name}"
+    problem = f"{path}: its header announces {announced:,} ids, but it holds {count:,}"
+    if count < announced:
+        raise DataError(
+            f"{problem}, so it is truncated; copy or write it again. If you shortened it on "
+            f"purpose, remove the header: {without_header} > ids.bin"
+        )
+    raise DataError(
+        f"{problem}, as if shards were joined with their headers; join them without, by "
+        f"{without_header} >> ids.bin for each shard"
+    )
+
+
+def _check_width(path: Path, wanted: np.dtype, vocabulary_size: int) -> None:
+    """Raise `DataError` if a raw file holds text, or ids of another width than `wanted`."""
+    sample = read_spread_blocks(path, _CHECKED_BLOCKS)
+    width = _find_width(sample, wanted.itemsize, vocabulary_size)
+    if _is_text(sample):
+        found, remedy = "text", 'tokenize it, or set data.tokens = "byte", "char" or "tokenizer"'
+    elif width == wanted.itemsize:
+        return
+    elif width == 8:
+        found, remedy = "int64 ids", f'write it with ids.astype("{wanted.name}").tofile(...)'
+    elif width == 1:
+        found, remedy = "ids of one byte", 'set data.tokens = "byte" without data.vocabulary_size'
+    else:
+        found, remedy = f"uint{8 * width} ids", f'set data.tokens = "uint{8 * width}"'
+    raise DataError(
+        f'{path}: seems to hold {found}, but data.tokens = "{wanted.name}"; {remedy}. If the type '
+        f"is right, check the vocabulary of {vocabulary_size:,} tokens, or save the ids with "
+        "numpy.save, which records their type"
+    )
+
+
+def _find_width(sample: bytes, given: int, vocabulary_size: int) -> int:
+    """Return the bytes per id that `sample` evidently has, or else the `given` ones."""
+    for width in (8, 4, 2, 1):
+        ids_N = _view_as(sample, width)
+        if width == given or int(ids_N.max(initial=0)) >= vocabulary_size:
+            continue
+        if width > given:
+            # Two real ids, read as one, exceed the vocabulary unless the second is (almost) zero.
+            # Padding and a constant pattern fit any width, and are no evidence.
+            is_evident = np.count_nonzero(ids_N) >= _MIN_EVIDENCE and ids_N.min() < ids_N.max()
+        else:
+            # A vocabulary that is merely too small leaves most ids valid. Bytes fit every
+            # vocabulary above 256, which therefore says nothing about them.
+            given_N = _view_as(sample, given)
+            n_invalid = np.count_nonzero(given_N >= vocabulary_size)
+            is_evident = 2 * n_invalid > np.count_nonzero(given_N)
+            is_evident &= width > 1 or vocabulary_size <= 256
+        if is_evident:
+            return width
+    return given
+
+
+def _is_text(sample: bytes) -> bool:
+    """Return True if varied bytes include no control character, as the low bytes of ids would."""
+    pairs_N = _view_as(sample, 2)
+    is_varied = len(np.unique(pairs_N)) >= _MIN_EVIDENCE and len(np.unique(pairs_N >> 8)) >= 8
+    return is_varied and not _CONTROL_BYTE.search(sample)
+
+
+def _view_as(sample: bytes, width: int) -> np.ndarray:
+    """Return the bytes as (N,) little-endian unsigned integers of `width` bytes."""
+    return np.frombuffer(sample, f"<u{width}", len(sample) // width)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import io
 import tracemalloc
 
 import numpy as np
@@ -75,6 +76,74 @@ def test_token_ids_are_mapped_as_people_save_them(tmp_path, tokens, content):
 def test_a_file_that_does_not_fit_is_refused(tmp_path, name, content, message):
     with pytest.raises(DataError, match=message):
         load(write(tmp_path / name, content), "uint16")
+
+
+def zipf_ids(vocabulary_size: int, count: int = 4000) -> np.ndarray:
+    return np.random.default_rng(0).zipf(1.2, count) % vocabulary_size
+
+
+def npy_bytes(array: np.ndarray) -> bytes:
+    np.save(file := io.BytesIO(), array)
+    return file.getvalue()
+
+
+IDS_16 = IDS.astype("<u2").tobytes()
+PROSE = " ".join(f"{chr(97 + n % 26)}{n}{chr(97 + n % 23)}" for n in range(900)).encode()[:4000]
+WRONG_FILES = {
+    "32 as 16": (zipf_ids(50257).astype("<u4"), "uint16", 50257, 'set data.tokens = "uint32"'),
+    "large 32 as 16": (zipf_ids(128256).astype("<u4"), "uint16", 128256, 'tokens = "uint32"'),
+    "binary 32 as 16": (zipf_ids(2).astype("<u4"), "uint16", 2, 'set data.tokens = "uint32"'),
+    "32 after padding": (
+        np.pad(zipf_ids(500, 100_000), (100_000, 1)).astype("<u4"), "uint16", 500, "uint32 ids"
+    ),
+    "64 as 16": (zipf_ids(500).astype("<i8"), "uint16", 500, r'int64 .*astype\("uint16"\)'),
+    "64 as 32": (zipf_ids(500).astype("<i8"), "uint32", 500, r'int64 .*astype\("uint32"\)'),
+    "16 as 32": (zipf_ids(50257).astype("<u2"), "uint32", 50257, 'set data.tokens = "uint16"'),
+    "odd 16 as 32": (zipf_ids(65, 999).astype("<u2"), "uint32", 65, 'set data.tokens = "uint16"'),
+    "8 as 16": (zipf_ids(65).astype("u1"), "uint16", 65, 'set data.tokens = "byte"'),
+    "text as 16": (PROSE, "uint16", 50257, "seems to hold text"),
+    "short": (header(20240520) + IDS_16[:500], "uint16", 50257, "1,000 ids, .* 250, .*truncated"),
+    "half a header": (header(20240520)[:500], "uint16", 50257, "holds 0, so it is truncated"),
+    "joined": ((header(20240520) + IDS_16) * 2, "uint16", 50257, "2,512, as if shards were joined"),
+    "short npy": (npy_bytes(IDS.astype("u2"))[:-8], "uint16", 50257, "it is truncated"),
+    "joined npy": (npy_bytes(IDS.astype("u2")) * 2, "uint16", 50257, "numpy.concatenate"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", WRONG_FILES)
+def test_ids_of_another_width_or_number_are_refused_with_the_remedy(tmp_path, name):
+    content, tokens, vocabulary_size, message = WRONG_FILES[name]
+    with pytest.raises(DataError, match=message):
+        load(write(tmp_path / "a.bin", bytes(content)), tokens, vocabulary_size)
+
+
+REAL_CORPORA = {
+    "words": (zipf_ids(50257), 50257),
+    "mostly padding": (np.pad(zipf_ids(500, 300).reshape(-1, 3), ((0, 0), (0, 509))), 500),
+    "only padding": (np.zeros(4000), 500),
+    "bytes": (np.frombuffer(PROSE, "u1"), 256),
+    "bytes in a large vocabulary": (np.frombuffer(PROSE, "u1"), 50257),
+    "two tokens": (zipf_ids(2), 2),
+    "two tokens in turns": (np.arange(1, 4001) % 2, 2),
+    "added tokens only": (zipf_ids(100) + 0xC430, 2**16),
+    "separated by a small id": (np.c_[zipf_ids(50257), np.ones(4000)], 50257),
+}
+
+
+@pytest.mark.parametrize("tokens", ["uint16", "uint32"])
+@pytest.mark.parametrize("name", REAL_CORPORA)
+def test_unusual_corpora_raise_no_alarm(tmp_path, name, tokens):
+    ids, vocabulary_size = REAL_CORPORA[name]
+    file = write(tmp_path / "a.bin", ids.astype(tokens).tobytes())
+    assert not load(file, tokens, vocabulary_size).question
+
+
+def test_a_doubtful_type_is_named_at_the_start(tmp_path):
+    ids = write(tmp_path / "a.bin", zipf_ids(50257).astype("<u2").tobytes())
+    assert "seems to hold token ids" in load(ids, "byte", None).question
+    assert "no id above 65,535" in load(ids, "uint16", 128256).question
+    for content in (PROSE, zipf_ids(256).astype("u1").tobytes()):
+        assert not load(write(tmp_path / "b.bin", content), "byte", None).question
 
 
 def test_a_large_id_late_in_the_file_is_found_in_its_batch(tmp_path, monkeypatch):
