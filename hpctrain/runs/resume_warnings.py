@@ -91,12 +91,23 @@ class ResumeWarnings:
 
     def _write_warnings_file(self) -> None:
         assert self._folder is not None
-        entries = [{"category": category, "text": text} for category, text in self._reported]
-        content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
-        try:
-            write_atomic(self._folder / WARNINGS_FILE, content.encode())
-        except OSError as error:  # the warning has been printed, and training can continue
-            log.warning("%s was not written: %s", WARNINGS_FILE, format_os_error(error))
+        _write_warnings(self._folder, self._reported)
+
+
+def add_resume_warning(folder: Path, category: str, text: str) -> None:
+    """Save a configured run's warning for `hpctrain status`, unless it is there. Local, rank 0."""
+    earlier = read_resume_warnings(folder)
+    if (category, text) not in earlier:
+        _write_warnings(folder, [*earlier, (category, text)])
+
+
+def _write_warnings(folder: Path, warnings: list[tuple[str, str]]) -> None:
+    entries = [{"category": category, "text": text} for category, text in warnings]
+    content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
+    try:
+        write_atomic(folder / WARNINGS_FILE, content.encode())
+    except OSError as error:  # the warning has been printed, and training can continue
+        log.warning("%s was not written: %s", WARNINGS_FILE, format_os_error(error))
 
 
 def read_resume_warnings(folder: Path) -> list[tuple[str, str]]:

@@ -159,8 +159,9 @@ def run_training(
             tokenizer = getattr(ctx.config.data, "tokenizer", None)
             save_hf_config_and_tokenizer(folder, ctx.flat.module, tokenizer, clock.step)
         logger.load_totals_before_resume(clock)
+        first_step = clock.step
         stop_reason = trainer.train()
-        if ctx.comm.rank == 0 and folder:
+        if ctx.comm.rank == 0 and folder and clock.step > first_step:
             for text in find_changed_data_files(ctx.config, folder / "env.json"):
                 logger.log_message(clock, text)
         if stop_reason:

@@ -17,9 +17,10 @@ from hpctrain.config.resume_check import check_completed_run_settings, load_chec
 from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import idle_rank_warnings, ineffective_comm_warnings
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
+from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, warn_user
 from hpctrain.models.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
@@ -27,6 +28,7 @@ from hpctrain.runs.data_description import write_data_description
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
+from hpctrain.runs.resume_warnings import add_resume_warning
 from hpctrain.runs.status import read_status
 from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
 from hpctrain.trainer.cpu_affinity import CpuAffinity
@@ -246,9 +248,10 @@ def log_run_start(
     logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:
         logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])
+        for text in _describe_changed_data(trainer):
+            warn_user(f"warning: {text}")
     elif claimed_run:
         config = add_version_header(ctx.config_toml)
-        changed_files = find_changed_data_files(resolved, claimed_run.folder.env_json_path)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
         all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
         description = environment_info.collect_environment_info(ctx.comm.topology, all_facts)
@@ -256,14 +259,26 @@ def log_run_start(
         write_data_description(claimed_run.folder.path, ctx.data)
         if checkpoint:
             logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
-            for text in changed_files:
-                logger.log_message(clock, text)
+            for text in _describe_changed_data(trainer):
+                logger.warn(clock, text)
+                add_resume_warning(claimed_run.folder.path, "changed", text)
+
+
+def _describe_changed_data(trainer: Trainer) -> list[str]:
+    """Return a warning for each data file that differs from the resumed checkpoint's."""
+    ctx = trainer.ctx
+    saved, current = trainer.checkpoint_data_fingerprint, ctx.data_fingerprint
+    return [
+        f"data.{key}: {path} has changed since the checkpoint of step {ctx.clock.step:,}. If that "
+        "is not intended, restore the earlier data, or start a new run"
+        for key, path in find_changed_data(ctx.config.data, saved, current).items()
+    ]
 
 
 def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
-    """Return a message for each data file that has changed since it was recorded in `env_file`.
+    """Return a message for each data file that was written to while this job trained. Local.
 
-    That file, env.json, is written when training starts. Local.
+    `env_file` is the env.json that the job wrote at its start.
     """
     try:
         files = run.data.find_data_files()

@@ -27,6 +27,8 @@ class Trainer:
         self.step_runner = make_step_runner(ctx)
         self.checkpoint_config_toml = ""
         """The configuration stored in the checkpoint that was resumed; "" if there is none."""
+        self.checkpoint_data_fingerprint = ""
+        """The fingerprint of the data in that checkpoint; "" if it has none."""
 
     def train(self) -> str | None:
         """Train until the run is complete or a stop is requested. Collective.
@@ -121,6 +123,8 @@ class Trainer:
         """
         ctx = self.ctx
         counters = self.evaluator.schedule_state_dict() | {"settings": ctx.config_toml}
+        if ctx.data_fingerprint:
+            counters["data"] = ctx.data_fingerprint
         counters |= (
             ctx.budget.lr_schedule_state_dict() if ctx.budget else {}
         ) | ctx.unused_params.never_used_state_dict()
@@ -142,6 +146,7 @@ class Trainer:
         ctx.control_plane.load_state(states["evaluation"])
         self.evaluator.load_schedule_state(counters)
         self.checkpoint_config_toml = str(counters.get("settings", ""))
+        self.checkpoint_data_fingerprint = str(counters.get("data", ""))
         ctx.unused_params.load_never_used_state(counters)
         if ctx.budget:
             ctx.budget.load_lr_schedule_state(counters, ctx.clock)

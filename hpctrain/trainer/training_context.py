@@ -20,6 +20,7 @@ from hpctrain.clock import TrainingClock
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import config_to_toml
+from hpctrain.data.fingerprint import fingerprint_data
 from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.sampler import GlobalBatchSampler
@@ -36,6 +37,7 @@ from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.regularise.regularisers import RegularizerChain
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
+from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
@@ -152,6 +154,11 @@ class TrainingContext:
         """The configuration, completed with the values that were inferred from the data."""
         self.config_toml = config_to_toml(self.resolved_config)
         """The resolved configuration as TOML, which every checkpoint stores."""
+        self.data_fingerprint = ""
+        """Hashes of the data files, which every checkpoint stores; "" if there is none to store."""
+        if run_manager.claimed_run:
+            with warn_if_slow("reading the data for their fingerprint"):
+                self.data_fingerprint = fingerprint_data(config.data, data, comm)
         self.ema = EmaWeights(flat, config.train.average)
         self.budget = (
             NodeHourBudget(config, comm, run_manager.meter) if config.train.budget else None

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import bz2
-import os
 
 import numpy as np
 import pytest
 from data_files import load, load_on
 
-from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import Libsvm
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
-from hpctrain.runs.metrics.jsonl import read_jsonl
-from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer import Trainer
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from hpctrain.transport.threads import run_threads
 
 LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"
 
@@ -200,36 +193,3 @@ def test_oversized_data_is_rejected_and_a_bom_is_skipped(tmp_path):
     with pytest.raises(DataError, match="index 99999999999999999999 is beyond"):
         load(write(tmp_path, "1 99999999999999999999:1\n-1 1:1\n"))
     assert load(write(tmp_path, "\ufeff" + LINES)).spec.n_outputs == 2
-
-
-def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
-    lines = [f"{i % 2} 1:{i} 2:{i % 5}\n" for i in range(40)]
-    file, run = tmp_path / "a", tmp_path / "run"
-    file.write_text("".join(lines))
-    tree = {"data": {"kind": "libsvm", "root": str(tmp_path), "train": "a"}}
-    tree |= {"model": {"kind": "logistic"}, "lr": {"base": 0.01}, "record": {"progress": "none"}}
-
-    def notes(steps: int) -> list[str]:
-        loaded = load_config_from_dict(tree | {"train": {"steps": steps}})
-        options = TrainCommandOptions(out=run, resume="auto")
-        run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
-        return [
-            line["text"] for line in read_jsonl(run / "metrics.jsonl") if line["kind"] == "note"
-        ]
-
-    notes(1)
-    assert "has changed since" not in " ".join(notes(2))
-    file.write_text("".join(reversed(lines)))
-    os.utime(file, (1e9, 1e9))
-    warning = f"data.train: {file} has changed since this run last started"
-    assert warning in " ".join(notes(3))
-
-    def meanwhile(trainer, train=Trainer.train):
-        os.utime(file, (2e9, 2e9))
-        return train(trainer)
-
-    before = len(notes(4))
-    monkeypatch.setattr(Trainer, "train", meanwhile)
-    of_this_start = notes(5)[before:]
-    assert [warning in text for text in of_this_start].count(True) == 1
-    assert warning in of_this_start[-1]

@@ -1,0 +1,145 @@
+"""Fingerprints of a run's data files, by which a resume notices that they have changed.
+
+A fingerprint depends on the contents only, not on a path or a modification time, so a moved or
+copied file keeps it. It is made from a few blocks, and can therefore miss a small edit of a large
+file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hpctrain.data import config
+from hpctrain.data.file_io import DecompressingReader, detect_compression, read_spread_blocks
+from hpctrain.data.shared_memory import run_on_local_rank_zero
+from hpctrain.data.sources.image_folder import ImageFileDataset
+from hpctrain.data.spec import DataSets, Samples
+from hpctrain.errors import DataError
+from hpctrain.transport.communicator import Communicator
+
+_START_BYTES = 1 << 20
+_BLOCKS_PER_FILE = 64
+_FILES_PER_FOLDER = 256
+_BLOCKS_PER_FOLDER = 2 * _FILES_PER_FOLDER
+_GZIP_TRAILER_BYTES = 8
+
+
+class _Fingerprint(NamedTuple):
+    """The hashes of one file or folder."""
+
+    start: str
+    """The hash of a file's first unpacked bytes, which its compression does not affect."""
+    storage: str
+    """The extension of the compression, "" for a plain file, or "folder"."""
+    rest: str
+    """The hash of the stored bytes, which is comparable only within one kind of storage."""
+
+    def differs_from(self, other: _Fingerprint) -> bool:
+        if self.storage == other.storage:
+            return self != other
+        # A folder has nothing in common with the archive from which it was unpacked.
+        return "folder" not in (self.storage, other.storage) and self.start != other.start
+
+
+def fingerprint_data(source: config.Source, data: DataSets, comm: Communicator) -> str:
+    """Return the fingerprints of the files of `source` as JSON, or "" if it names none.
+
+    Collective. Only rank 0 reads, and at most 8 MiB for each key of [data].
+    """
+    if isinstance(source, config.Digits | config.Synthetic | config.CustomData):
+        return ""
+
+    def read_all() -> dict[str, _Fingerprint]:
+        found = {}
+        for key, path in _find_files_if_present(source).items():
+            with suppress(OSError, DataError):  # reading a batch reports an unreadable file
+                samples = data.test if key == "test" else data.train
+                found[key] = _fingerprint_path(source, path, samples)
+        return found
+
+    return json.dumps(run_on_local_rank_zero(comm, read_all), sort_keys=True)
+
+
+def find_changed_data(source: config.Source, saved: str, current: str) -> dict[str, Path]:
+    """Return the files and folders that differ between two results of `fingerprint_data`. Local.
+
+    They are returned by their key in [data]. A key that only one result has is no change.
+    """
+    before, now = json.loads(saved or "{}"), json.loads(current or "{}")
+    return {
+        key: path
+        for key, path in _find_files_if_present(source).items()
+        if key in before and key in now
+        if _Fingerprint(*now[key]).differs_from(_Fingerprint(*before[key]))
+    }
+
+
+def _find_files_if_present(source: config.Source) -> dict[str, Path]:
+    try:
+        return source.find_data_files()
+    except DataError:  # the files were removed after they were read, which does no harm
+        return {}
+
+
+def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _Fingerprint:
+    """Return the fingerprint of a file, or of those files of a folder that the reader uses."""
+    if not path.is_dir():
+        return _fingerprint_file(path)
+    if isinstance(samples, ImageFileDataset):
+        return _fingerprint_folder(samples.files)  # a second listing could take minutes
+    if isinstance(source, config.CifarBinary):
+        return _fingerprint_folder(sorted(map(str, path.glob("[!.]*_batch*.bin"))))
+    # The parts of a table, without markers such as _SUCCESS and checksums such as .part-0.crc.
+    parts = []
+    for parent, folders, names in os.walk(path):
+        folders[:] = [name for name in folders if not name.startswith((".", "_"))]
+        parts += [os.path.join(parent, name) for name in names if not name.startswith((".", "_"))]
+    return _fingerprint_folder(sorted(parts))
+
+
+def _fingerprint_file(path: Path) -> _Fingerprint:
+    try:
+        with DecompressingReader(path) as stream:
+            start = stream.read(_START_BYTES)
+        storage = detect_compression(path)
+    except DataError:  # token ids can begin with the magic bytes of a compression
+        return _Fingerprint("", "", _hash_blocks(path, _BLOCKS_PER_FILE))
+    if len(start) < _START_BYTES:
+        return _Fingerprint(_hash(start), storage, "")
+    if storage == ".gz":
+        # gzip ends with a checksum of the unpacked data, whereas its header holds a name and a
+        # time. The checksum is zero if the file ends with an empty member, as bgzip writes it.
+        with open(path, "rb") as file:
+            file.seek(-_GZIP_TRAILER_BYTES, os.SEEK_END)
+            trailer = file.read()
+        if any(trailer):
+            return _Fingerprint(_hash(start), storage, trailer.hex())
+    return _Fingerprint(_hash(start), storage, _hash_blocks(path, _BLOCKS_PER_FILE))
+
+
+def _fingerprint_folder(files: Sequence[str]) -> _Fingerprint:
+    """Hash the names of all files, which are sorted by folder, and blocks of some of them."""
+    if not files:
+        return _Fingerprint("", "folder", "")
+    shared_folder = os.path.commonpath([os.path.dirname(files[0]), os.path.dirname(files[-1])])
+    names = "\0".join(file[len(shared_folder) :] for file in files)
+    count = min(len(files), _FILES_PER_FOLDER)
+    chosen = (Path(files[index * len(files) // count]) for index in range(count))
+    n_blocks = min(_BLOCKS_PER_FOLDER // count, _BLOCKS_PER_FILE)
+    hashes = [_hash_blocks(file, n_blocks) for file in chosen]
+    return _Fingerprint("", "folder", _hash(os.fsencode(names + "".join(hashes))))
+
+
+def _hash_blocks(path: Path, n_blocks: int) -> str:
+    """Hash the size of a file and some blocks from its start to its end."""
+    return _hash(f"{path.stat().st_size} ".encode() + read_spread_blocks(path, n_blocks))
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:16]
