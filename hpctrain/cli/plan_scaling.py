@@ -52,6 +52,7 @@ _Overlap = Annotated[
 ]
 _Nodes = Annotated[str, _cluster(metavar="1,2,4,8", help="Node counts to compare.")]
 _Gpus = Annotated[int | None, _count(help="GPUs per node, each with one rank.")]
+_GpuMemory = Annotated[str, _cluster(metavar="40GB", help="The memory of one GPU. Default: 80GB.")]
 _Ranks = Annotated[int | None, _count(help="Ranks per node. Default: those running on this node.")]
 _Link = Annotated[
     str,
@@ -87,6 +88,7 @@ def plan(
     site: _Site = "",
     set_: SetOption = None,
     json_: Json = False,
+    gpu_memory: _GpuMemory = "",
 ) -> None:
     """Estimate the costs on more nodes, and choose a method.
 
@@ -98,6 +100,7 @@ def plan(
     from hpctrain.analysis.plan import forecast_table as table
     from hpctrain.analysis.plan.forecast import iter_forecasts
     from hpctrain.analysis.plan.inputs import Inputs
+    from hpctrain.analysis.plan.memory import parse_gpu_memory
     from hpctrain.analysis.plan.methods import OPTIMIZERS
     from hpctrain.analysis.plan.workload import complete_workload
 
@@ -114,6 +117,7 @@ def plan(
     inputs.offer("given", steps=steps, optimizer=optimizer.lower() or None, overlap=overlap)
     inputs.offer("given", noise=noise, has_gpus=True if gpus_per_node else None)
     inputs.offer("given", ranks_per_node=gpus_per_node or ranks_per_node)
+    inputs.offer("given", gpu_bytes=parse_gpu_memory(gpu_memory))
     links = _find_network(inputs, link, network, uplink, site)
     if detect_launcher_from_env().rank > 0:
         return
@@ -140,7 +144,7 @@ def plan(
     parts = (
         table.describe_inputs(work, links, inputs.origins),
         table.format_table(results),
-        table.format_advice(results, links),
+        table.format_advice(results, links, work),
     )
     print_escaped("\n\n".join(map("\n".join, parts)))
 
@@ -176,6 +180,7 @@ def _find_network(
     if detect_launcher_from_env().family != "none":
         measured = _measure_this_job(inputs, measures_link=found is None)
         found, origins["link"] = (found, origins["link"]) if found else (measured, "measured")
+    origins["latency"] = "assumed" if link and "," not in link else origins["link"]
     if not uplink:
         return network.Network(found) if found else None
     size, _, rate = uplink.partition(":")

@@ -4,6 +4,9 @@
 
 All methods share one computing time. Gradient exchanges hide behind the share `overlap` of it,
 apart from their last bucket, and rounds do not. Stragglers and other jobs' traffic are not modeled.
+
+A model that does not fit a GPU is sharded within each node by FSDP2. Its gradients then travel
+after the backward pass, and the time of FSDP2's own collectives counts as computing time.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal
 
+from hpctrain.analysis.plan.memory import training_state_bytes, usable_bytes
 from hpctrain.analysis.plan.methods import METHODS, Method
 from hpctrain.analysis.plan.network import Network
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
@@ -47,6 +51,8 @@ class Workload:
     """The share of the computing time during which gradients can be sent."""
     noise: float | None = None
     """The gradient diversity B_S: at that batch size, a run needs twice the minimum of samples."""
+    gpu_bytes: int = 0
+    """The memory of a GPU. If it is 0, as for CPU ranks, every job counts as fitting."""
 
 
 @dataclass(frozen=True)
@@ -72,10 +78,14 @@ class ScalingForecast:
     limit: str = ""
     """Why the method is not advised at this size."""
     extra_bytes: int = 0
-    """The part of `held_bytes` that dense training does not need."""
+    """The part of `held_bytes` beyond the weights, gradients and optimizer state."""
     checkpoint_bytes: int = 0
     efficiency: float = 1.0
     """The node-hours on one node divided by those here, including the method's extra steps."""
+    sharded: bool = False
+    """True if the whole model does not fit a GPU, so that FSDP2 shards it within each node."""
+    fits: bool = True
+    """True if `held_bytes` leave a GPU room for activations."""
 
     @property
     def node_hours(self) -> float:
@@ -113,6 +123,12 @@ def forecast(
 ) -> ScalingForecast:
     """Predict the costs of a method on `nodes` nodes, at a global batch size or at 0. Local."""
     run = _configure(method.settings, work.optimizer)
+    ranks, usable = work.ranks_per_node, usable_bytes(work.gpu_bytes)
+    state = training_state_bytes(work.parameters, work.optimizer)
+    sharded = ranks > 1 and state + _extra_bytes(work, method) > usable
+    if sharded:
+        method, state = method.for_sharded_model(nodes, ranks), state // ranks
+    extra = _extra_bytes(work, method)
     growth = batch / work.batch if batch else nodes
     compute_s, steps = work.step_s * growth / nodes, work.steps / growth
     if work.noise:
@@ -122,17 +138,15 @@ def forecast(
         assert network is not None
         period = run.sync[0].for_replicas(nodes).period(0.0) if run.sync else 1
         sent, transfer_s = _transfer(work, network, method, nodes)
-        if not run.sync:
+        if not run.sync and not sharded:
             transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
         step_s += (_encode_s(work, method, nodes) + transfer_s) / period
         sent /= period
     relative_steps, limit = method.steps.get(work.optimizer), ""
     if method.max_nodes and nodes > method.max_nodes:
         limit = f"its loss is known to hold on at most {method.max_nodes} nodes"
-    extra = round(work.parameters * method.node_memory / work.ranks_per_node)
     size = estimate_bytes_per_parameter(run, nodes, work.ranks_per_node)
     assert size is not None
-    vectors = 3 if work.optimizer == "sgd" else 4
     return ScalingForecast(
         nodes=nodes,
         method=method.name,
@@ -140,7 +154,7 @@ def forecast(
         step_s=step_s,
         own_s=compute_s,
         node_bytes=sent,
-        held_bytes=4 * vectors * work.parameters + extra,
+        held_bytes=state + extra,
         run_s=steps * step_s,
         certainty=_certainty(nodes, network),
         relative_steps=relative_steps,
@@ -148,6 +162,8 @@ def forecast(
         extra_bytes=extra,
         checkpoint_bytes=round(size.exact * work.parameters),
         efficiency=work.steps * work.step_s / (nodes * steps * step_s * (relative_steps or 1.0)),
+        sharded=sharded,
+        fits=state + extra <= usable,
     )
 
 
@@ -155,11 +171,13 @@ def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
     """Return the forecast to choose for each node count. Local, pure.
 
     It is that of the simplest method that reaches the loss within `MODEL_ERROR` of the fastest.
+    A node count on which no method fits the GPUs has none.
     """
     order = [method.name for method in METHODS]
     chosen = []
-    for nodes in sorted({fc.nodes for fc in results}):
-        known = [fc for fc in results if fc.nodes == nodes and fc.relative_steps and not fc.limit]
+    possible = [fc for fc in results if fc.fits and fc.relative_steps and not fc.limit]
+    for nodes in sorted({fc.nodes for fc in possible}):
+        known = [fc for fc in possible if fc.nodes == nodes]
         enough_s = (1 + MODEL_ERROR) * min(fc.time_to_loss_s for fc in known)
         close = (fc for fc in known if fc.time_to_loss_s <= enough_s)
         chosen.append(min(close, key=lambda fc: (order.index(fc.method), fc.time_to_loss_s)))
@@ -176,6 +194,11 @@ def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
     """Return a configuration with a method, which knows its period and what it checkpoints."""
     table = '{kind="sgd", momentum=0.9}' if optimizer == "sgd" else '{kind="adamw"}'
     return load_config(None, [f"optimizer={table}", *settings]).run
+
+
+def _extra_bytes(work: Workload, method: Method) -> int:
+    """Return the memory that a method adds on each rank."""
+    return round(work.parameters * method.node_memory / work.ranks_per_node)
 
 
 def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> tuple[float, float]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from itertools import product
 
 from hpctrain.analysis.plan.forecast import (
     MODEL_ERROR,
@@ -14,14 +16,22 @@ from hpctrain.analysis.plan.forecast import (
     crosses_uplinks,
     recommend,
 )
-from hpctrain.analysis.plan.methods import METHODS
+from hpctrain.analysis.plan.memory import ACTIVATION_SHARE, training_state_bytes, usable_bytes
+from hpctrain.analysis.plan.methods import METHODS, Method
 from hpctrain.analysis.plan.network import Network
 from hpctrain.units import format_bytes, format_duration
 
 _HEADINGS = (
     "nodes", "method", "batch", "step", "efficiency", "run time", "node-hours", "sent/node",
-    "extra/rank", "checkpoint",
+    "memory/rank", "checkpoint",
 )  # fmt: skip
+_SHARD_WITHIN_NODES = (
+    "from torch.distributed.fsdp import fully_shard",
+    "mesh = hpctrain.node_mesh()",
+    "for layer in model.layers:",
+    "    fully_shard(layer, mesh=mesh)",
+    "fully_shard(model, mesh=mesh)  # create the optimizer after this line",
+)
 
 
 def describe_inputs(
@@ -38,17 +48,19 @@ def describe_inputs(
         "steps": ("length", f"{work.steps:,.0f} steps on one node"),
         "overlap": ("overlap", f"gradients are sent during {work.overlap:.0%} of a step"),
     }
+    if work.gpu_bytes:
+        reserve = f"of which {ACTIVATION_SHARE:.0%} stay free for activations"
+        rows["gpu_bytes"] = "memory", f"{format_bytes(work.gpu_bytes)} per GPU, {reserve}"
     if network:
-        link = network.link
-        rows["link"] = (
-            "link",
-            f"{8e-9 * link.bytes_per_s:.4g} Gbit/s, {link.latency_s * 1e6:.3g} us",
-        )
+        rows["link"] = "link", f"{8e-9 * network.link.bytes_per_s:.4g} Gbit/s"
+        rows["latency"] = "latency", f"{network.link.latency_s * 1e6:.3g} us"
     if network and network.uplink:
         rate = f"{8e-9 * network.uplink.bytes_per_s:.4g} Gbit/s"
         rows["uplink"] = "uplink", f"{rate} for each {network.group_nodes} nodes"
     for name, (label, text) in rows.items():
         yield f"{label:<10}{text} ({origins[name]})"
+    if not work.gpu_bytes:
+        yield f"{'memory':<10}is not checked for CPU ranks; for GPUs, give --gpus-per-node"
     if work.noise:
         yield f"{'samples':<10}grow with the batch, at a diversity of {work.noise:,g} (given)"
     else:
@@ -65,6 +77,7 @@ def format_table(results: Sequence[ScalingForecast]) -> Iterator[str]:
 
 def _format_cells(fc: ScalingForecast) -> tuple[str, ...]:
     node_hours = fc.nodes * fc.time_to_loss_s / 3600
+    memory = format_bytes(fc.held_bytes) + " sharded" * fc.sharded + ", too much" * (not fc.fits)
     return (
         str(fc.nodes),
         fc.method,
@@ -73,34 +86,90 @@ def _format_cells(fc: ScalingForecast) -> tuple[str, ...]:
         f"{fc.efficiency:.0%}",
         format_duration(fc.time_to_loss_s),
         f"{node_hours:,.0f}" if node_hours >= 100 else f"{node_hours:.3g}",
-        *(format_bytes(n) if n else "-" for n in (fc.node_bytes, fc.extra_bytes)),
+        format_bytes(fc.node_bytes) if fc.node_bytes else "-",
+        memory,
         format_bytes(fc.checkpoint_bytes),
     )
 
 
-def format_advice(results: Sequence[ScalingForecast], network: Network | None) -> Iterator[str]:
+def format_advice(
+    results: Sequence[ScalingForecast], network: Network | None, work: Workload
+) -> Iterator[str]:
     """Yield the method to choose for each node count, and the lines that select it. Local, pure."""
     chosen = recommend(results)
     for fc in chosen:
         batch = f", batch {fc.batch}" if fc.batch else ""
         waste = "; more than half of the allocation is wasted" if fc.efficiency < 0.5 else ""
         time = format_duration(fc.time_to_loss_s)
-        yield f"on {fc.nodes} node{'s' * (fc.nodes > 1)}: {fc.method}{batch}, about {time}{waste}"
+        method = fc.method + " with FSDP2" * fc.sharded
+        memory = f"{format_bytes(fc.held_bytes)} per {'GPU' if work.has_gpus else 'rank'}"
+        yield f"on {_format_nodes(fc.nodes)}: {method}{batch}, about {time}, {memory}{waste}"
+    advised = {fc.nodes for fc in chosen}
+    if unfit := [fc for fc in results if fc.nodes not in advised]:
+        yield from _explain_lack_of_memory(unfit, work)
+    if not chosen:
+        return
     for name, limit in dict.fromkeys((fc.method, fc.limit) for fc in results if fc.relative_steps):
         if limit:
             yield f"{name} is not advised on more nodes, because {limit}"
     if any(fc.checkpoint_bytes > max(10**11, 4 * results[0].checkpoint_bytes) for fc in chosen):
         yield "checkpoint.compact = true keeps a checkpoint below twice the size of a dense one"
     yield f"These are estimates; within their error of {MODEL_ERROR:.0%}, the simpler method wins."
-    for method in METHODS[1:]:
-        if counts := [fc.nodes for fc in chosen if fc.method == method.name]:
-            settings, argument = list(method.settings), method.argument
-            if network and method.uses_groups and crosses_uplinks(network, counts[-1]):
-                settings.append(f"topology.groups=nodes:{network.group_nodes}")
-                argument += f', groups="nodes:{network.group_nodes}"'
-            yield f"\n{method.name}, for a configuration and for a script:"
-            yield "  " + " ".join(f"--set {shlex.quote(text)}" for text in settings)
-            yield f"  hpctrain.track(..., {argument})"
+    # One recipe serves all node counts of a method, so the largest job decides on the groups.
+    largest = {(fc.method, fc.sharded): fc.nodes for fc in chosen}
+    for each, sharded in product(METHODS, (False, True)):
+        if nodes := largest.get((each.name, sharded)):
+            yield from _format_recipe(each, nodes, network, sharded=sharded)
+
+
+def _format_nodes(nodes: int) -> str:
+    return f"{nodes} node{'s' * (nodes > 1)}"
+
+
+def _explain_lack_of_memory(unfit: Sequence[ScalingForecast], work: Workload) -> Iterator[str]:
+    """Yield a line for each node count on which no method fits, and then what to do."""
+    usable = usable_bytes(work.gpu_bytes)
+    for nodes in sorted({fc.nodes for fc in unfit}):
+        least = min(
+            (fc for fc in unfit if fc.nodes == nodes and fc.relative_steps and not fc.limit),
+            key=lambda fc: fc.held_bytes,
+        )
+        even = f" even if sharded over {work.ranks_per_node} GPUs" * least.sharded
+        yield (
+            f"on {_format_nodes(nodes)}: the model does not fit a node; it needs "
+            f"{format_bytes(least.held_bytes)} per GPU{even}, and {format_bytes(usable)} are usable"
+        )
+    state = training_state_bytes(work.parameters, work.optimizer)
+    enough = max(2, math.ceil(state / usable / work.ranks_per_node))
+    yield "These methods keep a whole model on each node. For larger GPUs, give --gpu-memory."
+    yield (
+        f"Otherwise, shard the model over all GPUs of at least {enough:,} nodes with FSDP2's "
+        "fully_shard."
+    )
+    yield "hpctrain.track(model, optimizer) checkpoints such a script, but plan has no estimate."
+
+
+def _format_recipe(
+    method: Method, nodes: int, network: Network | None, *, sharded: bool
+) -> Iterator[str]:
+    """Yield the lines that select a method on up to `nodes` nodes; none for the default."""
+    settings, argument = list(method.settings), method.argument
+    needs_attach = sharded and nodes > 1 and not method.has_rounds  # which takes no groups
+    if network and method.uses_groups and crosses_uplinks(network, nodes) and not needs_attach:
+        settings.append(f"topology.groups=nodes:{network.group_nodes}")
+        argument += f', groups="nodes:{network.group_nodes}"'
+    if sharded:
+        arguments = ", ".join(filter(None, ("model, optimizer", argument)))
+        yield f"\n{method.name} with FSDP2, for a script (a configuration cannot shard its model):"
+        yield from (f"  {line}" for line in _SHARD_WITHIN_NODES)
+        if needs_attach:
+            yield f"  hpctrain.attach({arguments}).track(...)"
+        else:
+            yield f"  hpctrain.track({arguments})"
+    elif argument:
+        yield f"\n{method.name}, for a configuration and for a script:"
+        yield "  " + " ".join(f"--set {shlex.quote(text)}" for text in settings)
+        yield f"  hpctrain.track(..., {argument})"
 
 
 def forecasts_to_json(

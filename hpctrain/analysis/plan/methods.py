@@ -15,7 +15,7 @@ is that of docs/guides/gpus.md.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 OPTIMIZERS = ("adamw", "sgd", "muon")
@@ -48,6 +48,21 @@ class Method:
     """True if it can sum inside groups of nodes first (multi-leader groups)."""
     max_nodes: int | None = None
     """The most nodes on which its steps were checked, if they depend on that number."""
+
+    @property
+    def has_rounds(self) -> bool:
+        """True if it synchronizes replicas, and False if it exchanges gradients in every step."""
+        return self.argument.startswith("sync=")
+
+    def for_sharded_model(self, nodes: int, ranks_per_node: int) -> Method:
+        """Return the method with its costs for a model that FSDP2 shards within each node."""
+        if nodes == 1:
+            return self
+        if self.has_rounds:  # a round copies the shard
+            return replace(self, node_memory=self.node_memory + 4)
+        # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
+        host_ns = self.cpu_ns / ranks_per_node
+        return replace(self, gpu_ns=host_ns, node_memory=self.node_memory + 8, uses_groups=False)
 
     def node_bytes(self, nodes: int, ring_members: int) -> float:
         """Return the bytes that a node sends in one exchange, as a mean over the nodes."""

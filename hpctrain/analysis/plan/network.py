@@ -12,6 +12,10 @@ from pathlib import Path
 from hpctrain.errors import UsageError
 from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_with_size_limit
 
+MALFORMED_JSON_ERRORS = (
+    OSError, ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError,
+)  # fmt: skip
+"""What is raised when a JSON file cannot be read, is nested too deeply or has another structure."""
 _TCP_LATENCY_S = 30e-6
 _UNITS = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _LINK = re.compile(
@@ -72,7 +76,7 @@ def load_measured_link(path: Path) -> NetworkLink | None:
         return fit_link(int(cross["ranks"]), seconds)
     except OversizedOrSpecialFileError:
         raise
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
+    except MALFORMED_JSON_ERRORS as error:
         raise UsageError(
             f"{path}: not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"
         ) from None

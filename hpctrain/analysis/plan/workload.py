@@ -13,7 +13,9 @@ from typing import Any
 
 from hpctrain.analysis.plan.forecast import Workload
 from hpctrain.analysis.plan.inputs import Inputs
+from hpctrain.analysis.plan.memory import ASSUMED_GPU_BYTES
 from hpctrain.analysis.plan.methods import OPTIMIZERS
+from hpctrain.analysis.plan.network import MALFORMED_JSON_ERRORS
 from hpctrain.config.loader import load_config
 from hpctrain.config.run_config import Run
 from hpctrain.errors import DataError, UsageError
@@ -36,7 +38,7 @@ def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[st
         settings: Overrides of the configuration.
 
     Raises:
-        UsageError: The model's size or its step time is unknown.
+        UsageError: The model's size or its step time is unknown, or CPU ranks got a GPU's memory.
     """
     described = inputs.values.keys() & {"parameters", "step_s"}
     if source is not None and source.is_dir():
@@ -49,6 +51,10 @@ def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[st
         if name not in inputs.values:
             what = "the model's size" if name == "parameters" else "the step time on one node"
             raise UsageError(f"{what} is not known: give it, as in {option}")
+    if inputs.values.get("has_gpus"):
+        inputs.offer("assumed; change it with --gpu-memory", gpu_bytes=ASSUMED_GPU_BYTES)
+    elif "gpu_bytes" in inputs.values:
+        raise UsageError("--gpu-memory is for a job on GPUs: give --gpus-per-node too")
     inputs.offer("assumed", **_ASSUMED)
     return Workload(**inputs.values)
 
@@ -94,7 +100,7 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
             for line in lines
             if line.get("batch_global") == batch
         ]
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
+    except MALFORMED_JSON_ERRORS as error:
         raise DataError(f"{folder}: its files cannot be read ({error})") from None
     if times:
         waits = ", with its communication" * (nodes > 1 and lines[0].get("exchange_s") is None)

@@ -129,12 +129,63 @@ def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
     file.write_text("host a is fine")
     with pytest.raises(UsageError, match="not what .* prints"):
         load_measured_link(file)
+    file.write_text("[" * 200_000)
+    with pytest.raises(UsageError, match="not what .* prints"):
+        load_measured_link(file)
+
+
+@pytest.mark.parametrize(
+    ("link", "line"), [("10gbit", "30 us (assumed)"), ("10gbit,5us", "5 us (given)")]
+)
+def test_the_latency_has_its_own_origin(link, line):
+    text = plan(f"{LARGE} --link {link}")
+    assert "10 Gbit/s (given)" in text
+    assert line in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("job", "advice", "call"),
+    [
+        ("1e9 --nodes 4 --link 800gbit", "dense, about 2.78 h, 16 GB per GPU", None),
+        ("7e9 --nodes 1", "dense with FSDP2, about 11.1 h, 14 GB", "track(model, optimizer)"),
+        ("7e9 --nodes 4 --link 3200gbit", "dense with FSDP2", "attach(model, optimizer).track("),
+        ("7e9 --nodes 16 --link 10gbit", "ortholoco with FSDP2", "track(model, optimizer, sync=["),
+        (
+            "7e9 --nodes 128 --link 10gbit --uplink 32:400gbit",
+            "int4 with FSDP2",
+            'attach(model, optimizer, exchange=Dense(wire_dtype="int4")).track(',
+        ),
+        ("7e9 --nodes 4 --link 800gbit --gpu-memory 141GB", "dense, about", None),
+        ("70e9 --nodes 64 --link 25gbit", "the model does not fit a node; it needs 210 GB", None),
+        ("7e9 --nodes 1 --gpu-memory 16GiB", "the model does not fit a node; it needs 14 GB", None),
+    ],
+)
+def test_the_advice_fits_the_memory_of_a_gpu(job, advice, call):
+    """`track` refuses `exchange=` for a sharded model, and a configuration cannot shard one."""
+    arguments = f"--step-time 4s --gpus-per-node 8 --parameters {job}"
+    text = plan(arguments)
+    assert f": {advice}" in text
+    assert ("80 GB per GPU, of which 20% stay free" in text) == ("--gpu-memory" not in job)
+    assert ("fully_shard(model, mesh=mesh)" in text) == bool(call)
+    assert f"  hpctrain.{call}" in text if call else "  hpctrain." not in text
+    assert "--set" not in text
+    report = json.loads(plan(f"{arguments} --json"))
+    chosen = [fc for fc in report["forecasts"] if fc["recommended"]]
+    assert len(chosen) == ("not fit" not in advice)
+    assert all(fc["held_bytes"] <= 0.8 * report["workload"]["gpu_bytes"] for fc in chosen)
+
+
+def test_a_method_whose_own_memory_does_not_fit_is_not_recommended():
+    work = Workload(3_900_000_000, 0.5, 100, has_gpus=True, gpu_bytes=80 * 10**9)
+    (chosen,) = recommend(list(iter_forecasts(work, GIGABIT, [4])))
+    assert (chosen.method, chosen.sharded) == ("dense", False)
 
 
 def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     site = tmp_path / "site.toml"
     site.write_text('scheduler = "slurm"\nlink = "25gbit"\nuplink = "32:100gbit"\n')
-    text = plan(f"{LARGE} --site {site}")
+    text = plan(f"{LARGE} --site {site} --gpu-memory 192GB")
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
     lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
@@ -153,6 +204,8 @@ def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
         ("--nodes 1 --parameters 7B --step-time 0ms", "more than 0"),
         (f"{LARGE} --link 1gbit --noise 100", "need the run's batch size"),
         (f"{LARGE} --link 1gbit --uplink 1gbit", "nodes per group and a rate"),
+        (f"{LARGE} --link 1gbit --gpu-memory 80", "as in 40GB"),
+        ("--nodes 1 --parameters 7B --step-time 1s --gpu-memory 40GB", "give --gpus-per-node"),
         (f"{LARGE} --site generic-slurm", "has no link"),
     ],
 )
