@@ -129,6 +129,8 @@ class FrameworkCheckpointer:
         self.warn = manager.warnings.warn
         for loader in self.loaders:
             loader.passes_to_skip = 0  # the framework skips finished epochs itself
+            if loader not in manager.wrapped_loaders.values():
+                loader.lookahead.rng = None  # the callback knows how the framework fetches
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Add metric values to the next row of the metrics file. Local."""

@@ -183,7 +183,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             )
         if fetcher.length is None:  # it prefetches, to know which batch is the last one
             for loader in tracker.loaders:
-                loader.num_prefetched = getattr(fetcher, "prefetch_batches", 0)
+                if loader.lookahead.rng is None:  # else that is measured with the wrapper's depth
+                    loader.num_prefetched = getattr(fetcher, "prefetch_batches", 0)
         self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
         self._is_resumed = state.saved is not None
         if self._is_resumed:  # `Track` has put the loaders where they were

@@ -209,12 +209,16 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
                 f"step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
+
+        def is_accumulating() -> bool:  # the Trainer fetches an update's batches at once
+            return bool((tracked.batch - tracked.lookahead.num_held) % n_accumulated)
+
         self._tracker = FrameworkCheckpointer(
             kwargs["model"],
             self._trainer.model_wrapped,
             kwargs["optimizer"],
             self._comm,
-            lambda: loader.batch % n_accumulated != 0,  # it fetches an update's batches at once
+            is_accumulating,
             self._methods,
             self._trainer.accelerator.scaler,
             loader=loader,

@@ -16,6 +16,7 @@ from torch import nn
 
 from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
+from hpctrain.custom_loop.methods_line import confirm_methods
 from hpctrain.custom_loop.model_registration import CheckpointedModel, find_grad_scaler
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.updates.counter import call_after_updates
@@ -80,6 +81,8 @@ class LoopHandle:
         if self._context.abort_guard:
             exit_code_tracking.patch_exit_to_record_code()
             atexit.register(self._finish_or_abort_at_exit)
+        if self.rank == 0 and not model.is_confirmed_by_track:
+            confirm_methods(model, {}, self.size)
 
     def _sync_ranks_at(self, point: SyncPoint) -> None:
         """Announce that this rank has reached a place in the loop that all ranks must reach.
@@ -295,6 +298,9 @@ class LoopHandle:
             build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
         )
         self._context.resume_manager = manager
+        if self.rank == 0:
+            model = self.model if self.model.is_confirmed_by_track else None
+            confirm_methods(model, arguments, self.size)
         if observer := self._context.observer:
             manager.observer = observer
             observer.manager = manager.reporter
@@ -378,21 +384,37 @@ class LoopHandle:
         It is called when `epochs` or `steps` runs out, and by `join`.
         """
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Iterate like `range(count)`, but skip the epochs that are already complete. Collective.
+    @property
+    def first_batch(self) -> int:
+        """The index of the batch at which an interrupted epoch resumes, and otherwise 0. Local.
 
-        Use `epochs(count)` in place of `range(count)`. When a run resumes, `epochs` starts at the
-        epoch that was interrupted. If the run has already finished, `epochs` yields nothing. If you
-        have not called `track`, `epochs(count)` is equivalent to `range(count)`.
-
-        Args:
-            count: The total number of epochs of the run.
+        Count batches with `enumerate(loader, track.first_batch)`. If you passed several data
+        loaders to `track`, use the `first_batch` attribute of each loader instead.
         """
         manager = self._context.resume_manager
-        yield from manager.resumable_range(count, stops=False) if manager else range(count)
+        loaders = manager.loaders.values() if manager else ()
+        return max((loader.first_batch for loader in loaders), default=0)
 
-    def steps(self, count: int) -> Iterator[int]:
-        """Iterate like `range(count)`, but skip the steps that are already complete. Collective.
+    def epochs(self, *bounds: int, count: int | None = None) -> Iterator[int]:
+        """Iterate like `range`, but skip the epochs that are already complete. Collective.
+
+        Use `epochs(count)` in place of `range(count)`, and `epochs(start, count)` in place of
+        `range(start, count)`. When a run resumes, `epochs` starts at the epoch that was
+        interrupted, whatever `start` is. If the run has already finished, `epochs` yields nothing.
+        If you have not called `track`, `epochs` is equivalent to `range`.
+
+        Args:
+            *bounds: `count`, or `start` and `count`.
+            count: The total number of epochs of the run, including those before `start`.
+        """
+        start, end = _range_bounds("epochs", bounds, count)
+        manager = self._context.resume_manager
+        yield from (
+            manager.resumable_range(start, end, stops=False) if manager else range(start, end)
+        )
+
+    def steps(self, *bounds: int, count: int | None = None) -> Iterator[int]:
+        """Iterate like `range`, but skip the steps that are already complete. Collective.
 
         If you did not pass a data loader to `track`, loop over `steps(count)` instead of
         `range(count)`. hpctrain can then write a checkpoint or stop training between two iterations
@@ -400,14 +422,16 @@ class LoopHandle:
         later iteration, that batch is lost when the run resumes.
 
         Args:
-            count: The total number of steps of the run.
+            *bounds: `count`, or `start` and `count`. A resumed run ignores `start`.
+            count: The total number of steps of the run, including those before `start`.
         """
+        start, end = _range_bounds("steps", bounds, count)
         manager = self._context.resume_manager
         if manager is None:
-            return iter(range(count))
+            return iter(range(start, end))
         from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_prefetched_batches
 
-        numbers = manager.resumable_range(count, stops=True)
+        numbers = manager.resumable_range(start, end, stops=True)
         if self.rank:
             return numbers
         return warn_on_prefetched_batches(numbers, sys._getframe(1), manager.warnings.warn)
@@ -514,6 +538,17 @@ class LoopHandle:
         """Abort the other ranks, which would otherwise hang or train on without this one. Local."""
         if self._context.abort_guard:
             self._context.abort_guard.abort_unless_all_exit(code)
+
+
+def _range_bounds(method: str, bounds: tuple[int, ...], count: int | None) -> tuple[int, int]:
+    """Return the start and the end that `epochs` or `steps` was called with."""
+    given = bounds if count is None else (*bounds, count)
+    if len(given) not in (1, 2):
+        raise UsageError(
+            f"{method} got {len(given)} numbers. Call {method}(count) or {method}(start, count)"
+        )
+    numbers = range(*given)
+    return numbers.start, numbers.stop
 
 
 class SharedTrainingServices:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,9 @@ from hpctrain.state import State
 if TYPE_CHECKING:
     from hpctrain.custom_loop.loop_exchange import LoopExchange
     from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer
+    from hpctrain.exchange import ExchangeConfig
     from hpctrain.models.flat import FlatModel
+    from hpctrain.sync import RuleTable
     from hpctrain.sync.replica_layout import ReplicaLayout
 
 
@@ -78,6 +80,10 @@ class CheckpointedModel:
         self.pending_checks: list[Callable[[], bool]] = []
         """Each returns True if there are gradients that no optimizer step has applied yet."""
         self.synchronizer: ReplicaSynchronizer | None = None
+        self.rule_configs: Sequence[RuleTable] = ()
+        """The synchronizer's rules as the script gave them, for messages."""
+        self.is_confirmed_by_track = False
+        """True if `track` prints the model's methods, in one line with the batch size policy."""
         self.replicas: ReplicaLayout | None = None
         """The groups of ranks that hold equal parameters; None if all ranks do."""
         self.build_omitted_exchange: Callable[[], LoopExchange] | None = None
@@ -119,6 +125,11 @@ class CheckpointedModel:
     def flat(self) -> FlatModel | None:
         """The flat vector that the parameters are views of; None without an exchange or rules."""
         return self._reducer.flat if self._reducer else self._flat
+
+    @property
+    def exchange_config(self) -> ExchangeConfig | None:
+        """The configuration of the gradient exchange; None if the script sums its gradients."""
+        return self._reducer._config if self._reducer else None
 
     @property
     def is_attached(self) -> bool:

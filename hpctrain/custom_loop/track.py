@@ -128,8 +128,9 @@ def track(
         **objects: Additional objects to checkpoint, under names of your choice, such as
             `loader=loader, scheduler=scheduler`. You can pass any object that has `state_dict()`
             and `load_state_dict()`, such as a module, an optimizer, a scheduler or a GradScaler.
-            You can also pass data loaders, random number generators, dictionaries, dataclasses and
-            the state of a DDP communication hook.
+            You can also pass data loaders, wrappers around one data loader such as a prefetcher,
+            random number generators, dictionaries, dataclasses and the state of a DDP
+            communication hook.
 
     Returns:
         A `LoopHandle`, which has methods for resumable loops, metrics logging and communication
@@ -238,6 +239,8 @@ def open_loop_handle(
     if methods and methods.rules:
         _check_optimizers_are_local(optimizers)
     record = model_registration.CheckpointedModel(inner, plain, scaler, ddp)
+    record.rule_configs = methods.rules if methods else ()
+    record.is_confirmed_by_track = True
     with record.closed_on_error():
         record.checkpoint_blockers.append(is_accumulating)
         record.watch_unapplied_gradients()

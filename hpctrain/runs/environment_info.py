@@ -22,7 +22,7 @@ _PACKAGES = ("torch", "numpy", "mpi4py", "horovod", "safetensors", "pydantic")
 _CONTAINER_VARIABLES = ("APPTAINER_CONTAINER", "APPTAINER_NAME", "SINGULARITY_CONTAINER")
 _LOGGED_VARIABLES = ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "HPCTRAIN_DATA")
 _GIT_TIMEOUT_S = 10.0
-_ARGV = tuple(sys.argv)
+ARGV = tuple(sys.argv)
 """The command line, copied at import because the script may change `sys.argv` later."""
 
 
@@ -39,7 +39,7 @@ def collect_environment_info(topology: Topology, facts: Mapping[str, Any]) -> di
         facts: Further entries, included unchanged (MPI library, exchange algorithm, device).
     """
     return {
-        "command": list(_ARGV),
+        "command": list(ARGV),
         "working_directory": os.getcwd(),
         "versions": get_package_versions(),
         "ranks": topology.size,

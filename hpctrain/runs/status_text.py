@@ -84,6 +84,9 @@ def format_status(path: Path) -> str:
 
 def _explain_exit_code(path: Path, exit_code: int) -> str:
     """Format an exit code with its meaning for this run and advice on how to continue."""
+    if exit_code == errors.EXIT_COMPLETE and is_custom_loop_run(path):
+        # The status is written when the training ends, and the script may still fail afterwards.
+        return "0 at the end of training; the script's output shows any later error"
     signal = exit_code - 128
     fallback = f"killed by signal {signal}" if signal > 0 else "the program's own; see the log"
     resume_hint = "the same command" if is_custom_loop_run(path) else "--resume auto"

@@ -6,4 +6,7 @@
   ranks, and `per_rank_loader.py` loads this rank's part.
 - `resumable.py` instruments a loader that the script passes to `track` and shards itself.
   `sampler_state.py` replays its sampler.
+
+`wrappers.py` finds the loader in a wrapper. `lookahead.py` repeats the batches that a wrapper has
+fetched ahead, and `delivery_probe.py` measures how many these are.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 import weakref
 from abc import ABC, abstractmethod
 from bisect import bisect
@@ -14,6 +15,7 @@ from typing import Any
 import torch
 
 from hpctrain.custom_loop.loader.fingerprint import LoaderChangeDetector
+from hpctrain.custom_loop.loader.lookahead import Lookahead
 from hpctrain.custom_loop.loader.set_epoch_tracking import SamplerEpochTracker
 from hpctrain.custom_loop.resume.non_resumable_loop_check import NonResumableLoopChecker
 
@@ -60,7 +62,15 @@ class PositionTrackingLoader(ABC):
         self.batch_in_use = False
         """True if the loop still needs its last batch, which is then repeated after a resume."""
         self.num_prefetched = 0
-        """Batches that the loop has fetched but not trained on whenever it requests another."""
+        """Batches that a framework has fetched but not trained on whenever it requests another."""
+        self.lookahead = Lookahead()
+        """Finds out the same about a script's own wrapper."""
+        self.loop_thread = threading.get_ident()
+        """The thread of the training loop, the only one that may take checkpoints."""
+        self._peek_size = 1
+        """The number of batches that a peek fetches; more than 1 through a prefetching wrapper."""
+        self._resumed_batch = 0
+        """The batch at which the current pass began in this job."""
         self._is_resuming = False
         """True if the next pass resumes at `batch` instead of starting from the beginning."""
         self._pass_start: Any = None
@@ -123,6 +133,8 @@ class PositionTrackingLoader(ABC):
         uninterrupted run does.
         """
         resumes = self._is_resuming and not self.passes_to_skip and torch.is_grad_enabled()
+        if self.is_iterating and self.lookahead.is_filling:  # a prefetcher begins when it is made
+            return self._resumed_batch
         return self.batch if resumes else 0
 
     @property
@@ -181,12 +193,15 @@ class PositionTrackingLoader(ABC):
         else:
             self._epochs.on_epoch_start(endless=self._endless)
         self._is_resuming = False
+        self._resumed_batch = self.batch
         reader = self._active_reader = object()
         try:
             yield from self._iter_and_count_batches()
         finally:
             if self._active_reader is reader:
                 self._active_reader = None
+                if self._consumed:  # the loop has left the pass
+                    self.lookahead.pause()
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Set the function to call before each batch, where checkpoints are taken. Local.
@@ -194,10 +209,13 @@ class PositionTrackingLoader(ABC):
         This starts the tracking of the loader; None stops it.
         """
         self.on_batch_boundary = callback
+        self.lookahead.close()
+        if callback is None:
+            self.lookahead.rng = None
 
     def _peek_batch(self) -> Iterator[Any]:
         """Yield only the first batch of an epoch, without advancing the checkpointed position."""
-        return (batch for batch, _ in islice(self._iter_batches(0), 1))
+        return (batch for batch, _ in islice(self._iter_batches(0), self._peek_size))
 
     def end_epoch_early(self) -> None:
         """Count the current epoch as finished, even though its iterator may still exist. Local."""
@@ -210,12 +228,14 @@ class PositionTrackingLoader(ABC):
         The next iteration over the loader then starts from the beginning.
         """
         if self._consumed and not self.is_iterating and not self._is_resuming:
-            if self.batch == 1:
+            if self.batch <= 1 + self.lookahead.depth:
+                self._peek_size = max(self._peek_size, self.batch)
                 if self._peek_ranges[-1:] == [self.num_passes]:
                     self._peek_ranges.pop()
                 else:
                     self._peek_ranges.append(self.num_passes)
                 self._peek_ranges.append(self.num_passes + 1)
+            self.lookahead.close()
             self._advance_epoch_counter()
 
     def _iter_and_count_batches(self) -> Iterator[Any]:
@@ -224,22 +244,44 @@ class PositionTrackingLoader(ABC):
         The batch callback, which may take a checkpoint, runs before each of them.
         """
         batches, is_first = self._iter_batches(self._consumed), True
+        lookahead, is_repeated = self.lookahead, False
+        lookahead.begin_pass()
         while True:
-            if self.on_batch_boundary is not None:
+            lookahead.pause()
+            # After a resume, the first callback also stands for the first batch that is new.
+            if self.on_batch_boundary is not None and not is_repeated and self._is_loop_thread():
                 self.on_batch_boundary()
                 if is_first:
                     self._loop_source.warn_on_restarting_counter(sys._getframe())
             is_first = False
+            is_repeated = lookahead.before_fetch()
             item = next(batches, None)
             if item is None:
                 break
             batch, samples = item
             self._consumed += self._batches_per_step
-            self.batches += 1
-            self.samples += samples
+            if not is_repeated:
+                self.batches += 1
+                self.samples += samples
             self.last_batch_samples = samples
+            lookahead.after_fetch(batch)
             yield batch
+        lookahead.end_pass()
         self._advance_epoch_counter()
+
+    def _is_loop_thread(self) -> bool:
+        """Return True in the thread of the training loop; warn in any other."""
+        if threading.get_ident() == self.loop_thread:
+            return True
+        self.lookahead.close()
+        self._warn(
+            "data",
+            "is read by a background thread, so hpctrain cannot tell which batches were trained "
+            "on. A loop over track.epochs saves and stops only between epochs, and one over "
+            "track.steps loses the fetched batches at a resume. Read the DataLoader in the loop's "
+            "own thread, and let its num_workers load ahead",
+        )
+        return False
 
     def _advance_epoch_counter(self) -> None:
         """Count the current epoch as completed, and reset the batch position to 0."""
@@ -251,8 +293,9 @@ class PositionTrackingLoader(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
-        untrained = (self.batch_in_use + self.num_prefetched) * self._batches_per_step
-        return {
+        held = self.num_prefetched + self.lookahead.num_held
+        untrained = (self.batch_in_use + held) * self._batches_per_step
+        state = {
             "passes": self.num_passes,
             "done": self.passes_in_iteration,
             "taken": max(self._consumed - untrained, 0),
@@ -263,11 +306,16 @@ class PositionTrackingLoader(ABC):
             "epochs": self._epochs.current_epochs if self.is_iterating or self._is_resuming else {},
             "endless": self._endless,
         }
+        if ahead := self.lookahead.states_to_repeat(self.batch_in_use):
+            state["ahead"] = ahead
+        if self._peek_size > 1:
+            state["look size"] = self._peek_size
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
         self.num_passes, self.passes_in_iteration = state["passes"], state["done"]
-        self._peek_ranges = state["looks"]
+        self._peek_ranges, self._peek_size = state["looks"], state.get("look size", 1)
         self.batches, self.samples = state["batches"], state["samples"]
         self._consumed, self._is_resuming = state["taken"], True
         self._endless = state.get("endless", False)
@@ -281,3 +329,5 @@ class PositionTrackingLoader(ABC):
         if "fingerprint" in state:  # older checkpoints have none
             saved = state["fingerprint"]
             self._consumed = self._fingerprint.batches_to_skip_on_resume(saved, self._consumed)
+            if saved["ranks"] == self._fingerprint.ranks:  # each rank has its own random states
+                self.lookahead.repeat(state.get("ahead", []))

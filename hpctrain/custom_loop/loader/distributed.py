@@ -161,6 +161,13 @@ class DistributedLoader(PositionTrackingLoader):
 
         The weight is stored, and passed to the `set_weight` callback.
         """
+        if weight != self._loss_weight and self.lookahead.depth and not self.lookahead.is_filling:
+            self._warn(
+                "data",
+                "is read ahead of the loop, so the weights of batches that the ranks share "
+                "unevenly reach the wrong step. Give it drop_last=True, and a batch size that is "
+                "a multiple of the number of ranks",
+            )
         self._loss_weight = weight
         self._set_weight(weight)
 

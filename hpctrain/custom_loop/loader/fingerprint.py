@@ -41,7 +41,7 @@ class LoaderChangeDetector:
         size = size if isinstance(size, int) else None
         self.batch_size = size
         self._sizes = {"batch size": size, "samples": samples, "batches": batches}
-        self._ranks, self._warn = ranks, warn
+        self.ranks, self._warn = ranks, warn
         self.last_batch: tuple[int, Sequence[Any]] | None = None
         """The 1-based number of the latest batch of this pass, and its first sample indices."""
         self._first_batch_hash: str | None = None
@@ -56,7 +56,7 @@ class LoaderChangeDetector:
         last = None
         if self.last_batch is not None and (indices := _first_sample_indices(self.last_batch[1])):
             last = [self.last_batch[0], indices]
-        return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first_batch_hash}
+        return self._sizes | {"ranks": self.ranks, "last": last, "first": self._first_batch_hash}
 
     def batches_to_skip_on_resume(self, saved: dict[str, Any], consumed: int) -> int:
         """Return the number of batches to skip in the epoch that resumes from a checkpoint.
@@ -87,7 +87,7 @@ class LoaderChangeDetector:
                 f"The epoch continues after {consumed} batches of the new order, so it may repeat "
                 "some samples and leave out others"
             )
-        if saved["ranks"] == self._ranks or "samples" in changed:
+        if saved["ranks"] == self.ranks or "samples" in changed:
             values = [f"the {_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed]
             changes = "; ".join(values)
             self._warn("changed", f"has changed since the checkpoint: {changes}. {action}")

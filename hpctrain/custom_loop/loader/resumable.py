@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial, partialmethod
+from itertools import islice
 from typing import Any
 
 import torch
@@ -127,7 +128,7 @@ class ResumableLoader(PositionTrackingLoader):
     def _peek_batch(self) -> Iterator[Any]:
         """Yield only the loader's first batch, then restore its samplers' previous state."""
         before = self._attributes.changed_attributes()
-        yield next(self._original_iter())
+        yield from islice(self._original_iter(), self._peek_size)
         self._attributes.restore_attributes(before)
 
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
@@ -262,6 +263,15 @@ class ResumableLoader(PositionTrackingLoader):
         began = state["began"]
         self._pass_start = began if "bits" in began else None
         self._attributes.restore_attributes(began["numbers"])
+        # A data set's own state lies after the batches that a wrapper had fetched ahead.
+        if _has_dataset_state(state["left"]) and "ahead" in state:
+            self._warn(
+                "data",
+                f"has a data set with its own state, so the {len(state['ahead'])} batch(es) that "
+                "its wrapper had fetched ahead are left out. Read it without the wrapper",
+            )
+            self._consumed += len(state["ahead"])
+            self.lookahead.repeat([])
         if _has_dataset_state(state["left"]):
             self._saved_state, self._must_replay = state["left"], False
 
@@ -324,6 +334,16 @@ def _patched_dataloader_iter(loader: DataLoader[Any], tracked: ResumableLoader) 
     """
     tracked._inspect_iter_call_site(loader)
     return tracked._iter_training_batches() if torch.is_grad_enabled() else tracked._original_iter()
+
+
+def add_first_batch(wrapper: Any, tracked: PositionTrackingLoader) -> Callable[[], None]:
+    """Give a loader's wrapper the attribute `first_batch`; return a function that removes it."""
+    try:
+        return _patch_instance_class(
+            wrapper, {"first_batch": property(lambda _: tracked.first_batch)}
+        )
+    except TypeError:  # a generator, whose class cannot be changed
+        return lambda: None
 
 
 def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], None]:

@@ -91,6 +91,7 @@ class LoopCheckpoints:
         self._restored = manager.load_checkpoint(template, lazy=large)
         self.setup.restore_from_checkpoint(stored["loop"].counters)
         self._restore(self._restored, at_batch=False)
+        self.setup.warn_of_changes(stored["loop"].counters)
         self._position.loops.load_state(self._restored["loop"])
         self._saved_point = self._position.resume_point
         for optimizer in state.optimizers:

@@ -48,10 +48,14 @@ class ResumableLoopCounters:
         """The current epoch or step number of the first resumable loop in the script."""
         return self._indices[0] if self._indices else 0
 
-    def resumable_range(self, end: int) -> Iterator[int]:
-        """Like `range(end)`, but skip the iterations that were completed before a resume."""
+    def next_loop_start(self, start: int) -> int:
+        """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
+        return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start
+
+    def resumable_range(self, start: int, end: int) -> Iterator[int]:
+        """Like `range(start, end)`, but begin where a checkpoint has left this loop."""
         loop = self._next_loop
-        start = self._indices[loop] if loop < len(self._indices) else 0
+        start = self.next_loop_start(start)
         is_outermost = not self.depth
         self.depth += 1
         try:

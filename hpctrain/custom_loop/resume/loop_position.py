@@ -85,7 +85,12 @@ class LoopPosition:
         if loader is None:
             return not self.counts_epochs
         is_first = loader is next(iter(self.loaders.values()))
-        return self.counts_epochs and is_first and loader.batch + 1 == loader.length
+        next_trained = loader.batch + 1 - loader.lookahead.depth
+        return self.counts_epochs and is_first and next_trained == loader.length
+
+    def knows_held_batches(self) -> bool:
+        """Return True if a checkpoint can name all batches that wrappers have fetched ahead."""
+        return all(loader.lookahead.allows_checkpoint() for loader in self.loaders.values())
 
     def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
         """Return True if this loader's next batch begins a new training step. Local.

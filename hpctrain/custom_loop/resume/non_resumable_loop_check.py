@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
+from hpctrain.custom_loop.loader.wrappers import find_members
 from hpctrain.custom_loop.resume.prefetched_batch_warning import parse_frame_source
 
 _TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
@@ -79,7 +80,7 @@ class NonResumableLoopChecker:
         """
         while frame is not None:
             tree = self._parse_source_once("next", frame)
-            if tree is not None and (problem := _find_restarting_counter(tree, frame.f_lineno)):
+            if tree is not None and (problem := _find_restarting_counter(tree, frame)):
                 self._warn("data", f"is read in {_format_location(frame)}, where {problem}")
             code = frame.f_code
             if not (code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"):
@@ -104,11 +105,12 @@ class NonResumableLoopChecker:
         return None if is_library else parse_frame_source(frame)
 
 
-def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
-    """Return a warning if the `for` loop at a source line would recount from 0 after a resume.
+def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
+    """Return a warning if the `for` loop at a frame's line would recount from 0 after a resume.
 
     Only the innermost loop is checked. Returns None if there is no such problem.
     """
+    line = frame.f_lineno
     blocks = (n for n in ast.walk(tree) if isinstance(n, (ast.For, ast.While, ast.FunctionDef)))
     enclosing = [node for node in blocks if node.lineno <= line <= (node.end_lineno or 0)]
     if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
@@ -127,13 +129,16 @@ def _find_restarting_counter(tree: ast.Module, line: int) -> str | None:
         return None
     if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    problems = (_describe_restart(target, call, loop) for target, call in header)
+    problems = (_describe_restart(target, call, loop, frame) for target, call in header)
     return next(filter(None, problems), None)
 
 
-def _describe_restart(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
+def _describe_restart(
+    target: ast.expr | None, call: ast.Call, loop: ast.For, frame: FrameType
+) -> str | None:
     """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
     name, text = _callee_name(call), ast.unparse(call)
+    first_batch = f"{_first_batch_owner(call, frame)}.first_batch"
     if name == "enumerate" and isinstance(target, ast.Tuple):
         start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
         is_fixed = all(isinstance(arg, ast.Constant) for arg in start)
@@ -142,19 +147,19 @@ def _describe_restart(target: ast.expr | None, call: ast.Call, loop: ast.For) ->
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {_loader_name(call)}.first_batch{offset})"
+                f"enumerate({ast.unparse(call.args[0])}, {first_batch}{offset})"
             )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {_loader_name(call)}.first_batch from that number"
+            f"Subtract {first_batch} from that number"
         )
     per_batch = text.startswith("range(len(")
     is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
     if _is_range_with_constant_start(call) and not is_harmless:
         return (
             f"{text} begins again after a resume while the data continues. Use track.steps(n) "
-            "for the steps of the run, or range(loader.first_batch, n) for those of an epoch"
+            f"for the steps of the run, or range({first_batch}, n) for those of an epoch"
         )
     return None
 
@@ -277,16 +282,25 @@ def _callee_name(call: ast.Call) -> str:
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
 
 
-def _loader_name(call: ast.Call) -> str:
-    """Return the data loader's variable name in a call such as `enumerate(tqdm(loader))`.
+def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
+    """Return an expression for the tracked loader in a call such as `enumerate(tqdm(loader))`.
 
-    It is used in warnings, and defaults to "loader".
+    It is "loader.loader" if only a wrapper's loader is tracked, and "track" if none is in sight.
     """
-    inner: ast.expr = call
-    while isinstance(inner, ast.Call) and inner.args:
-        inner = inner.args[0]
-    text = ast.unparse(inner)
-    return text if re.search("loader|dl|data", text, re.IGNORECASE) else "loader"
+
+    def is_tracked(value: object) -> bool:
+        return hasattr(type(value), "first_batch")
+
+    for node in ast.walk(call):
+        if isinstance(node, (ast.Name, ast.Attribute)):
+            value = _lookup_variable_in_frame(node, frame, None)
+            if is_tracked(value):
+                return ast.unparse(node)
+            if not inspect.isgenerator(value) and (paths := find_members(value, is_tracked)):
+                return ast.unparse(node) + next(iter(paths))
+    variables = {**frame.f_globals, **frame.f_locals}
+    names = [name for name, value in variables.items() if is_tracked(value)]
+    return "track" if "track" in names or len(names) != 1 else names[0]
 
 
 def _lookup_variable_in_frame(node: ast.expr, frame: FrameType, default: object) -> object:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import ast
 import linecache
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from types import FrameType
 from typing import Any
 
@@ -53,8 +54,13 @@ def warn_on_prefetched_batches(
 
 def parse_frame_source(frame: FrameType) -> ast.Module:
     """Parse the source file of a stack frame; return an empty module if there is none. Local."""
+    return _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+
+
+@lru_cache(maxsize=8)
+def _parse(source: str) -> ast.Module:
     try:
-        return ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+        return ast.parse(source)
     except SyntaxError:  # a notebook cell with magic commands
         return ast.Module([], [])
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -21,8 +22,10 @@ from hpctrain.custom_loop import exit_code_tracking
 from hpctrain.custom_loop.collectives import broadcast_object
 from hpctrain.custom_loop.env_vars import WALLTIME_VAR
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.custom_loop.loader.resumable import add_first_batch
 from hpctrain.custom_loop.loader.uneven_length_check import UnevenLoaderLengthCheck
 from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
@@ -110,6 +113,8 @@ class ResumeManager:
         self._watchdog = watchdog
         self._before_end = before_end
         self.loaders = state.loaders
+        self.wrapped_loaders = {name: self.loaders[name] for name in state.loader_wrappers}
+        """The loaders that the script has given inside a wrapper."""
         self.position = LoopPosition(state.loaders)
         self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
         self._has_warmed_up = False
@@ -154,11 +159,16 @@ class ResumeManager:
         manager = self._run_manager
         checkpoint = manager.resume_checkpoint
         step = self.position.step
+        self._arguments: ChangedArgumentsCheck | None = None
         if comm.rank == 0:
             display = ProgressDisplay(None, "none")
             plans = bool(self.measurement and self.measurement.logs_decisions)
             manager.start_metrics_logger(RecordConfig(), display, step, plans=plans)
-            facts = {"script": lock.script_name, "exchange": [m.algorithm for m in state.models]}
+            facts: dict[str, Any] = {"script": lock.script_name}
+            facts["exchange"] = [model.algorithm for model in state.models]
+            if self._was_complete:
+                self._arguments = ChangedArgumentsCheck(lock.run.folder, step)
+                facts |= self._arguments.facts
             environment = environment_info.collect_environment_info(comm.topology, facts)
             lock.run.folder.write_startup_files(None, environment)
             if checkpoint:
@@ -180,17 +190,28 @@ class ResumeManager:
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
+        for name, wrapper in state.loader_wrappers.items():
+            self._exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
 
-    def resumable_range(self, end: int, *, stops: bool) -> Iterator[int]:
-        """Like `range(end)` for epochs or steps, but skip those done before a resume. Collective.
+    def resumable_range(self, start: int, end: int, *, stops: bool) -> Iterator[int]:
+        """Like `range` for epochs or steps, but skip those done before a resume. Collective.
 
         Args:
-            end: The total number of iterations.
+            start: The first index, unless the checkpoint has one for this loop.
+            end: The index after the last one.
             stops: If True, the script may be stopped before each iteration, even if it has a
                 tracked loader.
         """
         self.position.counts_epochs |= not stops and not self.position.loops.depth
-        for index in self.position.loops.resumable_range(end):
+        for loader in self.loaders.values():
+            loader.loop_thread = threading.get_ident()
+        if (saved := self.position.loops.next_loop_start(start)) < min(start, end):
+            self._print_on_rank_zero(
+                f"the script would start at {'step' if stops else 'epoch'} {start}, but continues "
+                f"at {saved}, because track has restored its objects from there. Give track "
+                "everything that the script loads itself, or begin a run in another folder"
+            )
+        for index in self.position.loops.resumable_range(start, end):
             if stops or not self.loaders or self.position.loops.last_epoch_was_idle:
                 self.on_batch_boundary()
             n_boundaries = self._stops.n_polls
@@ -238,6 +259,8 @@ class ResumeManager:
         if loader is not None:
             self._length_check.check_all_ranks_have_batch(loader)
         self._rendezvous()
+        for tracked in self.loaders.values():
+            tracked.lookahead.restore_loop_rng()
         if self.checkpoints.restore_again():
             self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
             if self.measurement:
@@ -249,8 +272,11 @@ class ResumeManager:
         if self.checkpoints.has_unsaved_update and not self._has_warmed_up:
             self._has_warmed_up = True
             self.untracked_check.warn_of_unsaved_lr_and_hooks()
+            self._warn_of_unread_wrappers()
             self.checkpoints.preallocate()
         begins_step = loader is None or self.position.next_batch_begins_step(loader)
+        for tracked in self.loaders.values() if begins_step else ():
+            tracked.lookahead.count_step()
         reduced = self._stops.poll(self.position.step)
         self._watchdog.mark_step_phase("the loop")
         if reduced:
@@ -259,6 +285,8 @@ class ResumeManager:
         due = self._stops.stop_reason or self._run_manager.checkpointer.should_save(
             self.position.step
         )
+        if due:
+            begins_step = begins_step and self.position.knows_held_batches()
         if due and self._stops.can_checkpoint_now(self.position.step, begins_step=begins_step):
             if self._stops.stop_reason:
                 self._checkpoint_and_exit()
@@ -267,6 +295,16 @@ class ResumeManager:
         self._run_manager.logger.update_status(self.position)
         if self.observer:
             self.observer.restart_timer()
+
+    def _warn_of_unread_wrappers(self) -> None:
+        """Warn if training has begun on an iterator that a wrapper has opened before `track`."""
+        if self.wrapped_loaders and not any(loader.batches for loader in self.loaders.values()):
+            self.warnings.warn(
+                "data",
+                f"{', '.join(self.wrapped_loaders)} began to read before track was called, so a "
+                "resume starts its data again. Give track the DataLoader, and create the wrapper "
+                "afterwards",
+            )
 
     def is_harmless_rerun_error(self, error: BaseException) -> bool:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
@@ -307,6 +345,8 @@ class ResumeManager:
         if self.reporter.has_ended:
             return
         self.reporter.has_ended = True
+        if self._arguments and not code:
+            self._arguments.warn_if_ignored(self.position.step)
         self._run_manager.logger.log_exit(self.position, code)
         self._exit_stack.close()
 

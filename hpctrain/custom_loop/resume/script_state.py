@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from hpctrain.custom_loop.loader import wrappers
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.model_registration import CheckpointedModel, unwrap_model
@@ -33,6 +34,9 @@ from hpctrain.transport.communicator import Communicator
 
 _RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
+_LOADER_TYPES = (DataLoader, PositionTrackingLoader)
+_MEMBER_TYPES = (*_LOADER_TYPES, *wrappers.RNG_TYPES)
+"""What is looked for in a wrapper. A loader's own generators are saved with that loader."""
 
 
 class ScriptCheckpointState:
@@ -83,13 +87,36 @@ class ScriptCheckpointState:
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
+        self.loader_wrappers: dict[str, Any] = {}
+        """The objects that were given in place of the loader that they hold, by its name."""
+        self._unwrap_loaders()
         saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {n: o for n, o in saved.items() if isinstance(o, PositionTrackingLoader)}
+        generators = {n: o for n, o in self.objects.items() if isinstance(o, wrappers.RNG_TYPES)}
+        for loader in self.loaders.values():
+            loader.lookahead.rng, loader.lookahead.generators = rng, generators
         self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
+
+    def _unwrap_loaders(self) -> None:
+        """Replace each wrapper among the objects with its loader and its random generators."""
+        for name, value in list(self.objects.items()):
+            if isinstance(value, dict) or hasattr(value, "load_state_dict"):  # saved as it is
+                continue
+            loaders = wrappers.find_members(value, lambda m: isinstance(m, _LOADER_TYPES))
+            if len(loaders) > 1:
+                paths = ", ".join(name + path for path in loaders)
+                raise UsageError(f"{name} holds several loaders. Give track each of them: {paths}")
+            if loaders:
+                self.loader_wrappers[name] = value
+                (self.objects[name],) = loaders.values()
+                rngs = wrappers.find_members(value, lambda m: isinstance(m, _MEMBER_TYPES))
+                for path, member in rngs.items():
+                    if not isinstance(member, _LOADER_TYPES):
+                        self.objects[name + path] = member
 
     def _as_stateful(self, name: str, value: Any, comm: Communicator, rng: LoopRngState) -> Any:
         """Return the object itself if it has `state_dict()`, or else a wrapper that adds one."""
@@ -105,7 +132,8 @@ class ScriptCheckpointState:
             return state_adapters.AttributesAsStateful(value)
         raise UsageError(
             f"{name}: no state_dict() and load_state_dict(); put numbers, tensors and lists of "
-            "your own into a dictionary, and a loader into a DataLoader of torch"
+            "your own into a dictionary. In place of a prefetcher that holds only an iterator, "
+            "give track the DataLoader, and create the prefetcher afterwards"
         )
 
     def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictCheckpointer:
@@ -191,7 +219,9 @@ class ScriptCheckpointState:
         expectations = {
             name: RankConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
-            if name not in self.loaders or isinstance(adapter.obj, ResumableLoader)
+            if name not in self.loaders
+            or isinstance(adapter.obj, ResumableLoader)
+            or adapter.obj.lookahead.states_to_repeat(0)
         }
         for number, model in enumerate(self.models):
             equal: list[str] = []

@@ -14,7 +14,10 @@ from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import Counter
 
-_PROGRESS_KEYS = frozenset({"last_epoch", "_step_count", "_last_lr", "params", "param_names"})
+_PROGRESS_KEYS = frozenset(
+    {"last_epoch", "_step_count", "_last_lr", "params", "param_names"}
+    | {"best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+)
 """State entries that are not hyperparameters, even if the script restored its objects itself."""
 _MAX_SETTINGS, _MAX_SHOWN = 500, 3
 
@@ -35,6 +38,13 @@ class InitialSettingsSnapshot:
     def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
         self._state, self._warnings = state, warnings
         self._hyperparameters = _collect_hyperparameters(state)
+        self._loaded_optimizers = {
+            _display_name(state, name)
+            for name, adapter in state.adapters.items()
+            if isinstance(adapter, OptimizerCheckpointer)
+            and any(getattr(member, "state", None) for member in adapter.optimizers)
+        }
+        """The optimizers that have state already, which the script's own resume code has loaded."""
         self._trainable = {name: p.requires_grad for name, p in state.named_parameters().items()}
         self.pruning_suffix = ""
         """The suffix that pruning adds to parameter names, if a framework callback restores masks.
@@ -61,15 +71,19 @@ class InitialSettingsSnapshot:
             "bucket_orders": self._state.ddp_bucket_orders(),
         }
 
-    def restore_from_checkpoint(self, counters: Mapping[str, Counter]) -> None:
-        """On resume, restore which layers were frozen and the order of DDP's gradient buckets.
-
-        Warns if the script's hyperparameters differ from those in the checkpoint. Collective.
-        """
+    def warn_of_changes(self, counters: Mapping[str, Counter]) -> None:
+        """Warn if the script's hyperparameters differ from the first job's, after the restore."""
+        restored = _collect_hyperparameters(self._state)
         stored: Hyperparameters = json.loads(str(counters.get("setup", "{}")))
         for name, now in self._hyperparameters.items():
             before = stored.get(name, {})
             changed = [key for key in before if key in now and str(now[key]) != str(before[key])]
+            changed = [
+                key for key in changed if not self._is_progress(name, key, before, restored[name])
+            ]
+            # A changed default usually shows in the groups too.
+            in_groups = {_default_key(key) for key in changed if key.startswith("param_groups")}
+            changed = [key for key in changed if key not in in_groups]
             differences = [f"{key} was {before[key]} and is now {now[key]}" for key in changed]
             if differences:
                 rest = len(differences) - _MAX_SHOWN
@@ -81,6 +95,26 @@ class InitialSettingsSnapshot:
                     "set them inside the loop or begin another run",
                 )
         self._hyperparameters |= stored
+
+    def _is_progress(
+        self, name: str, key: str, first: Mapping[str, Any], restored: Mapping[str, Any]
+    ) -> bool:
+        """Return True if the loop changes a value, and the script may have loaded a later one.
+
+        Loading leaves an optimizer's `defaults` as they are, so these still show a real change.
+        """
+        if key.startswith("defaults.") or str(restored.get(key)) == str(first[key]):
+            return False
+        now = self._hyperparameters[name]
+        if not key.startswith("param_groups") or name in self._loaded_optimizers:
+            return True
+        default = _default_key(key)
+        if default in first and now.get(default) != first[default]:
+            return True  # the warning names the default instead
+        return bool(now.get(default) == first[key] or now[key] == restored.get(key))
+
+    def restore_from_checkpoint(self, counters: Mapping[str, Counter]) -> None:
+        """Restore which layers were frozen, and the order of DDP's gradient buckets. Collective."""
         unfrozen = self.restore_requires_grad(counters)
         for wrapper in self._state.ddp_wrappers:
             ddp_state.register_unfrozen_parameters(wrapper, unfrozen)
@@ -102,15 +136,25 @@ def _collect_hyperparameters(state: ScriptCheckpointState) -> Hyperparameters:
     for name, adapter in state.adapters.items():
         values: Any = None
         if isinstance(adapter, OptimizerCheckpointer):
-            name = name if name in state.objects else name.removesuffix(".0")
+            name = _display_name(state, name)
             kinds = ", ".join(type(member).__name__ for member in adapter.optimizers)
             groups = [_initial_param_group_settings(group) for group in adapter.obj.param_groups]
             values = {"class": kinds, "param_groups": groups}
+            values["defaults"] = getattr(adapter.obj, "defaults", {})
         elif any(hasattr(adapter.obj, link) for link in ("optimizer", "optimizers")):
             name, values = f"{name} ({type(adapter.obj).__name__})", adapter.state_dict()
         if values is not None:
             by_object[name] = dict(list(_flatten_scalars(values, ""))[:_MAX_SETTINGS])
     return by_object
+
+
+def _display_name(state: ScriptCheckpointState, optimizer_name: str) -> str:
+    return optimizer_name if optimizer_name in state.objects else optimizer_name.removesuffix(".0")
+
+
+def _default_key(key: str) -> str:
+    """Return the path of a group's setting in `defaults`: "defaults.lr" for a group's "lr"."""
+    return f"defaults.{key.partition('.')[2].removeprefix('initial_')}"
 
 
 def _initial_param_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:

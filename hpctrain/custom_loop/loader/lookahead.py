@@ -1,0 +1,173 @@
+"""Repeats after a resume the batches that a wrapper had fetched ahead of the training loop.
+
+A wrapper of depth d holds d batches whenever it asks its loader for another. A checkpoint therefore
+saves the position d batches earlier, and the random state in which each of these was fetched. The
+resumed wrapper fills up with the same batches, and applies the same random transforms to them.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+from hpctrain.custom_loop.loader.delivery_probe import DeliveryProbe
+from hpctrain.models.stateful_objects import get_object_state, restore_object_state
+from hpctrain.state import Placed, State
+
+if TYPE_CHECKING:
+    from hpctrain.custom_loop.rng import LoopRngState
+
+_MAX_MEASURED_BATCHES = 256
+"""A loop that has not trained after this many batches of a pass is taken not to fetch ahead."""
+_MAX_IDLE_STEPS = 8
+"""A checkpoint stops waiting for a wrapper that has fetched nothing for this many further steps."""
+
+
+class Lookahead:
+    """Measures in each pass how far a loader is read ahead of the loop, and repeats those batches.
+
+    Every method is local.
+    """
+
+    def __init__(self) -> None:
+        self.rng: LoopRngState | None = None
+        """The loop's RNG state; None turns the measurement off."""
+        self.generators: dict[str, Any] = {}
+        """The script's own random generators, from which a wrapper may draw."""
+        self._probe = DeliveryProbe()
+        self._is_measuring = False
+        self._depth = 0
+        self._fetched_in_pass = 0
+        self._idle_steps = 0
+        self._draining_steps = 0
+        """The steps for which the wrapper may still hold batches of a pass that has ended."""
+        self._states: deque[dict[str, Any]] = deque()
+        """The random state before each of the latest fetches."""
+        self._to_repeat: deque[dict[str, Any]] = deque()
+        """The same for the batches that a resumed wrapper has yet to fetch again."""
+        self._loop_state: dict[str, Any] | None = None
+        """The loop's random state, while that of a repeated batch is in its place."""
+
+    @property
+    def depth(self) -> int:
+        """The number of batches that the wrapper holds whenever it asks for another."""
+        if not self._is_measuring:
+            return self._depth
+        counts = self._probe.counts
+        if not counts:
+            return 0 if self._probe.has_trained else self._probe.num_fetched
+        # A wrapper may also deliver several batches at once, as for gradient accumulation.
+        per_delivery = counts[1] - counts[0] if len(counts) > 1 else 1
+        return max(counts[0] - per_delivery, 0)
+
+    @property
+    def is_filling(self) -> bool:
+        """True from the first fetch of a pass until a wrapper's first batch is trained on."""
+        return self._is_measuring and not self._probe.has_trained and self.depth > 0
+
+    def allows_checkpoint(self) -> bool:
+        """Return True if all batches that the wrapper holds are known, and of the current pass."""
+        if not self.depth or self._idle_steps > self.depth + _MAX_IDLE_STEPS:
+            return True
+        is_known = not self._is_measuring or len(self._probe.counts) > 1
+        return is_known and not self._draining_steps and self._fetched_in_pass > self.depth
+
+    def count_step(self) -> None:
+        """Note that a step begins, which uses up a batch that is left from an ended pass."""
+        self._idle_steps += 1
+        if self._draining_steps and self._probe.has_delivered:
+            self._draining_steps -= 1
+            if not self._draining_steps:
+                self.close()
+
+    def begin_pass(self) -> None:
+        """Measure anew, unless an endless wrapper carries its batches over into this pass."""
+        carries_over = self._draining_steps and not self._probe.has_delivered
+        self._probe.pause()
+        if not carries_over:
+            self.close()
+            self._probe, self._is_measuring = DeliveryProbe(), self.rng is not None
+        self._fetched_in_pass = self._draining_steps = 0
+
+    def pause(self) -> None:
+        """Stop observing the script, because it has asked for a batch; end a sure measurement."""
+        if not self._is_measuring:
+            return
+        probe = self._probe
+        probe.pause()
+        if probe.has_trained and (not self.depth or len(probe.counts) > 1):
+            self._depth, self._is_measuring = self.depth, False
+        elif probe.num_fetched >= _MAX_MEASURED_BATCHES:
+            self._depth, self._is_measuring = self.depth if probe.counts else 0, False
+
+    def before_fetch(self) -> bool:
+        """Record or restore the random state of the next batch; True if that is a repeated one."""
+        if not (self._is_measuring or self._depth or self._to_repeat or self._loop_state):
+            return False
+        self.restore_loop_rng()
+        is_repeated = bool(self._to_repeat)
+        if is_repeated:
+            self._loop_state = self._get_random_state()
+            self._set_random_state(self._to_repeat.popleft())
+        self._states.append(self._get_random_state())
+        while not self._is_measuring and len(self._states) > self._depth + 2:
+            self._states.popleft()
+        return is_repeated
+
+    def after_fetch(self, batch: Any) -> None:
+        """Note a batch that the loader is about to yield."""
+        self._fetched_in_pass += 1
+        self._idle_steps = 0
+        if self._is_measuring:
+            self._probe.record_fetch(batch, sys._getframe(1))
+            self._probe.watch()
+
+    def end_pass(self) -> None:
+        """Note that the loader has no further batch, while the wrapper still has its own."""
+        if not self.depth:
+            self.close()
+            return
+        self._states.pop()  # no batch came with it
+        self._draining_steps = self.depth + 1
+        self._probe.watch()
+
+    def close(self) -> None:
+        """Forget the wrapper, which holds no batch that the loop will train on."""
+        self._probe.pause()
+        self._is_measuring = False
+        self._depth = self._draining_steps = 0
+        self._states.clear()
+
+    def restore_loop_rng(self) -> None:
+        """Give the loop its random state back, once a repeated batch has been transformed."""
+        if self._loop_state is not None:
+            self._set_random_state(self._loop_state)
+            self._loop_state = None
+
+    @property
+    def num_held(self) -> int:
+        """The number of fetched batches of the current pass that the loop has not received."""
+        return 0 if self._draining_steps else min(self.depth, self._fetched_in_pass)
+
+    def states_to_repeat(self, in_use: int) -> list[dict[str, Any]]:
+        """Return the random states of the held batches, and of `in_use` more, for a checkpoint."""
+        held = list(self._states)[-self.num_held - in_use :] if self.num_held else []
+        return [*held, *self._to_repeat]
+
+    def repeat(self, states: list[dict[str, Any]]) -> None:
+        """Fetch the next batches in the random states from `states_to_repeat`."""
+        self._to_repeat = deque(states if self.rng else ())
+
+    def _get_random_state(self) -> dict[str, Any]:
+        assert self.rng is not None
+        return {
+            "global": {name: item.tensor for name, item in self.rng.state().tensors.items()},
+            "own": {name: get_object_state(rng) for name, rng in self.generators.items()},
+        }
+
+    def _set_random_state(self, state: dict[str, Any]) -> None:
+        assert self.rng is not None
+        self.rng.restore(State({name: Placed(t) for name, t in state["global"].items()}), 0)
+        for name in state["own"].keys() & self.generators.keys():
+            restore_object_state(self.generators[name], state["own"][name])

@@ -1,0 +1,37 @@
+"""Prints the line that confirms to a script's user which methods are in effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hpctrain.config_base import Table
+from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.errors import warn_user
+
+
+def confirm_methods(
+    model: CheckpointedModel | None, measurement: Mapping[str, Any], n_ranks: int
+) -> None:
+    """Print a model's exchange and rules, `batch=` and `diversity=`, if there are any. Local."""
+    parts = []
+    if model and model.exchange_config:
+        parts.append(f"exchange {_as_call(model.exchange_config)}")
+    if model and model.synchronizer:
+        rules = [rule.describe() for rule in model.rule_configs]
+        parts.append(f"sync {', '.join(rules or model.synchronizer.rules.sync_rule_names)}")
+    if model and model.replicas:
+        parts.append(f"{model.replicas.n_replicas} replica(s)")
+    if batch := measurement.get("batch"):
+        parts.append(f"batch {_as_call(batch)}")
+    if measurement.get("diversity"):
+        parts.append("gradient diversity")
+    if parts:
+        warn_user(f"methods on {n_ranks} rank(s): {'; '.join(parts)}")
+
+
+def _as_call(config: Table) -> str:
+    """Return a method as a script writes it, such as `Dense(wire_dtype='int4')`."""
+    changed = config.model_dump(exclude_defaults=True, exclude={"kind"})
+    arguments = ", ".join(f"{name}={value!r}" for name, value in changed.items())
+    return f"{type(config).__name__}({arguments})"

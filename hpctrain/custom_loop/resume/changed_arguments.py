@@ -1,0 +1,51 @@
+"""Warns if a script gets new arguments, but trains nothing because its run is complete."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from hpctrain.errors import warn_user
+from hpctrain.runs.environment_info import ARGV
+from hpctrain.runs.run_folder import RunFolder
+from hpctrain.runs.size_limited_read import read_with_size_limit
+
+
+class ChangedArgumentsCheck:
+    """Compares the script's arguments with those that completed its run. Local, rank 0.
+
+    Arguments may hold passwords. They are therefore kept only in env.json, which only its owner can
+    read, and the warning does not quote them.
+
+    Args:
+        folder: The folder of the complete run, before this job has replaced its env.json.
+        step: The step at which the run ended.
+    """
+
+    def __init__(self, folder: RunFolder, step: int) -> None:
+        self._folder, self._step = folder, step
+        self._command = _read_completing_command(folder, step)
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """The entry of env.json from which later jobs learn the command that completed the run."""
+        return {"completed_by": {"command": self._command, "step": self._step}}
+
+    def warn_if_ignored(self, step: int) -> None:
+        """Warn if the arguments differ and the job ends at the step at which it began."""
+        if step == self._step and self._command and self._command[1:] != list(ARGV[1:]):
+            warn_user(
+                f"warning: nothing was trained, because {self._folder.path} holds a complete run, "
+                'which had other arguments (see "completed_by" in its env.json). To train with the '
+                "new arguments, give another folder: track(out=...) or hpctrain run --out"
+            )
+
+
+def _read_completing_command(folder: RunFolder, step: int) -> list[str] | None:
+    """Return the command of the last job that trained, or None if env.json cannot be read."""
+    try:
+        environment = json.loads(read_with_size_limit(folder.env_json_path))
+        earlier = environment.get("completed_by", {})
+        return list((earlier if earlier.get("step") == step else environment)["command"])
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return None

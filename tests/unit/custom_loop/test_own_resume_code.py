@@ -1,0 +1,119 @@
+"""A script that has its own start, checkpoints and arguments, and what it is told about them."""
+
+from __future__ import annotations
+
+import copy
+import json
+
+import pytest
+import torch
+from torch import nn
+
+import hpctrain
+from hpctrain.custom_loop.resume import changed_arguments
+from hpctrain.errors import UsageError
+from hpctrain.exchange import Dense
+from hpctrain.runs import environment_info
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.runs.status_text import format_status
+from hpctrain.sync import Average
+from hpctrain.transport.threads import RankError, run_threads
+
+
+def job(out, loop, *, stop_at=None, lr=0.1, momentum=0.0, own=None):
+    """Run one job with a hand-written schedule, and return the indices of its loop."""
+    seen = []
+
+    def program(comm):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=momentum)
+        if own:
+            optimizer.load_state_dict(own[0])
+        with hpctrain.track(model, optimizer, out=out, comm=comm) as track:
+            for index in loop(track):
+                optimizer.param_groups[0]["lr"] = lr / (2 + index)
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                seen.append(index)
+                if own is not None:
+                    own.append(copy.deepcopy(optimizer.state_dict()))
+                if index == stop_at:
+                    track._context.resume_manager._run_manager.stop._stop_file_seen = True
+
+    if stop_at is None:
+        run_threads(1, program)
+    else:
+        with pytest.raises(RankError, match="SystemExit"):
+            run_threads(1, program)
+    return seen
+
+
+def four(track):
+    return track.epochs(count=4)
+
+
+@pytest.mark.parametrize(("method", "start"), [("epochs", 0), ("steps", 5)])
+def test_the_start_counts_until_there_is_a_checkpoint(tmp_path, capsys, method, start):
+    assert job(tmp_path, lambda track: getattr(track, method)(2, 6), stop_at=3) == [2, 3]
+    assert job(tmp_path, lambda track: getattr(track, method)(start, count=6)) == [4, 5]
+    assert ("start at step 5, but continues at 4" in capsys.readouterr().err) == (start == 5)
+
+
+def test_a_range_with_a_stride_is_refused(tmp_path):
+    with pytest.raises(RankError, match=r"steps\(start, count\)") as caught:
+        job(tmp_path, lambda track: track.steps(0, 6, 2))
+    assert isinstance(caught.value.__cause__, UsageError)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.parametrize(("lr", "loads"), [(0.1, True), (0.2, True), (0.2, False)])
+def test_only_a_real_change_of_settings_is_named(tmp_path, momentum, lr, loads):
+    own = []
+    job(tmp_path, four, stop_at=1, momentum=momentum, own=own)
+    job(tmp_path, four, lr=lr, momentum=momentum, own=own if loads else None)
+    warnings = "".join(text for _, text in read_resume_warnings(tmp_path))
+    assert "lr was 0.1 and is now 0.2. " in warnings if lr == 0.2 else not warnings
+
+
+@pytest.mark.slow
+def test_new_arguments_for_a_complete_run_are_named_but_not_quoted(tmp_path, monkeypatch, capsys):
+    def warns(token, epochs=2):
+        for module in (environment_info, changed_arguments):
+            monkeypatch.setattr(module, "ARGV", ("train.py", "--token", token))
+        job(tmp_path, lambda track: track.epochs(epochs))
+        printed = capsys.readouterr().err
+        assert token not in printed
+        return "nothing was trained" in printed
+
+    assert [warns(f"secret{n}") for n in (1, 2, 2, 1)] == [False, True, True, False]
+    assert not warns("secret3", epochs=3)  # the run was extended
+    assert not warns("secret3", epochs=3)
+    for file in tmp_path.rglob("*"):
+        if file.is_file() and file.stat().st_mode & 0o044:
+            assert b"secret" not in file.read_bytes(), file
+    assert json.loads((tmp_path / "status.json").read_text())["exit_code"] == 0
+    assert "0 at the end of training" in format_status(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("start", "method", "expected"),
+    [
+        (hpctrain.attach, Dense(wire_dtype="bfloat16"), "Dense(wire_dtype='bfloat16')"),
+        (hpctrain.reconcile, [Average(every=3)], "average"),
+    ],
+)
+def test_one_line_confirms_the_methods(tmp_path, capsys, start, method, expected):
+    def program(comm):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters())
+        if start is hpctrain.attach:
+            handle = start(model, optimizer, exchange=method, comm=comm)
+        else:
+            handle = start(model, optimizer, method, comm=comm)
+        with handle:
+            handle.track(out=tmp_path)
+
+    run_threads(2, program)
+    (line,) = (line for line in capsys.readouterr().err.splitlines() if "methods on 2" in line)
+    assert expected in line

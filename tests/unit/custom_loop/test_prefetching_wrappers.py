@@ -1,0 +1,262 @@
+"""A loader that a wrapper reads ahead of the loop resumes with the same batches and bits."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import sys
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import hpctrain
+from hpctrain.errors import UsageError
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.transport.threads import RankError, run_threads
+
+DATA = torch.arange(6.0)[:, None]
+
+
+def noisy(batch):
+    return batch + torch.rand(1) / 8 + random.random() / 8
+
+
+class Ahead:
+    """A wrapper that keeps `depth` transformed batches waiting."""
+
+    def __init__(self, loader, depth=1):
+        self.loader, self.depth = loader, depth
+
+    def __iter__(self):
+        waiting = deque()
+        for batch in self.loader:
+            waiting.append(self.transform(batch))
+            if len(waiting) > self.depth:
+                yield waiting.popleft()
+        yield from waiting
+
+    def transform(self, batch):
+        return noisy(batch)
+
+
+class OwnGenerator(Ahead):
+    def __init__(self, loader):
+        super().__init__(loader, 2)
+        self.rng = random.Random(0)
+
+    def transform(self, batch):
+        return batch + self.rng.random() / 8
+
+
+class WithNext:
+    """A prefetcher that starts when it is created, and ends a pass with None."""
+
+    def __init__(self, loader):
+        self.source = loader
+        self.reset()
+
+    def reset(self):
+        self.batches = iter(self.source)
+        self.preload()
+
+    def preload(self):
+        batch = next(self.batches, None)
+        self.waiting = None if batch is None else noisy(batch)
+
+    def next(self):
+        batch = self.waiting
+        self.preload()
+        return batch
+
+
+def job(out, loop, stop_at=None, give=lambda loader: loader, shares=False):
+    """Run one job; return what it trained on, and its weight if it did not stop."""
+    seen = []
+
+    def program(comm):
+        torch.manual_seed(0)
+        random.seed(0)
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        loader = DataLoader(DATA, shuffle=True)
+        given = give(hpctrain.share(loader, comm=comm) if shares else loader)
+
+        def train(batch, *extra, update=True):
+            model(noisy(batch)).square().sum().backward()
+            if update:
+                optimizer.step()
+                optimizer.zero_grad()
+            seen.append((batch.tolist(), *extra))
+            if len(seen) == stop_at:
+                track._context.resume_manager._run_manager.stop._stop_file_seen = True
+
+        with hpctrain.track(model, optimizer, loader=given, out=out, comm=comm) as track:
+            try:
+                loop(track, given, train)
+            except SystemExit:
+                track._close(75, collective=False)
+                return
+        assert sys.getprofile() is None
+        seen.append(model.weight.item())
+
+    run_threads(1, program)
+    return seen
+
+
+def counted(track, loader, train):
+    for _ in track.epochs(2):
+        for i, batch in enumerate(loader, loader.first_batch):
+            train(batch, i)
+
+
+def inner(track, loader, train):
+    for _ in track.epochs(2):
+        for i, batch in enumerate((b for b in Ahead(loader, 2)), track.first_batch):
+            train(batch, i)
+
+
+def peeked(track, loader, train):
+    assert next(iter(loader)) is not None
+    counted(track, loader, train)
+
+
+def created_each_epoch(track, loader, train):
+    for _ in track.epochs(2):
+        prefetcher = WithNext(loader)
+        track.model.optimizer.zero_grad()
+        i = loader.first_batch
+        while (batch := prefetcher.next()) is not None:
+            train(batch, i)
+            i += 1
+
+
+def reset_each_epoch(track, prefetcher, train):
+    for _ in track.epochs(2):
+        prefetcher.reset()
+        while (batch := prefetcher.next()) is not None:
+            train(batch)
+
+
+def endless(loader):
+    while True:
+        yield from loader
+
+
+def steps_outside(track, loader, train):
+    batches = endless(loader)
+    for step in track.steps(14):
+        train(next(batches), step)
+
+
+def steps_inside(track, loader, train):
+    steps_outside(track, Ahead(endless(loader), 2), train)
+
+
+def accumulating_and_skipping(track, loader, train):
+    for _ in track.epochs(3):
+        for i, batch in enumerate(loader, loader.first_batch):
+            if i not in (0, 2):
+                train(batch, i, update=i % 2)
+
+
+def grouped(track, loader, train):
+    def pairs():
+        batches = iter(loader)
+        while group := [noisy(batch) for batch in itertools.islice(batches, 2)]:
+            yield torch.cat(group)
+
+    for _ in track.epochs(3):
+        for batch in pairs():
+            train(batch)
+
+
+def filtered(track, loader, train):
+    for _ in track.epochs(2):
+        for batch in (b for i, b in enumerate(loader, loader.first_batch) if i):
+            train(batch)
+
+
+def plain(loader):
+    return loader
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("loop", "give"),
+    [
+        (counted, Ahead),
+        slow(counted, OwnGenerator),
+        slow(counted, lambda loader: Ahead(Ahead(loader))),
+        slow(inner, plain),
+        slow(peeked, Ahead),
+        slow(created_each_epoch, plain),
+        slow(reset_each_epoch, WithNext),
+        slow(steps_outside, lambda loader: Ahead(loader, 2)),
+        slow(steps_inside, plain),
+        slow(accumulating_and_skipping, Ahead),
+        slow(accumulating_and_skipping, plain),
+        slow(grouped, plain),
+        slow(filtered, plain),
+    ],
+)
+def test_a_resume_repeats_the_fetched_batches(tmp_path, loop, give):
+    whole = job(tmp_path / "whole", loop, give=give)
+    # The first stop is requested inside an epoch, and the second one near its end.
+    parts = [job(tmp_path / "parts", loop, stop_at, give) for stop_at in (2, 3, None)]
+    assert len(parts[0]) <= 3
+    assert sum(parts, []) == whole
+    assert not read_resume_warnings(tmp_path / "parts")
+
+
+@pytest.mark.slow
+def test_a_wrapper_around_a_shared_loader(tmp_path):
+    parts = [job(tmp_path / "parts", counted, stop, Ahead, shares=True) for stop in (3, None)]
+    assert sum(parts, []) == job(tmp_path / "whole", counted, give=Ahead, shares=True)
+
+
+@pytest.mark.slow
+def test_a_prefetching_thread_is_named_and_stops_between_epochs(tmp_path):
+    def loop(track, loader, train):
+        for _ in track.epochs(2):
+            with ThreadPoolExecutor(1) as pool:
+                batches = pool.submit(list, loader).result()
+            for batch in batches:
+                train(batch)
+
+    parts = [job(tmp_path / "parts", loop, stop_at) for stop_at in (3, None)]
+    assert sum(parts, []) == job(tmp_path / "whole", loop)
+    assert "background thread" in read_resume_warnings(tmp_path / "parts")[0][1]
+
+
+def test_a_prefetcher_that_began_before_track_is_named(tmp_path):
+    def loop(track, prefetcher, train):
+        for _ in track.steps(2):
+            train(prefetcher.next())
+
+    job(tmp_path, loop, give=WithNext)
+    assert "began to read before track" in read_resume_warnings(tmp_path)[0][1]
+
+
+def test_a_wrapper_around_two_loaders_is_refused(tmp_path):
+    with pytest.raises(RankError, match="each of them: loader.loader, loader.depth") as caught:
+        job(tmp_path, counted, give=lambda loader: Ahead(loader, DataLoader(DATA)))
+    assert isinstance(caught.value.__cause__, UsageError)
+
+
+@pytest.mark.parametrize(("give", "owner"), [(Ahead, "data"), (plain, "data.loader")])
+def test_the_advice_names_an_object_that_has_first_batch(tmp_path, give, owner):
+    def loop(track, given, train):
+        data = given if give is Ahead else Ahead(given)
+        for i, batch in enumerate(data):
+            train(batch, i)
+        assert eval(f"{owner}.first_batch") == 0  # noqa: S307
+
+    job(tmp_path, loop, give=give)
+    assert f"Write enumerate(data, {owner}.first_batch)" in read_resume_warnings(tmp_path)[0][1]
