@@ -65,7 +65,9 @@ def _format_example_list() -> str:
 
     rows = [("example", "data set", "")]
     for name, path in list_example_configs().items():
-        data_set = example_dataset_name(load_config(path).run.data) or "(built in)"
+        data = load_config(path).run.data
+        without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
+        data_set = example_dataset_name(data) or without_download
         summary = shorten(describe_example_config(path), 78, placeholder=" ...")
         rows.append((name, data_set, summary))
     names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from data_files import write_cifar
+from PIL import Image
 from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.loader import load_config
@@ -52,6 +53,15 @@ def each_file_is_decompressed_once():
     read.cache_clear()
 
 
+def write_houses_and_photos(folder):
+    rows = [f"{n},{n % 7}.5,{n * n}.5\n" for n in range(60)]
+    (folder / "houses.csv").write_text("id,area,price\n" + "".join(rows))
+    for n in range(60):
+        file = folder / "photos" / ("cat", "dog")[n % 2] / f"{n}.png"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (8, 8), (n, 200 * (n % 2), 0)).save(file)
+
+
 def case(path):
     marks = [pytest.mark.frameworks("transformers")] if '"transformers:' in path.read_text() else []
     return pytest.param(path, marks=marks, id=path.stem)
@@ -66,6 +76,10 @@ def test_config_trains_three_steps(path, tmp_path, request):
     if run.data.kind == "cifar-binary":  # to unpack the real set takes ten seconds
         write_cifar(tmp_path, records_per_file=40, train_files=5)
         overrides += [f"data.root={tmp_path}", "data.records_per_file=40"]
+    elif run.data.kind in ("table", "images"):
+        write_houses_and_photos(tmp_path)
+        overrides.append(f"data.root={tmp_path}")
+        overrides += ["data.side=8", "data.workers=0"] * (run.data.kind == "images")
     elif run.data.kind not in BUILTIN_DATA:
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
     if getattr(run.data, "tokenizer", None):

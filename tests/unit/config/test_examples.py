@@ -47,7 +47,9 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert comments <= set(text.splitlines())
 
     name = example_dataset_name(run.data)
-    assert (name is None) == (run.data.kind in ("digits", "synthetic"))
+    assert (name is None) == (run.data.kind in ("digits", "synthetic", "table", "images"))
+    if run.data.kind in ("table", "images"):
+        touch(run.data.train)
     if name:
         assert run.data.describe_missing_files().endswith(f"\n  hpctrain data {name}")
         with pytest.raises(DataError, match=f"\n  hpctrain data {name}$"):
