@@ -22,6 +22,7 @@ __all__ = [
     "load",
     "local_rank",
     "node_mesh",
+    "predict",
     "rank",
     "read",
     "reconcile",
@@ -33,6 +34,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from hpctrain.analysis.predict.predictions import predict
     from hpctrain.analysis.predict.trained_model import load
     from hpctrain.analysis.report.export_rows import read
     from hpctrain.custom_loop.attach import attach, share
@@ -48,6 +50,7 @@ _LAZY_EXPORTS = {
     "load": "hpctrain.analysis.predict.trained_model",
     "local_rank": "hpctrain.custom_loop.dist_info",
     "node_mesh": "hpctrain.custom_loop.dist_info",
+    "predict": "hpctrain.analysis.predict.predictions",
     "rank": "hpctrain.custom_loop.dist_info",
     "read": "hpctrain.analysis.report.export_rows",
     "reconcile": "hpctrain.custom_loop.reconcile",

@@ -30,8 +30,8 @@ def check(
 ) -> None:
     """Validate a configuration without MPI or a GPU.
 
-    The command warns you if the data files are missing on this machine. If no tabular data file is
-    larger than 32 MiB, the command also parses these files to find errors.
+    The command warns you if the data files are missing on this machine. It parses a table of up to
+    32 MiB whole, and the header and first rows of a larger one, and says what it did not check.
     """
     from hpctrain.config.loader import load_config
     from hpctrain.data.config import ArrayFiles
@@ -42,10 +42,11 @@ def check(
     missing = loaded.run.data.describe_missing_files()
     if missing and ranks:
         raise DataError(missing)
+    unread = ""
     if not missing and loaded.run.data.kind in ("table", "libsvm"):
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
-        check_csv_and_libsvm_files(loaded.run.data)
+        unread = check_csv_and_libsvm_files(loaded.run.data)
     if not missing and isinstance(loaded.run.data, ArrayFiles):
         factory, arguments = loaded.run.data.get_dataset_factory()
         factory(*arguments)
@@ -55,6 +56,8 @@ def check(
     print_escaped(f"{loaded.source}: {verdict} ({loaded.run.name}: {kinds})", flush=True)
     if missing:
         print_to_stderr(f"warning: {missing}")
+    if unread and not ranks:
+        print_escaped(f"not checked: {unread}")
     if unchecked and not ranks:
         print_escaped(
             f"not checked: {', '.join(unchecked)}; `hpctrain train --dry-run` runs your code"

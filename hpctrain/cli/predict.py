@@ -31,6 +31,19 @@ def predict(
     best: Annotated[
         bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")
     ] = False,
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN",
+            help="Copy this column of a table, such as an id, to the output. May be repeated.",
+        ),
+    ] = None,
+    no_check: Annotated[
+        bool,
+        typer.Option(
+            "--no-check", help="Use the model even if its outputs are not those of the trained one."
+        ),
+    ] = False,
     set_: SetOption = None,
 ) -> None:
     """Write the predictions of a run's model for new data.
@@ -46,7 +59,7 @@ def predict(
     from hpctrain.analysis.predict.trained_model import check_configured_run, load_trained_model
 
     config = load_run_config(check_configured_run(run), set_ or []).run
-    model = load_trained_model(run, config, "best" if best else "last")
+    model = load_trained_model(run, config, "best" if best else "last", check=not no_check)
     every_s, shown_s = 2.0 if sys.stderr.isatty() else 30.0, time.monotonic()
 
     def show_progress(count: int) -> None:
@@ -55,5 +68,5 @@ def predict(
             shown_s = time.monotonic()
             print_to_stderr(f"{count:,} samples so far")
 
-    count = write_predictions(model, source, out.expanduser(), show_progress)
+    count = write_predictions(model, source, out.expanduser(), show_progress, keep or [])
     print_escaped(f"{out}: predictions for {count:,} sample{'s' * (count > 1)}")

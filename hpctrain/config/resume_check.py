@@ -54,7 +54,7 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
-    as written.
+    as written. Up to 0.4.0, a code such as 01 in a table was read as the number 1.
     """
     if run.data.kind not in ("images", "table"):
         return run
@@ -69,6 +69,8 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
         if saved.get("every_folder", saved.get("kind") == "images"):
             updates["every_folder"] = True
     else:
+        if saved.get("codes_as_numbers", saved.get("kind") == "table"):
+            updates["codes_as_numbers"] = True
         for key in ("words", "classes"):
             if not getattr(run.data, key) and _has_non_nfc_unicode(saved.get(key)):
                 updates[key] = saved[key]

@@ -433,10 +433,14 @@ class NamedColumns(Source):
     """Standard deviation of each regression target; by default that of the training rows."""
     words: dict[str, list[str]] = {}
     """Categories of each text column, for one-hot encoding; by default those in the training rows.
-    Other values are encoded as all zeros.
+    Also list a column of codes such as 01 here. Other values are encoded as all zeros.
     """
     classes: list[str] = []
     """Class names in the order of the model's outputs; by default the target column's values."""
+    codes_as_numbers: bool = False
+    """Read categories and classes such as 01 as numbers, and name them 1, as hpctrain did up to
+    0.4.0. Runs started with those releases keep this behavior automatically.
+    """
 
     @model_validator(mode="after")
     def _check_split_and_mean_std(self) -> NamedColumns:

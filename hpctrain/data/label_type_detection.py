@@ -1,7 +1,8 @@
-"""Inspects a dataset's targets to distinguish class labels from regression values."""
+"""Inspects a dataset's values to distinguish class labels and ids from quantities."""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,8 @@ _FIRST_PASS_ROWS = 1000
 _MAX_INSPECTED = 1 << 20
 """Number of target values inspected for a wrong task; the first thousand usually decide."""
 _MAX_CLASSES = 1000
+_MIN_IDS = 20
+_ID_NAME = re.compile(r"(^|[\W_])(?i:id|idx|key|no|nr)\.?$|^(?i:id)[\W_]|[a-z]I[dD]$")
 
 
 def unwrap_subset(dataset: Any) -> Any:
@@ -92,6 +95,21 @@ def diagnose_regression_targets(values: Any) -> str:
     if constant:
         return f"every target is {part.flat[0]:g}" if len(part) == len(values) else ""
     return 'classes? then data.task = "classification"'
+
+
+def looks_like_id(name: str, values_N: np.ndarray) -> bool:
+    """Return True if a table's column of numbers seems to identify its rows. Local.
+
+    Such a column has whole numbers, and is named like an id or counts the rows in any order.
+    """
+    distinct = np.unique(values_N)
+    if len(distinct) < _MIN_IDS or (distinct % 1).any():
+        return False
+    is_unique = len(distinct) == len(values_N)
+    if name.lower().endswith("index"):  # also the name of many a measured quantity
+        return is_unique
+    has_few_gaps = distinct[-1] - distinct[0] < 1.25 * len(distinct)
+    return bool(_ID_NAME.search(name) or (is_unique and has_few_gaps))
 
 
 def _to_numpy_compatible(values: Any) -> Any:

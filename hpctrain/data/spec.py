@@ -118,6 +118,10 @@ class DataSets:
     """
     input_columns: Sequence[str] = ()
     """The names of a table's input columns, in the order of the model's inputs."""
+    matched_by_value: Sequence[str] = ()
+    """The columns of a table in which a cell such as 01 has counted as the listed category 1."""
+    warnings: Sequence[str] = ()
+    """Messages, each with a remedy, on data that are probably not read as the user means them."""
     columns: str = ""
     """A summary of the target and feature columns of tabular data."""
     question: str = ""

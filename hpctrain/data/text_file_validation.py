@@ -8,28 +8,42 @@ from pathlib import Path
 from hpctrain.data.config import Libsvm, NamedColumns, Source
 from hpctrain.data.file_io import DecompressingReader
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_size_checked_chunks
+from hpctrain.errors import BackendError, warn_user
 
 PREVIEW_BYTES = 2 * MAX_LINE_BYTES
 """Bytes read from each file. Login nodes are shared, so large files are not read in full."""
+PREVIEW_ROWS = 1000
 
 
-def check_csv_and_libsvm_files(source: Source) -> None:
+def check_csv_and_libsvm_files(source: Source) -> str:
     """Validate the start of CSV and LIBSVM files, and parse a small table in full. Local.
 
-    Without pandas, which may exist only in the job's container, a table is not parsed.
+    Returns:
+        What has not been checked, as a phrase; "" if everything has.
 
     Raises:
-        DataError: a file is beyond a limit (docs/reference/support-matrix.md), or a small table
-            cannot be used.
+        DataError: a file is beyond a limit (docs/reference/support-matrix.md), or the rows that
+            were read cannot be used.
         ConfigError: a key does not fit the table's columns.
     """
     if not isinstance(source, NamedColumns | Libsvm):
-        return
+        return ""
     small = [not p.is_dir() and _is_small_text_file(p) for p in source.find_data_files().values()]
-    if isinstance(source, NamedColumns) and all(small) and importlib.util.find_spec("pandas"):
-        from hpctrain.data.sources.tabular import parse_table_for_loading
+    if isinstance(source, Libsvm):
+        return "the samples in the LIBSVM files; with --ranks 1, they are read"
+    if not importlib.util.find_spec("pandas"):  # it may exist only in the job's container
+        return "the table, because pandas is not installed here"
+    from hpctrain.data.sources.tabular import check_first_rows, parse_table_for_loading
 
-        parse_table_for_loading(source)
+    try:
+        if all(small):
+            for text in parse_table_for_loading(source).metadata["warnings"]:
+                warn_user(f"warning: {text}")
+            return ""
+        check_first_rows(source, PREVIEW_ROWS)
+    except BackendError:
+        return "the table, because pyarrow is not installed here"
+    return f"the table's rows after the first {PREVIEW_ROWS:,}; with --ranks 1, all are read"
 
 
 def _is_small_text_file(path: Path) -> bool:

@@ -32,7 +32,8 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         DataError: The file is missing, damaged, or holds more than weights.
         ConfigError: None of its tensors matches.
     """
-    state = unwrapped_state_dict(module)
+    entries = unwrapped_state_dict(module)
+    state = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
     plain = {strip_wrapper_prefixes(n): value for n, value in _read_weights_file(path).items()}
     saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
     for name in saved.keys() & state.keys():
@@ -49,7 +50,7 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
             state[name].copy_(saved[name])
     text = f"the model starts from {path}: {len(matched)} of {len(state)} tensors"
     filled = {state[name].data_ptr() for name in matched}  # a tied tensor needs one of its names
-    if missing := [name for name, value in state.items() if value.data_ptr() not in filled]:
+    if missing := [n for n in entries if n not in state or state[n].data_ptr() not in filled]:
         text += f"; new: {_format_tensor_names(missing)}"
     if surplus := [name for name in saved if name not in matched]:
         text += f"; not used: {_format_tensor_names(surplus)}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -25,11 +25,13 @@ class DataDescription:
     spec: Spec
     classes: list[str]
     input_columns: list[str]
+    matched_by_value: list[str] = field(default_factory=list)
 
     @classmethod
     def of(cls, data: DataSets) -> DataDescription:
         """Describe loaded data sets. Local."""
-        return cls(data.spec, [*map(str, data.classes)], [*data.input_columns])
+        classes = [*map(str, data.classes)]
+        return cls(data.spec, classes, [*data.input_columns], [*data.matched_by_value])
 
 
 def write_data_description(folder: Path, data: DataSets) -> None:

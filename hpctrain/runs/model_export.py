@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import DataError, warn_user
-from hpctrain.runs.checkpoint.atomic_io import fsync_folder, get_errno
+from hpctrain.runs.checkpoint.atomic_io import fsync_file, fsync_folder, get_errno
 from hpctrain.state import EXTRA, PER_RANK
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from hpctrain.runs.saved_model import SavedModel
+
 MODEL_FILE = "model.safetensors"
 """The name of the final model's file in the folder of a completed run."""
 BEST_MODEL_FILE = "best.safetensors"
 """The name of the best model's file in the run folder, if `evaluate.keep_best` is set."""
+_HEADER_START = 8
+"""A safetensors file begins with the length of its JSON header."""
 
 
 def export_model(checkpoint: Path, out: Path) -> None:
@@ -34,15 +39,22 @@ def export_model(checkpoint: Path, out: Path) -> None:
         DataError: The checkpoint holds no model, or holds FSDP1 shards.
         OSError: The file cannot be written.
     """
-    write_model_safetensors(read_model_tensors(checkpoint), out)
+    saved = read_model_tensors(checkpoint)
+    if non_tensors := sorted(saved.unpack_extra_state(None).keys() - saved.keys()):
+        names = ", ".join(non_tensors[:3])
+        warn_user(
+            f"warning: {names} is left out of the file's keys: safetensors holds only tensors"
+        )
+    write_model_safetensors(saved, out)
 
 
-def read_model_tensors(checkpoint: Path) -> dict[str, Tensor]:
-    """Return the tensors that `export_model` writes, with the same errors. Local."""
+def read_model_tensors(checkpoint: Path) -> SavedModel:
+    """Return the model that `export_model` writes, with the same errors. Local."""
     import torch
 
     from hpctrain.models.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.checkpoint import restore
+    from hpctrain.runs.saved_model import SavedModel
 
     state = restore.load_model_from_checkpoint(checkpoint)
     if state.counters.get(FSDP1_KEY):
@@ -59,20 +71,23 @@ def read_model_tensors(checkpoint: Path) -> dict[str, Tensor]:
     }
     extra = unpack_extra_state(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
-    if non_tensors := sorted(extra.keys() - tensors.keys()):
-        names = ", ".join(non_tensors[:3])
-        warn_user(f"warning: {names} is left out: safetensors holds only tensors")
     for name, source in state.counters.items():
         kind, _, tied = name.partition(".")
         if kind == "tied":  # safetensors cannot store tensors that share memory
             tensors[tied] = tensors[str(source)].clone()
-    return tensors
+    saved = SavedModel(tensors)
+    if extra.keys() - tensors.keys():
+        stored = state.below(EXTRA).tensors
+        saved.extra_text = str(state.counters[EXTRA])
+        saved.extra_tensors = tuple(stored[str(index)].tensor for index in range(len(stored)))
+    return saved
 
 
 def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     """Write a model's tensors to a safetensors file atomically. They must not share memory. Local.
 
-    complex128 is written as pairs of float64, (..., 2), because safetensors has no such type.
+    complex128 is written as pairs of float64, (..., 2), because safetensors has no such type. The
+    extra state and the probe of a `SavedModel` become metadata.
 
     Raises:
         OSError: the file cannot be written.
@@ -81,14 +96,35 @@ def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
 
     from hpctrain.models.complex_tensors import view_complex128_as_real
     from hpctrain.runs.checkpoint.snapshot import write_safetensors
+    from hpctrain.runs.saved_model import SavedModel
 
+    metadata = {"format": "pt"}
+    if isinstance(tensors, SavedModel):
+        metadata |= tensors.encode_metadata()
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
         contiguous = {n: view_complex128_as_real(t).contiguous() for n, t in tensors.items()}
-        write_safetensors(temporary, contiguous, {"format": "pt"})
+        write_safetensors(temporary, contiguous, metadata)
+        _put_metadata_in_order(temporary, metadata)
         os.replace(temporary, out)
     except SafetensorError as error:  # a full disk, among others
         raise OSError(get_errno(error), str(error)) from error
     finally:
         temporary.unlink(missing_ok=True)
     fsync_folder(out.parent)
+
+
+def _put_metadata_in_order(file: Path, metadata: dict[str, str]) -> None:
+    """Make equal models give equal files: safetensors writes two entries in a random order."""
+    wanted, swapped = (
+        json.dumps({"__metadata__": dict(items)}, separators=(",", ":"))[:-1].encode()
+        for items in (metadata.items(), reversed(metadata.items()))
+    )
+    if wanted == swapped:
+        return
+    with file.open("r+b") as opened:
+        opened.seek(_HEADER_START)
+        if opened.read(len(swapped)) == swapped:
+            opened.seek(_HEADER_START)
+            opened.write(wanted)
+    fsync_file(file)

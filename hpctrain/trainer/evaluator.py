@@ -7,14 +7,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 import torch
-from torch import Tensor
 
 from hpctrain.clock import IntervalTrigger
 from hpctrain.data.eval_loader import iter_eval_batches
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.sampler import eval_batch_indices
 from hpctrain.models.loss import count_loss_targets, regression_rmse, validation_loss
-from hpctrain.models.module_state import unwrapped_state_dict
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.state import Counter
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
@@ -138,7 +137,6 @@ def build_eval_metrics(ctx: TrainingContext, loss: float, accuracy: float) -> di
     return metrics | ({} if math.isnan(accuracy) else {"accuracy": accuracy})
 
 
-def cpu_state_dict(ctx: TrainingContext) -> dict[str, Tensor]:
-    """Return a host copy of the parameters and buffers, under the module's own names. Local."""
-    state = unwrapped_state_dict(ctx.flat.module)
-    return {n: t.detach().cpu().clone() for n, t in state.items() if isinstance(t, Tensor)}
+def cpu_state_dict(ctx: TrainingContext) -> SavedModel:
+    """Return a host copy of the model, which is in eval mode, for a model file. Local."""
+    return SavedModel.of(ctx.flat.module, ctx.spec)

@@ -262,6 +262,11 @@ def log_run_start(
             for text in _describe_changed_data(trainer):
                 logger.warn(clock, text)
                 add_resume_warning(claimed_run.folder.path, "changed", text)
+    for text in () if finished else ctx.data.warnings:
+        if claimed_run:
+            logger.warn(clock, text)
+        else:  # a dry run has no metrics file
+            warn_user(f"warning: {text}")
 
 
 def _describe_changed_data(trainer: Trainer) -> list[str]:

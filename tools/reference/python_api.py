@@ -38,7 +38,7 @@ Importing `hpctrain` does not import PyTorch or initialize MPI. The string `hpct
 holds the installed version."""
 
 FUNCTIONS = (
-    *("track", "attach", "share", "reconcile", "train", "submit", "load", "read"),
+    *("track", "attach", "share", "reconcile", "train", "submit", "load", "predict", "read"),
     *("rank", "size", "local_rank", "device", "node_mesh"),
 )
 """The functions of `hpctrain.__all__`, in the order of the page."""

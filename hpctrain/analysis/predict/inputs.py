@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -17,11 +17,13 @@ from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
 from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, tabular
 from hpctrain.data.sources.array_files import open_array
-from hpctrain.data.sources.categorical_columns import to_unicode_nfc, unify_unicode_forms
+from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.config import CustomModel
+from hpctrain.runs.data_description import DataDescription
 
 _MAX_LISTED = 12
 _TABLE_ROWS = 10_000
@@ -37,16 +39,22 @@ class InputBatch:
     """(B, *input_shape), as the model takes them."""
     unusable: set[int] = field(default_factory=set)
     """The positions of samples that get no prediction."""
+    kept: dict[str, list[str]] = field(default_factory=dict)
+    """The cells of the table's columns that are copied to the output."""
 
 
-def read_inputs(model: TrainedModel, source: str) -> Iterator[InputBatch]:
+def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> Iterator[InputBatch]:
     """Return the batches of a file or folder of the kind that the run was trained on. Local.
+
+    `keep` names the columns of a table that are copied to the output.
 
     Raises:
         UsageError: The run has another kind of data.
         DataError: While iterating, if the input does not fit the run.
     """
     config = model.run.data
+    if keep and not isinstance(config, NamedColumns):
+        raise UsageError(f'--keep copies columns of a table, and data.kind is "{config.kind}"')
     if isinstance(config, ArrayFiles) and not config.collate:
         return _read_array(model, source)
     if not isinstance(config, NamedColumns | ImageFolder):
@@ -59,7 +67,7 @@ def read_inputs(model: TrainedModel, source: str) -> Iterator[InputBatch]:
         raise DataError(f"{path}: there is no such file or folder")
     if isinstance(config, ImageFolder):
         return _read_images(config, path, model.run.evaluate.batch)
-    return _read_table(config, path, model.data.input_columns)
+    return _read_table(config, path, model.data, [*map(to_unicode_nfc, keep)])
 
 
 def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
@@ -93,17 +101,29 @@ def _read_images(config: ImageFolder, path: Path, size: int) -> Iterator[InputBa
 
 
 def _iter_image_files(folder: Path) -> Iterator[str]:
-    """Yield the images in and below a folder, sorted by name, without hidden ones."""
+    """Yield the images in and below a folder, sorted by name, and warn of other visible files."""
+    suffixes = image_folder.IMAGE_SUFFIXES + image_folder.RARE_IMAGE_SUFFIXES
+    skipped = []
     for parent, folders, entries in walk_following_links(folder):
         folders[:] = sorted(image_folder.drop_hidden_names(folders))
         for name in sorted(image_folder.drop_hidden_names(entries)):
-            if name.lower().endswith(image_folder.IMAGE_SUFFIXES):
+            if name.lower().endswith(suffixes):
                 yield os.path.join(parent, name)
+            else:
+                skipped.append(os.path.relpath(os.path.join(parent, name), folder))
+    if skipped:
+        warn_user(f"warning: {image_folder.describe_skipped_files(folder, skipped, suffixes)}")
 
 
-def _read_table(config: NamedColumns, path: Path, columns: list[str]) -> Iterator[InputBatch]:
+def _read_table(
+    config: NamedColumns, path: Path, data: DataDescription, keep: list[str]
+) -> Iterator[InputBatch]:
     words = {to_unicode_nfc(name): known for name, known in config.words.items()}
+    columns, matchable = data.input_columns, _find_categories_matched_by_value(config, data, words)
     warned: set[str] = set()
+    # A second reader, because a copied column may be an input too, and "NA" must stay as it is.
+    verbatim = config.options | {"keep_default_na": False, "na_values": [""]}
+    copies = tabular.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS)
     for frame in tabular.iter_table_chunks(path, config.options, words, _TABLE_ROWS):
         if missing := [name for name in columns if name not in frame]:
             raise DataError(
@@ -111,8 +131,9 @@ def _read_table(config: NamedColumns, path: Path, columns: list[str]) -> Iterato
                 f"{', '.join(list(frame)[:_MAX_LISTED])}. If it is saved in another way than the "
                 "training file, say how, as in --set 'data.options={skiprows=1}'"
             )
+        kept = _copy_columns(path, next(copies).reindex(frame.index), keep) if keep else {}
         parts = [
-            _encode_categories(path, frame[name], words[name], warned)
+            _encode_categories(path, frame[name], words[name], matchable.get(name), warned)
             if name in words
             else _parse_numbers(path, frame[name])
             for name in columns
@@ -127,21 +148,57 @@ def _read_table(config: NamedColumns, path: Path, columns: list[str]) -> Iterato
         if config.standardise:
             values_ND = (values_ND - np.array(config.mean)) / np.array(config.std)
         unusable = set(np.flatnonzero(~np.isfinite(values_ND).all(1)).tolist())
-        yield InputBatch(frame.index.tolist(), torch.from_numpy(values_ND).float(), unusable)
+        yield InputBatch(frame.index.tolist(), torch.from_numpy(values_ND).float(), unusable, kept)
 
 
-def _encode_categories(path: Path, column: Any, known: list[str], warned: set[str]) -> np.ndarray:
-    """Return the one-hot encoding (N, categories), with NaN for an empty cell."""
-    texts = unify_unicode_forms(column.astype(object).fillna("").astype(str).str.strip(), known)
+def _copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]]:
+    if missing := [name for name in keep if name not in frame]:
+        raise UsageError(
+            f"--keep {missing[0]}: {path} has only {', '.join(list(frame)[:_MAX_LISTED])}"
+        )
+    cells = frame[keep].astype(object).where(frame[keep].notna(), "")
+    return {name: [*map(str, column)] for name, column in cells.items()}
+
+
+def _find_categories_matched_by_value(
+    config: NamedColumns, data: DataDescription, words: dict[str, list[str]]
+) -> dict[str, list[str]]:
+    """Return, for each column in which training took 01 for 1, the categories that could match."""
+    if not config.codes_as_numbers:
+        return {name: words[name] for name in data.matched_by_value if name in words}
+    # Such a run has not noted which columns pandas read as numbers. In those, a category such as
+    # 01 never occurred, so that its input has a mean of 0.
+    matchable, means = {}, iter(config.mean)
+    for name in data.input_columns:
+        mean_of = {text: next(means, 1.0) for text in words.get(name, [""])}
+        numbers = [*filter(categorical.is_spelled_as_number, mean_of)]
+        if name in words and not any(mean_of[text] for text in mean_of.keys() - numbers):
+            matchable[name] = numbers
+    return matchable
+
+
+def _encode_categories(
+    path: Path, column: Any, inputs: list[str], by_value: list[str] | None, warned: set[str]
+) -> np.ndarray:
+    """Return the one-hot encoding (N, len(inputs)), with NaN for an empty cell.
+
+    With `by_value`, only these categories are known, and cells match them by their value.
+    """
+    known = inputs if by_value is None else by_value
+    # Parquet's numbers have no spelling, and pandas gives True for TRUE.
+    is_typed = column.dtype.kind in "biuf" or {*known} == {"False", "True"}
+    texts = categorical.match_categories(column, known, by_value=is_typed or by_value is not None)
     unknown = texts[~texts.isin([*known, ""])]
     if len(unknown) and column.name not in warned:
         warned.add(column.name)
+        listed = ", ".join(known[:_MAX_LISTED]) + " and more" * (len(known) > _MAX_LISTED)
         warn_user(
             f'warning: {path}: {column.name} holds "{unknown.iloc[0][:40]}" in row '
-            f"{unknown.index[0]}, but training knew only {', '.join(known[:_MAX_LISTED])}"
-            f"{' and more' * (len(known) > _MAX_LISTED)}. Unknown categories count as none of these"
+            f"{unknown.index[0]}, but training knew only {listed or 'others'}. Unknown categories "
+            "count as none of these"
         )
-    encoded_NK = np.stack([(texts == value).to_numpy(np.float64) for value in known], axis=1)
+    encoded_NK = np.stack([(texts == value).to_numpy(np.float64) for value in inputs], axis=1)
+    encoded_NK[~texts.isin(known).to_numpy(bool)] = 0
     encoded_NK[(texts == "").to_numpy(bool)] = np.nan
     return encoded_NK
 

@@ -1,20 +1,25 @@
-"""Applies a trained model to batches of inputs, and writes its predictions as CSV or .npy."""
+"""Applies a trained model to batches of inputs, and returns or writes its predictions."""
 
 from __future__ import annotations
 
 import csv
 import io
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hpctrain.analysis.predict.inputs import InputBatch, read_inputs
-from hpctrain.analysis.predict.trained_model import TrainedModel
+from hpctrain.analysis.predict.trained_model import (
+    TrainedModel,
+    check_configured_run,
+    load_trained_model,
+)
+from hpctrain.config.loader import load_config
 from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
 from hpctrain.errors import DataError, UsageError
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
@@ -25,8 +30,55 @@ _Result = tuple[InputBatch, np.ndarray, np.ndarray | None]
 """A batch, its predictions (B, ...), and their probabilities (B,) if each is one class."""
 
 
+def predict(
+    run: str | os.PathLike[str],
+    source: str | os.PathLike[str],
+    *,
+    weights: Literal["last", "best"] = "last",
+    keep: Sequence[str] = (),
+    check: bool = True,
+    set: Sequence[str] = (),  # noqa: A002 - named like --set
+) -> list[dict[str, Any]] | np.ndarray:
+    """Return the predictions of a configured run for new data, like `hpctrain predict`. Local.
+
+    Args:
+        run: The run folder. Its configuration may name code to run, so use only runs that you
+            trust.
+        source: A table, an array (FILE.npy or FILE.h5:NAME) or a folder of images, like the run's
+            training data.
+        weights: "last" or "best", as for `load`.
+        keep: Columns of a table to copy to the result as text, such as an id.
+        check: Compare the model with the trained one, as `load` does.
+        set: Strings of the form `section.key=value` that override configuration values.
+
+    Returns:
+        For a table or images, a dictionary for each row of the command's CSV file, with None for a
+        sample that gets no prediction; `pandas.DataFrame` accepts the list. For an array, the array
+        of the command's .npy file.
+
+    Raises:
+        UsageError: The folder holds no run that can predict, or not these weights.
+        DataError: The input does not fit the run, or the model is not the trained one.
+    """
+    for name, texts in (("keep", keep), ("set", set)):
+        if isinstance(texts, str):
+            raise UsageError(f"predict({name}={texts!r}): give a list, as in [{texts!r}]")
+    folder = check_configured_run(Path(run).expanduser())
+    config = load_config(folder / "config.toml", set).run
+    model = load_trained_model(folder, config, weights, check=check)
+    source = os.fspath(source)
+    results = _predict_batches(model, source, read_inputs(model, source, keep))
+    if isinstance(config.data, ArrayFiles):
+        return np.concatenate([values for _, values, _ in results])
+    return [row for result in results for row in _make_rows(model, result)]
+
+
 def write_predictions(
-    model: TrainedModel, source: str, out: Path, on_progress: Callable[[int], None]
+    model: TrainedModel,
+    source: str,
+    out: Path,
+    on_progress: Callable[[int], None],
+    keep: Sequence[str] = (),
 ) -> int:
     """Predict every sample of the input, write the file atomically, and return their number. Local.
 
@@ -35,30 +87,26 @@ def write_predictions(
         source: A table, an array or a folder of images.
         out: A .csv file, or for an array also a .npy file.
         on_progress: Called after each batch with the number of samples so far.
+        keep: The columns of a table that are copied to the output.
 
     Raises:
         UsageError: The run or its predictions do not suit the input or the output.
         DataError: The input does not fit the run.
         WriteError: The file cannot be written.
     """
-    batches = read_inputs(model, source)
+    batches = read_inputs(model, source, keep)
     suffixes = [".csv", *[".npy"] * isinstance(model.run.data, ArrayFiles)]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
     if out.resolve() == Path(source).expanduser().resolve():
         raise UsageError(f"--out {out}: this is the input; name another file")
-    device = "cuda" if model.run.train.device != "cpu" and torch.cuda.is_available() else "cpu"
-    model.module.to(device)
     count = 0
 
     def predict_all() -> Iterator[_Result]:
         nonlocal count
-        for batch in batches:
-            if batch.keys:
-                yield batch, *_predict(model, batch, device)
-                on_progress(count := count + len(batch.keys))
-        if not count:
-            raise DataError(f"{source}: holds no samples of the kind that the run was trained on")
+        for result in _predict_batches(model, source, batches):
+            yield result
+            on_progress(count := count + len(result[0].keys))
 
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
@@ -70,6 +118,21 @@ def write_predictions(
     finally:
         temporary.unlink(missing_ok=True)
     return count
+
+
+def _predict_batches(
+    model: TrainedModel, source: str, batches: Iterator[InputBatch]
+) -> Iterator[_Result]:
+    """Yield each batch with its predictions, which a GPU computes if the run may use one."""
+    device = "cuda" if model.run.train.device != "cpu" and torch.cuda.is_available() else "cpu"
+    model.module.to(device)
+    is_empty = True
+    for batch in batches:
+        if batch.keys:
+            is_empty = False
+            yield batch, *_predict(model, batch, device)
+    if is_empty:
+        raise DataError(f"{source}: holds no samples of the kind that the run was trained on")
 
 
 def _predict(
@@ -111,33 +174,52 @@ def _forward(model: TrainedModel, inputs: Tensor) -> Tensor:
     return outputs.detach().cpu().resolve_conj()
 
 
+def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
+    """Return a batch's output rows: the key, the copied columns, and the predictions."""
+    batch, values, probabilities = result
+    if values.ndim > 2 or values.dtype.kind == "c":
+        raise UsageError(f"a prediction is {values.dtype} {values.shape[1:]}; write a .npy file")
+    columns: list[list[Any]] = values.reshape(len(values), -1).T.tolist()
+    key, *names = _name_columns(model, len(columns))
+    if probabilities is not None:
+        classes = model.data.classes
+        columns = [[classes[n] if classes else n for n in columns[0]], probabilities.tolist()]
+        names.append("probability")
+    if len(names) != len(columns):
+        raise UsageError(
+            f"the model returns {len(columns)} values for {', '.join(names)}; in Python, "
+            "hpctrain.load(RUN) returns the model"
+        )
+    for column in columns:
+        for position in batch.unusable:
+            column[position] = None
+    # The true value of a target is often copied to stand beside the prediction.
+    kept = [f"{name}_input" if name in (key, *names) else name for name in batch.kept]
+    header: list[str] = []
+    for name in (key, *kept, *names):
+        header.append(f"{name}_{len(header)}" if name in header else name)
+    rows = zip(batch.keys, *batch.kept.values(), *columns, strict=True)
+    return [dict(zip(header, row, strict=True)) for row in rows]
+
+
 def _write_csv(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:
-    classes = [
-        escape_csv_cell(name) if not _is_number(name) else name for name in model.data.classes
-    ]
     with io.TextIOWrapper(file, "utf-8", "backslashreplace", newline="") as text:
         writer = csv.writer(text, lineterminator="\n")
-        for number, (batch, values, probabilities) in enumerate(results):
-            if values.ndim > 2 or values.dtype.kind == "c":
-                raise UsageError(
-                    f"a prediction is {values.dtype} {values.shape[1:]}; write a .npy file"
-                )
-            rows: list[list[Any]] = values.reshape(len(values), -1).tolist()
+        for number, result in enumerate(results):
+            rows = _make_rows(model, result)
             if not number:
-                names = _name_columns(model, len(rows[0])) + ["probability"] * (
-                    probabilities is not None
-                )
-                writer.writerow(map(escape_csv_cell, names))
-            for position, (key, row) in enumerate(zip(batch.keys, rows, strict=True)):
-                if probabilities is not None:
-                    row = [classes[row[0]] if classes else row[0], probabilities[position].item()]  # noqa: PLW2901
-                cells = [f"{cell:.9g}" if isinstance(cell, float) else cell for cell in row]
-                cells = [""] * len(cells) if position in batch.unusable else cells
-                writer.writerow([escape_csv_cell(str(key)), *cells])
+                writer.writerow(map(escape_csv_cell, rows[0]))
+            writer.writerows(map(_format_cell, row.values()) for row in rows)
+
+
+def _format_cell(cell: object) -> object:
+    if isinstance(cell, float):
+        return f"{cell:.9g}"
+    return escape_csv_cell(cell) if isinstance(cell, str) and not _is_number(cell) else cell
 
 
 def _is_number(text: str) -> bool:
-    """Return True for a class such as -1, which a spreadsheet does not take for a formula."""
+    """Return True for a text such as -1, which a spreadsheet does not take for a formula."""
     return text.removeprefix("-").replace(".", "", 1).isdecimal()
 
 

@@ -8,19 +8,20 @@ from pathlib import Path
 from typing import Literal
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from hpctrain.config.loader import load_config
 from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.config.run_config import Run
+from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.complex_tensors import cast_module
+from hpctrain.models.output_probe import OutputProbe, preserve_generators
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.data_description import DataDescription, read_data_description
 from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.model_export import BEST_MODEL_FILE, MODEL_FILE, read_model_tensors
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run
 from hpctrain.trainer.trainer_builder import load_data
@@ -37,10 +38,12 @@ class TrainedModel:
     module: nn.Module
 
 
-def load(run: str | os.PathLike[str], *, weights: Literal["last", "best"] = "last") -> nn.Module:
+def load(
+    run: str | os.PathLike[str], *, weights: Literal["last", "best"] = "last", check: bool = True
+) -> nn.Module:
     """Return the trained model of a configured run, on the CPU and in eval mode. Local.
 
-    The module takes preprocessed inputs, as in training; `hpctrain predict` also does the
+    The module takes preprocessed inputs, as in training; `hpctrain.predict` also does the
     preprocessing. Neither needs MPI or the training data. A custom model is built by the function
     that the run's configuration names, so load only runs that you trust.
 
@@ -48,13 +51,16 @@ def load(run: str | os.PathLike[str], *, weights: Literal["last", "best"] = "las
         run: The run folder.
         weights: "last" takes the final model, or the newest checkpoint of an unfinished run. "best"
             takes the model that `evaluate.keep_best` has kept.
+        check: Compare the model's outputs for a made-up input with those that the run has stored
+            beside its final or best weights.
 
     Raises:
         UsageError: The folder holds no configured run, or not these weights.
-        DataError: The weights are damaged, or do not fit the model.
+        DataError: The weights are damaged or do not fit the model, or the check fails.
     """
     folder = check_configured_run(Path(run).expanduser())
-    return load_trained_model(folder, load_config(folder / "config.toml").run, weights).module
+    config = load_config(folder / "config.toml").run
+    return load_trained_model(folder, config, weights, check=check).module
 
 
 def check_configured_run(folder: Path) -> Path:
@@ -73,26 +79,64 @@ def check_configured_run(folder: Path) -> Path:
     return folder
 
 
-def load_trained_model(folder: Path, run: Run, weights: str) -> TrainedModel:
-    """Build the model that `run` describes, and load the "last" or "best" weights. Local."""
-    tensors = _read_weights(folder, weights)
-    with torch.random.fork_rng(devices=[]):
+def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = True) -> TrainedModel:
+    """Build the model as training did, and load the "last" or "best" weights. Local.
+
+    The caller's generators stay as they are. `check` is that of `load`.
+    """
+    saved, run = _read_weights(folder, weights), with_saved_class_labels(run, folder)
+    with preserve_generators():
         data = read_data_description(folder) or _describe_training_data(folder, run)
+        GLOBAL_RNGS.seed(run.seed)  # what the model draws and does not save must be the same
         module = run.model.build(data.spec)
-    module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
-    for name, own in module.state_dict().items():
-        if not isinstance(own, Tensor):
-            tensors[name] = own  # extra state, which safetensors cannot hold
-        elif own.is_complex() and name in tensors and not tensors[name].is_complex():
-            tensors[name] = torch.view_as_complex(tensors[name])
+        module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
+        _load_state(folder, module, saved)
+        module.eval()
+    if check and saved.probe:
+        _check_probe(folder, module, saved.probe)
+    return TrainedModel(run, data, module)
+
+
+def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> None:
+    current = module.state_dict()
     try:
-        module.load_state_dict(tensors)
-    except RuntimeError as error:
+        state = saved.unpack_extra_state(current) | saved
+        for name, own in current.items():
+            if not isinstance(own, Tensor) and name not in state:
+                state[name] = own
+                warn_user(
+                    f"warning: {folder}: the model file lacks the extra state {name}, which keeps "
+                    "its initial value; `hpctrain export` writes the last model with it"
+                )
+            is_complex = isinstance(own, Tensor) and own.is_complex()
+            if is_complex and name in state and not state[name].is_complex():
+                state[name] = torch.view_as_complex(state[name])
+        module.load_state_dict(state)
+    except (RuntimeError, ValueError) as error:
         raise DataError(f"{folder}: its weights do not fit the model any more: {error}") from None
-    return TrainedModel(run, data, module.eval())
 
 
-def _read_weights(folder: Path, weights: str) -> dict[str, Tensor]:
+def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> None:
+    """Raise DataError if the rebuilt model computes something else than the trained one did."""
+    try:
+        deviation = probe.measure_deviation(module)
+    except Exception as error:  # the user's code, which may need a GPU
+        warn_user(
+            f"warning: {folder}: the model could not be compared with the trained one, because "
+            f"it fails on the CPU: {error!r}"
+        )
+        return
+    if deviation > probe.tolerance:
+        raise DataError(
+            f"{folder}: the rebuilt model is not the trained one: its outputs for a probe input "
+            f"differ by {deviation:.1%}, and rounding explains {probe.tolerance:.1%}. Either its "
+            "code or settings have changed, or it has values that state_dict() lacks; keep those "
+            "with register_buffer or get_extra_state, and train again. To use it as it is, pass "
+            "--no-check, or check=False in Python"
+        )
+
+
+def _read_weights(folder: Path, weights: str) -> SavedModel:
     if weights not in ("last", "best"):
         raise UsageError(f'weights = "{weights}": write "last" or "best"')
     file = folder / (BEST_MODEL_FILE if weights == "best" else MODEL_FILE)
@@ -101,10 +145,7 @@ def _read_weights(folder: Path, weights: str) -> dict[str, Tensor]:
     status = read_status(folder)
     if weights == "last" and not (file.is_file() and status and status.state == "complete"):
         return read_model_tensors(find_checkpoint_at_path(folder).path)
-    try:
-        return load_file(file)
-    except (OSError, SafetensorError) as error:
-        raise DataError(f"{file}: cannot be read: {error}") from None
+    return SavedModel.read(file)
 
 
 def _describe_training_data(folder: Path, run: Run) -> DataDescription:
@@ -112,12 +153,9 @@ def _describe_training_data(folder: Path, run: Run) -> DataDescription:
     warn_user(f"{folder} is from an earlier release, so its data are read for their shapes")
 
     def describe(comm: Communicator) -> DataDescription:
-        config = with_saved_class_labels(run, folder)
         unused = {"stage": "", "workers": 0}
-        update = {key: value for key, value in unused.items() if hasattr(config.data, key)}
-        data = load_data(
-            config.model_copy(update={"data": config.data.model_copy(update=update)}), comm
-        )
+        update = {key: value for key, value in unused.items() if hasattr(run.data, key)}
+        data = load_data(run.model_copy(update={"data": run.data.model_copy(update=update)}), comm)
         data.close()
         return DataDescription.of(data)
 

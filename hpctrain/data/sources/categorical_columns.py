@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ _ALWAYS_CATEGORICAL = 20
 """Up to this number, any texts count as categories; more could be identifiers or dates."""
 _ROWS_PER_CATEGORY = 4
 _LISTED_SPELLINGS = 3
+_NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d{1,3})?", re.ASCII)
+_PLAIN_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.0|\.\d*[1-9])?|True|False")
 
 
 def to_unicode_nfc(text: str) -> str:
@@ -34,6 +37,63 @@ def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
     forms = ((text, to_unicode_nfc(text)) for text in column.unique())
     spellings = {text: text if text in exact else by_form.get(nfc, nfc) for text, nfc in forms}
     return column.map(spellings)
+
+
+def parse_code(text: str) -> Decimal | None:
+    """Return the value of a category such as 01, 1.0 or True; None for a word. Local, pure."""
+    number = {"true": "1", "false": "0"}.get(text.lower(), text.lower())
+    return Decimal(number.replace(",", ".")) if _NUMBER.fullmatch(number) else None
+
+
+def is_spelled_as_number(text: str) -> bool:
+    """Return True for a text that reading as a number leaves as it is: 1, but not 01. Local."""
+    return bool(_PLAIN_NUMBER.fullmatch(text))
+
+
+def match_categories(column: Any, known: Sequence[str], *, by_value: bool = False) -> Any:
+    """Return a column's cells as texts, spelled like the known category that each matches. Local.
+
+    Training and prediction both encode a table with this function.
+
+    Args:
+        column: A pandas Series. An empty cell becomes "".
+        known: The categories or classes.
+        by_value: A cell that is none of them matches the first with its value, as 01 does 1.
+    """
+    cells = column.astype(str).where(column.notna(), "")
+    texts = unify_unicode_forms(cells.str.strip(), known)
+    if not by_value:
+        return texts
+    exact, of_value = set(known), {parse_code(text): text for text in reversed(known)}
+    of_value.pop(None, None)
+    spellings = {
+        text: text if text in exact else of_value.get(parse_code(text), text)
+        for text in texts.unique()
+    }
+    return texts.map(spellings)
+
+
+def needs_matching_by_value(training_cells: Any, known: Sequence[str]) -> bool:
+    """Return True if the configuration spells a column's codes in another way than its file. Local.
+
+    That is not so if matching by value would merge two of the file's spellings, as 1.1 and 1.10.
+    """
+    spellings = match_categories(training_cells.drop_duplicates(), known).drop_duplicates()
+    matched = match_categories(spellings, known, by_value=True)
+    return bool(matched.is_unique and (matched != spellings).any())
+
+
+def describe_unlisted_rows(name: str, training_texts: Any, known: Sequence[str]) -> str:
+    """Return a warning about training rows that are in no known category, or "". Local."""
+    unlisted = training_texts[~training_texts.isin(known)]
+    if not len(unlisted):
+        return ""
+    examples = ", ".join(f'"{text[:40]}"' for text in unlisted.unique()[:_LISTED_SPELLINGS])
+    return (
+        f"{name} is in none of the categories of data.words in {len(unlisted):,} of "
+        f"{len(training_texts):,} training rows, as with {examples}. The model cannot tell these "
+        "rows apart; list their categories too"
+    )
 
 
 def list_column_categories(path: Path, column: Any) -> list[str]:
@@ -60,12 +120,15 @@ def list_column_categories(path: Path, column: Any) -> list[str]:
 def describe_similar_spellings(name: str, texts: Iterable[str]) -> str:
     """Return a warning about categories that look like variant spellings, or "". Local.
 
-    Variants differ only in case, width, spaces, invisible characters or a final period.
+    Variants differ only in case, width, spaces, invisible characters or a final period, or are
+    the same number.
     """
-    groups: dict[str, list[str]] = {}
+    groups: dict[Decimal | str, list[str]] = {}
     for text in sorted(set(texts)):
         plain = " ".join(unicodedata.normalize("NFKC", text).casefold().split())
-        groups.setdefault("".join(filter(str.isprintable, plain)).rstrip("."), []).append(text)
+        plain = "".join(filter(str.isprintable, plain)).rstrip(".")
+        number = parse_code(plain)
+        groups.setdefault(plain if number is None else number, []).append(text)
     similar = [group for group in groups.values() if len(group) > 1]
     if not similar:
         return ""

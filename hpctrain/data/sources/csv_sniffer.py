@@ -30,14 +30,14 @@ _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 """The first bytes of .xlsx and .zip files, and of .xls files."""
 _SUMMARY = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|average|mean):?", re.IGNORECASE)
 _PREVIEW_OPTIONS = {"dtype": str, "nrows": 1000}
-_SELECTING_OPTIONS = ("nrows", "skipfooter", "usecols")
+SELECTING_OPTIONS = ("nrows", "skipfooter", "usecols")
 _AMBIGUOUS_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
 """A number with dots between its thousands, or with three decimals."""
 _TITLE_MIN_CELLS = 3
 """If data rows have at least this many filled cells, a one-cell line above them is a title."""
 
 
-def read_csv(path: Path, options: dict[str, Any]) -> Any:
+def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] = ()) -> Any:
     """Read a plain or compressed CSV file into a pandas DataFrame. Local.
 
     Args:
@@ -45,6 +45,7 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         options: Arguments of `pandas.read_csv`. They override what is detected: the encoding
             (UTF-8, UTF-16), the separator, decimal commas, and lines above the header (comments,
             a title, `sep=`).
+        text_columns: The columns that stay text, even if they look like numbers.
 
     Raises:
         DataError: The file cannot be read as a table, or its number format is ambiguous.
@@ -56,13 +57,12 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         raw = b"".join(iter_size_checked_chunks(stream))
     kwargs = _choose_options(path, raw, lambda: io.BytesIO(raw), options)
     with _explain_pandas_errors(path):
+        if text_columns:
+            kwargs["dtype"] = _choose_text_dtypes(io.BytesIO(raw), kwargs, text_columns)
         frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     if not isinstance(frame, pandas.DataFrame):
         raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
-    frame = frame.dropna(how="all")  # spreadsheets leave such rows at the end
-    if "nrows" not in options:
-        _check_no_totals_row(path, frame)
-    return frame
+    return frame.dropna(how="all")  # spreadsheets leave such rows at the end
 
 
 def iter_csv(
@@ -75,7 +75,7 @@ def iter_csv(
     """
     import pandas
 
-    options = {key: value for key, value in options.items() if key not in _SELECTING_OPTIONS}
+    options = {key: value for key, value in options.items() if key not in SELECTING_OPTIONS}
     with DecompressingReader(path) as stream, ExitStack() as files:
         start = b"".join(islice(iter_size_checked_chunks(stream), 1))
 
@@ -84,10 +84,7 @@ def iter_csv(
 
         kwargs = _choose_options(path, start, reopen, options)
         with _explain_pandas_errors(path):
-            names = pandas.read_csv(reopen(), **kwargs | {"nrows": 1}).columns
-            texts = {
-                name: str for name in names if to_unicode_nfc(str(name).strip()) in text_columns
-            }
+            texts = _choose_text_dtypes(reopen(), kwargs, text_columns)
             chunks = pandas.read_csv(reopen(), **kwargs | {"dtype": texts, "chunksize": rows})
         while True:
             with _explain_pandas_errors(path), stream.wrap_read_errors():
@@ -95,6 +92,16 @@ def iter_csv(
             if frame is None:
                 return
             yield frame
+
+
+def _choose_text_dtypes(
+    file: IO[bytes], kwargs: dict[str, Any], text_columns: Collection[str]
+) -> dict[Any, type]:
+    """Return the `dtype` argument that keeps these columns as text, by their names in the file."""
+    import pandas
+
+    names = pandas.read_csv(file, **kwargs | {"nrows": 1, "skipfooter": 0}).columns
+    return {name: str for name in names if to_unicode_nfc(str(name).strip()) in text_columns}
 
 
 def _choose_options(
@@ -262,8 +269,8 @@ def _has_decimal_commas(texts: Any) -> bool:
     return not thousands.all() and not cells.str.fullmatch(r"[-+]?\d*\.\d+").any()
 
 
-def _check_no_totals_row(path: Path, frame: Any) -> None:
-    """Refuse a last row that holds a spreadsheet's totals instead of a sample."""
+def check_no_totals_row(path: Path, frame: Any) -> None:
+    """Refuse a last row that holds a spreadsheet's totals instead of a sample. Local."""
     if len(frame) < 2:
         return
     if evidence := _find_totals_label(frame) or _detect_column_sums_row(frame):

@@ -37,6 +37,8 @@ _Request = tuple[Sequence[str], bool]
 """The image paths of a batch, and whether they are training images."""
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
+RARE_IMAGE_SUFFIXES = (".jfif", ".jpe", ".avif", ".pgm", ".jp2")
+"""Only `predict` reads these: in training they would change the samples of a run that resumes."""
 _SYSTEM_FOLDERS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
 """Folders with thumbnails or deleted files."""
 _TRAIN_NAMES = {"train", "training"}
@@ -69,7 +71,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, 3, config.side, config.side)
     scan = run_on_local_rank_zero(node, lambda: {"found": _scan_class_folders(config)})
-    classes, files, doubt, every = scan["found"]
+    classes, files, doubt, every, warnings = scan["found"]
     labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
     files = [list(chain.from_iterable(group)) for group in files]
     if not files[1]:
@@ -103,6 +105,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         found={"every_folder": every},
         classes=classes,
         doubt=doubt,
+        warnings=warnings,
         question=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
         unreadable=bad,
     )
@@ -119,38 +122,42 @@ def _test_folder_is_train_folder(config: ImageFolder) -> bool:
     return folders["train"].resolve() == folders["test"].resolve()
 
 
-def _scan_class_folders(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
+def _scan_class_folders(
+    config: ImageFolder,
+) -> tuple[list[str], list[list[list[str]]], str, bool, list[str]]:
     """Scan the training and validation folders for classes and image files.
 
     Returns:
-        The class names; each class's files in both folders; `DataSets.doubt`; and whether
-        `every_folder` changes the result.
+        The class names; each class's files in both folders; `DataSets.doubt`; whether
+        `every_folder` changes the result; and `DataSets.warnings`.
     """
     folders = config.find_data_files()
     folder = folders["train"]
-    train = _list_images(folder, config.every_folder)
+    train, warnings = _list_images(folder, config.every_folder)
     classes = list(train)
     test: dict[str, list[str]] = {}
     if config.test:
-        test = _list_images(folders["test"], config.every_folder)
+        test, test_warnings = _list_images(folders["test"], config.every_folder)
+        warnings += test_warnings
         if unknown := [name for name in test if name not in train]:
             raise DataError(
                 f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
             )
     files = [list(train.values()), [test.get(name, []) for name in classes if test]]
     every = config.every_folder and any(
-        _list_images(path, every=True) != _list_images(path, every=False)
+        _list_images(path, every=True)[0] != _list_images(path, every=False)[0]
         for path in folders.values()
     )
-    return classes, files, _diagnose_class_folders(folder, classes), every
+    return classes, files, _diagnose_class_folders(folder, classes), every, warnings
 
 
-def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
-    """Return the image files of each class folder, with classes and files sorted by name."""
+def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[str]]:
+    """Return the image files of each class folder, sorted by name, and a warning of others."""
     names = sorted(next(walk_following_links(folder))[1])
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
+    skipped: list[str] = []
     for name in names if every else drop_hidden_names(names):
         files = by_class.setdefault(name, [])
         for parent, folders, entries in walk_following_links(folder / name):
@@ -158,11 +165,23 @@ def _list_images(folder: Path, every: bool) -> dict[str, list[str]]:
             images = sorted(file for file in entries if file.lower().endswith(IMAGE_SUFFIXES))
             images = images if every else drop_hidden_names(images)
             files += [os.path.join(parent, file) for file in images]
+            rare = [file for file in entries if file.lower().endswith(RARE_IMAGE_SUFFIXES)]
+            skipped += [os.path.join(name, file) for file in sorted(drop_hidden_names(rare))]
     if not any(by_class.values()):
         raise DataError(
             f"{folder}: no images in its folders; known are {', '.join(IMAGE_SUFFIXES)}"
         )
-    return by_class if every else {name: files for name, files in by_class.items() if files}
+    warnings = [describe_skipped_files(folder, skipped, IMAGE_SUFFIXES)] if skipped else []
+    return {name: files for name, files in by_class.items() if files or every}, warnings
+
+
+def describe_skipped_files(folder: Path, names: Sequence[str], suffixes: Sequence[str]) -> str:
+    """Return a warning that names the files of a folder that are not read as images. Local."""
+    listed = ", ".join(names[:_MAX_WARNINGS]) + " and more" * (len(names) > _MAX_WARNINGS)
+    return (
+        f"{folder}: {len(names):,} file(s) are skipped: {listed}. Only {', '.join(suffixes)} are "
+        "read; convert other images to one of these"
+    )
 
 
 def drop_hidden_names(names: Sequence[str]) -> list[str]:

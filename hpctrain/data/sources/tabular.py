@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -12,12 +13,19 @@ import numpy as np
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.file_io import DecompressingReader
-from hpctrain.data.label_type_detection import diagnose_regression_targets
+from hpctrain.data.label_type_detection import diagnose_regression_targets, looks_like_id
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
-from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, check_column_count, iter_csv, read_csv
+from hpctrain.data.sources.csv_sniffer import (
+    MAX_COLUMNS,
+    SELECTING_OPTIONS,
+    check_column_count,
+    check_no_totals_row,
+    iter_csv,
+    read_csv,
+)
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -43,7 +51,9 @@ _NAMELESS = r"Unnamed: \d.*"
 _DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}")
 _WITH_UNIT = re.compile(r"[-+]?([^\d.,+#-]{0,8})[-+]?\d[\d.,' \xa0]*(\D{0,8})")
 _LETTER = r"[^\W\d_]"
+_CODE = r"\w[\w./ -]*"
 _UNITS_ROW = "if the first row holds units or more names, delete it from the file"
+_OLD_CODES = ". This run reads codes such as 01 as numbers, as 0.4.0 did; train a new one"
 _NA_WORDS = "NA, None and null count as empty unless data.options = { keep_default_na = false }"
 
 
@@ -62,9 +72,8 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
     mean, std = (tuple(meta["found"].get(key, ())) for key in ("target_mean", "target_std"))
     task, shape = meta["task"], train.inputs.shape[1:]
     spec = Spec(task, shape, "float32", meta["n_outputs"], target_mean=mean, target_std=std)
-    details = {
-        key: meta[key] for key in ("found", "classes", "question", "columns", "input_columns")
-    }
+    keys = ("found", "classes", "question", "columns", "input_columns", "matched_by_value")
+    details = {key: meta[key] for key in (*keys, "warnings")}
     return DataSets(train, test, spec, windows=shared.windows, **details)
 
 
@@ -84,6 +93,27 @@ def parse_table_for_loading(config: NamedColumns) -> ArrayLoadPlan:
         ) from None
 
 
+def check_first_rows(config: NamedColumns, rows: int) -> None:
+    """Check the columns of a table and the cells of its first rows, without reading it all. Local.
+
+    Raises the same errors as `load_tabular_dataset`.
+    """
+    import pandas
+
+    files, config = config.find_data_files(), _normalize_column_names(config)
+    frames = {
+        key: next(iter_table_chunks(file, config.options, config.words, rows), pandas.DataFrame())
+        for key, file in files.items()
+    }
+    inputs, targets, _ = _select_columns(config, files, frames)
+    if config.options.keys() & {*SELECTING_OPTIONS, "columns", "filters"}:
+        return  # these cells may not be the ones that training reads
+    data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
+    data, _ = _drop_incomplete_rows(config, files, data)
+    for name in data if len(data) else ():
+        _parse_column(config, files, data[name], ())
+
+
 def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     """Read the table, select and encode its columns, split its rows and standardize them."""
     try:
@@ -95,6 +125,8 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     path = files["train"]
     frames = {key: _read_dataframe(file, config) for key, file in files.items()}
     inputs, targets, left_out = _select_columns(config, files, frames)
+    codes = _find_code_columns(config, frames, inputs, targets)
+    spelled = _read_spellings(config, files, frames, [] if config.codes_as_numbers else codes)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, dropped = _drop_incomplete_rows(config, files, data)
     held_out = data.index.get_level_values(0) == "test"
@@ -102,7 +134,9 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
         empty = files["train" if held_out.all() else "test"]
         raise DataError(f"{empty}: has no rows{f' without empty cells; {dropped}' * bool(dropped)}")
     columns = [_parse_column(config, files, data[name], config.classes) for name in targets]
-    targets_N, meta = _encode_targets(config, path, columns, ~held_out)
+    spelled = spelled.reindex(data.index)
+    targets_N, meta = _encode_targets(config, path, columns, ~held_out, spelled.get(targets[0]))
+    meta["found"]["codes_as_numbers"] = config.codes_as_numbers and bool(codes)
     real = meta["task"] == "regression"
 
     if config.test:
@@ -115,11 +149,23 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     parts, vocab, texts = [], dict[str, list[str]](), dict[str, str]()
-    n_inputs = len(inputs)
+    n_inputs, by_value, warnings = len(inputs), [], []
     for name in inputs:
-        column = _parse_column(config, files, data[name], config.words.get(name, ()))
-        if column.dtype != np.float64:
-            known = config.words.get(name)
+        known = config.words.get(name, [])
+        if name in spelled:
+            if categorical.needs_matching_by_value(spelled[name][~held_out], known):
+                by_value.append(name)
+            column = categorical.match_categories(spelled[name], known, by_value=name in by_value)
+        else:
+            column = _parse_column(config, files, data[name], known)
+        if column.dtype == np.float64:
+            if not config.inputs and looks_like_id(name, column.to_numpy()[~held_out]):
+                warnings.append(
+                    f"the column {name} looks like an id, and the model takes it as an input. "
+                    f'data.leave_out = ["{name}"] leaves it out, and `predict --keep` can still '
+                    "copy it; if it is a quantity, list the input columns in data.inputs"
+                )
+        else:
             vocab[name] = known or categorical.list_column_categories(path, column.iloc[train])
             n_inputs += len(vocab[name]) - 1
             if n_inputs > MAX_COLUMNS:
@@ -130,6 +176,8 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
             texts[name] = f"{_join_at_most(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; in validation also {', '.join(new)[:80]}: 0 everywhere"
+            if text := categorical.describe_unlisted_rows(name, column.iloc[train], vocab[name]):
+                warnings.append(text + _OLD_CODES * (config.codes_as_numbers and name in codes))
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
@@ -150,7 +198,8 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
         return {}
 
     described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
-    meta["input_columns"] = inputs
+    meta |= {"input_columns": inputs, "matched_by_value": by_value}
+    meta["warnings"] = warnings[:_MAX_LISTED]
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
     return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
@@ -164,6 +213,37 @@ def _normalize_column_names(config: NamedColumns) -> NamedColumns:
     return config.model_copy(update={**update, "words": vocab})
 
 
+def _find_code_columns(
+    config: NamedColumns, frames: Mapping[str, Any], inputs: list[str], targets: list[str]
+) -> list[str]:
+    """Return the columns of listed categories, and a target that may hold classes."""
+    codes = [name for name in inputs if name in config.words]
+    if len(targets) > 1 or config.task == "regression":
+        return codes
+    target = frames["train"][targets[0]]
+    is_few = target.dtype.kind not in "iuf" or target.nunique() <= _MAX_INT_CLASSES
+    if config.task or config.classes or is_few:
+        codes.append(targets[0])
+    return codes
+
+
+def _read_spellings(
+    config: NamedColumns, files: _Files, frames: Mapping[str, Any], names: list[str]
+) -> Any:
+    """Return these columns of all files as the files spell them, where pandas has read 01 as 1.
+
+    That takes a second pass, because only the first shows whether a target holds classes.
+    """
+    import pandas
+
+    parts = {}
+    for key, frame in frames.items():
+        is_text = all(pandas.api.types.is_string_dtype(frame[name]) for name in names)
+        is_spelled = is_text or _is_parquet(files[key])
+        parts[key] = (frame if is_spelled else _read_dataframe(files[key], config, names))[names]
+    return pandas.concat(parts)
+
+
 def _is_parquet(path: Path) -> bool:
     """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
     if not path.is_dir():
@@ -175,12 +255,14 @@ def _is_parquet(path: Path) -> bool:
     return True
 
 
-def _read_dataframe(path: Path, config: NamedColumns) -> Any:
+def _read_dataframe(path: Path, config: NamedColumns, text_columns: Collection[str] = ()) -> Any:
     """Read a CSV or Parquet file into a DataFrame with stripped, NFC-normalized column names."""
     import pandas
 
     if not _is_parquet(path):
-        frame = read_csv(path, config.options)
+        frame = read_csv(path, config.options, text_columns)
+        if not text_columns and "nrows" not in config.options:  # it needs the numbers
+            check_no_totals_row(path, frame)
     else:
         try:
             frame = pandas.read_parquet(path, **config.options)
@@ -192,7 +274,7 @@ def _read_dataframe(path: Path, config: NamedColumns) -> Any:
             raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
         if all(frame.index.names):  # other programs see a named index as a column
             frame = frame.reset_index()
-    return _clean_column_names(path, frame)
+    return _clean_column_names(path, frame.reset_index(drop=True))
 
 
 def iter_table_chunks(
@@ -224,7 +306,8 @@ def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
         batches = dataset.dataset(path, partitioning="hive").to_batches(
             batch_size=rows, batch_readahead=1, fragment_readahead=1
         )
-        yield from (batch.to_pandas(ignore_metadata=True) for batch in batches)
+        for batch in batches:  # an empty cell must not turn the integers of its batch into floats
+            yield batch.to_pandas(ignore_metadata=True, integer_object_nulls=True)
     except ImportError:
         raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
     except (ValueError, OSError, NotImplementedError) as error:
@@ -335,12 +418,15 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
     name, numbers = column.name, column
     is_categorical = name in config.words and name not in config.targets
     if is_categorical or not pandas.api.types.is_numeric_dtype(column):
-        texts = column.astype(str).str.strip()
+        texts = categorical.match_categories(column, known)
         numbers = pandas.to_numeric(texts, errors="coerce")
         is_word = numbers.isna() & texts.str.contains(_LETTER)
         if is_categorical or is_word.all():
-            return categorical.unify_unicode_forms(texts, known)
+            return texts
         if numbers.isna().any():
+            has_classes = config.classes or config.task == "classification"
+            if name in config.targets and has_classes and texts.str.fullmatch(_CODE).all():
+                return texts
             _raise_mixed_type_column(config, files, texts, numbers.notna(), is_word)
     numbers = numbers.astype(np.float64)
     limit = MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
@@ -357,15 +443,24 @@ def _raise_mixed_type_column(
     config: NamedColumns, files: _Files, texts: Any, is_number: Any, is_word: Any
 ) -> NoReturn:
     """Raise the error for a column that holds neither only numbers nor only words."""
-    name = texts.name
+    name, distinct = texts.name, sorted(texts.unique())
+    listed = "..."
+    if is_few := len(distinct) <= min(_LISTED_CATEGORIES, len(texts) // 2):
+        listed = ", ".join(json.dumps(text[:40], ensure_ascii=False) for text in distinct)
+    codes_hint = f'data.words = {{ "{name}" = [{listed}] }} lists its categories; '
+    if name in config.targets:
+        codes_hint = 'data.task = "classification" if these are classes; '
+        codes_hint *= config.task is None and bool(texts.str.fullmatch(_CODE).all())
     if is_word.mean() > 0.5:
         odd = texts[~is_word].iloc[0]
-        problem = f"among words. {_missing_value_hint(odd)}"
-        if name not in config.targets:
-            problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
+        problem = f"among words. {_missing_value_hint(odd)}{codes_hint}"
     else:
         odd = max(texts[~is_number].unique(), key=len)
-        problem = f"which is not a number. {number_format_hint(odd)}"
+        hint = number_format_hint(odd)
+        if is_few and is_number.any() and hint.startswith("Remove"):
+            hint = ""  # 2A is probably a code, which that would merge with 2
+        may_be_code = is_few or bool(is_number.any() and is_word.any())
+        problem = f"which is not a number. {codes_hint * may_be_code}{hint}"
         if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
@@ -408,13 +503,15 @@ def number_format_hint(odd: str) -> str:
 
 
 def _encode_targets(
-    config: NamedColumns, path: Path, columns: list[Any], is_train: np.ndarray
+    config: NamedColumns, path: Path, columns: list[Any], is_train: np.ndarray, spelled: Any
 ) -> tuple[np.ndarray, dict[str, Any]]:
     """Decide whether a table's target columns mean classification or regression, and encode them.
 
     Returns (N,) class indices or (N, outputs) values, with metadata such as the class names.
 
     The task depends only on the training file, so another validation file cannot change it.
+    `spelled` is the first column as the file spells it, or None to name classes by their
+    numbers. Those of a Parquet file's floats are named so too.
     """
     text = [column.name for column in columns if column.dtype != np.float64]
     values = columns[0].to_numpy()
@@ -435,12 +532,14 @@ def _encode_targets(
         return values, meta | {"task": task}
     if len(columns) > 1:
         raise ConfigError("data.targets: a classification has one column")
-    if len(kinds) > MAX_CLASSES:
+    names = [str(kind) if text else f"{kind:.15g}" for kind in kinds]
+    if spelled is not None and not text and spelled.dtype.kind != "f":
+        names, classes = _name_classes_as_spelled(spelled, values, is_train, config.classes)
+    if len(names) > MAX_CLASSES:
         raise DataError(
-            f"{path}: {columns[0].name} holds {len(kinds):,} classes, and the limit is "
+            f"{path}: {columns[0].name} holds {len(names):,} classes, and the limit is "
             f"{MAX_CLASSES:,}; check data.targets and data.task"
         )
-    names = [str(kind) if text else f"{kind:.15g}" for kind in kinds]
     if config.classes:
         indices = {name: index for index, name in reversed([*enumerate(config.classes)])}
         if new := [name for name in names if name not in indices]:
@@ -450,15 +549,34 @@ def _encode_targets(
             )
         classes = np.array([indices[name] for name in names])[classes]
         names = config.classes
-    elif len(kinds) == 1:
+    elif len(names) == 1:
         raise DataError(f"{path}: {columns[0].name} is {names[0]} in every row: nothing to learn")
-    elif len(kinds) > len(values) // 2:
+    elif len(names) > len(values) // 2:
         raise DataError(
             f"{path}: {columns[0].name} differs in nearly every row, so it has no classes"
         )
     question = "" if text or config.task else 'numbers to predict? then data.task = "regression"'
     meta = {"n_outputs": len(names), "classes": names, "question": question}
     return classes, meta | {"task": task, "found": {"classes": names}}
+
+
+def _name_classes_as_spelled(
+    spelled: Any, values_N: np.ndarray, is_train: np.ndarray, known: Sequence[str]
+) -> tuple[list[str], np.ndarray]:
+    """Return the names of classes that look like numbers, ordered by value, and each row's (N,)."""
+    texts = categorical.match_categories(spelled, known)
+    if not (values_N % 1).any():
+        # Programs write the same label as 1 or 1.0, and as True or TRUE. Its first spelling counts.
+        spellings = texts.unique()
+        label_of = {t: re.sub(r"[.,]0{1,2}$", "", t.lower()) for t in (*known, *spellings)}
+        first = {label: text for text, label in reversed(label_of.items())}
+        listed = set(known)
+        texts = texts.map({t: t if t in listed else first[label_of[t]] for t in spellings})
+    if known and categorical.needs_matching_by_value(texts[is_train], known):
+        texts = categorical.match_categories(texts, known, by_value=True)
+    value_of = dict(zip(texts, values_N.tolist(), strict=True))
+    names = sorted(value_of, key=lambda name: (value_of[name], name))
+    return names, texts.map({name: index for index, name in enumerate(names)}).to_numpy(np.int64)
 
 
 def _standardize_columns(

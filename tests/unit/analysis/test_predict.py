@@ -5,28 +5,34 @@ from __future__ import annotations
 import csv
 import gzip
 import shutil
+import sys
 import tracemalloc
+import types
 
 import numpy as np
 import pandas
 import pytest
 import torch
 from PIL import Image
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
+from torch import nn
 from typer.testing import CliRunner
 
 import hpctrain
 from hpctrain.analysis.predict import inputs
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError, UsageError
+from hpctrain.runs.model_export import write_model_safetensors
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.cluster.cluster import ROOT
 
 
-def train(folder, data, model=None, **sections):
+def train(folder, data, model=None, resume="never", **sections):
     tree = {
         "data": data | {"root": str(folder)},
         "model": model or {"kind": "mlp", "widths": [8], "dropout": 0.1},
@@ -35,7 +41,10 @@ def train(folder, data, model=None, **sections):
         "train": {"epochs": 2, "device": "cpu"},
         "record": {"progress": "none"},
     }
-    loaded, options = load_config_from_dict(tree | sections), TrainCommandOptions(folder / "run")
+    loaded, options = (
+        load_config_from_dict(tree | sections),
+        TrainCommandOptions(folder / "run", resume),
+    )
     return run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))[0]
 
 
@@ -168,7 +177,7 @@ def test_arrays(tmp_path):
         predict(result.folder, tmp_path / "x.npy", "--out", str(tmp_path / "x.npy"))
 
 
-def test_images(tmp_path):
+def test_images(tmp_path, monkeypatch):
     rng = np.random.default_rng(0)
     for number in range(24):
         folder = tmp_path / "images" / ("cat", "dog")[number % 2]
@@ -186,6 +195,14 @@ def test_images(tmp_path):
     loss = -np.log(found.probability.where(is_right, 1 - found.probability)).mean()
     assert loss == pytest.approx(result.results["loss"], rel=1e-5)
 
+    monkeypatch.setattr(inputs, "warn_user", (warnings := []).append)
+    (tmp_path / "new").mkdir()
+    for name in ("a.png", "b.jfif", "c.heic"):
+        shutil.copy(tmp_path / "images/cat/00.png", tmp_path / "new" / name)
+    first, second = hpctrain.predict(result.folder, tmp_path / "new")
+    assert second == pytest.approx(first | {"file": "b.jfif"})
+    assert "1 file(s) are skipped: c.heic" in warnings[0]
+
 
 def test_a_run_without_a_description_reads_its_training_data(tmp_path):
     (table := make_table(64, 0)).to_csv(tmp_path / "all.csv", index=False)
@@ -195,6 +212,157 @@ def test_a_run_without_a_description_reads_its_training_data(tmp_path):
     (run / "data_spec.json").unlink()
     table[table.columns[::-1]].to_csv(tmp_path / "new.csv", index=False)
     pandas.testing.assert_frame_equal(predict(run, tmp_path / "new.csv"), expected)
+
+
+def test_python_gives_the_rows_of_the_command_with_copied_columns(beams, tmp_path):
+    (new := tmp_path / "new.csv").write_text(
+        "id,length,material,load,sag\n007,300.50,oak,2,1\n,,,,\nNA,400,oak,3,\n"
+    )
+    rows = hpctrain.predict(beams[0].folder, new, keep=["id", "length", "sag"])
+    found = predict(beams[0].folder, new, "--keep", "id", "--keep", "length", "--keep", "sag")
+    assert [*found] == [*rows[0]] == ["row", "id", "length", "sag_input", "sag"]
+    assert [row.pop("sag") for row in rows] == pytest.approx(found.sag.tolist(), rel=1e-8)
+    assert [[*row.values()] for row in rows] == [[1, "007", "300.50", "1"], [3, "NA", "400", ""]]
+    with pytest.raises(UsageError, match="--keep name: .* has only id, length"):
+        hpctrain.predict(beams[0].folder, new, keep=["name"])
+
+
+def write_codes(folder):
+    rows = [f"{n % 3 + 1:02},{n % 7}.5,{('01.1', '01.10', '007')[n % 3]}\n" for n in range(48)]
+    (folder / "all.csv").write_text("code,x,y\n" + "".join(rows))
+    data = {"kind": "table", "train": "all.csv", "test": "all.csv", "targets": "y"}
+    return data | {"task": "classification"}
+
+
+def assert_predicts_as_validated(result, classes):
+    rows = hpctrain.predict(result.folder, result.folder.parent / "all.csv")
+    is_right = [row["y"] == classes[n % 3] for n, row in enumerate(rows)]
+    assert np.mean(is_right) == result.results["accuracy"] == 1
+    loss = -np.log([row["probability"] for row in rows]).mean()
+    assert loss == pytest.approx(result.results["loss"], rel=1e-4)
+
+
+@pytest.mark.parametrize("listed", [["01", "02", "03"], ["1", "2", "3"]])
+def test_codes_mean_the_same_in_training_and_prediction(listed, tmp_path):
+    data = write_codes(tmp_path) | {"words": {"code": listed}}
+    result = train(tmp_path, data, {"kind": "logistic"}, lr={"base": 0.5})
+    assert_predicts_as_validated(result, ["01.1", "01.10", "007"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("listed", [["01", "02", "3"], ["1", "2", "3"]])
+def test_a_released_run_keeps_reading_codes_as_numbers(listed, tmp_path):
+    data = write_codes(tmp_path) | {"words": {"code": listed}}
+    sections = {"model": {"kind": "logistic"}, "lr": {"base": 0.5}}
+    result = train(tmp_path, data | {"codes_as_numbers": True}, **sections)
+    config = result.folder / "config.toml"
+    config.write_text(config.read_text().replace("codes_as_numbers = true\n", ""))
+    assert_predicts_as_validated(result, ["1.1", "1.1", "7"])
+    for epochs in (3, 4):
+        result = train(tmp_path, data, resume="auto", train={"epochs": epochs}, **sections)
+        assert_predicts_as_validated(result, ["1.1", "1.1", "7"])
+    has_warned = "in none of the categories" in (result.folder / "metrics.jsonl").read_text()
+    assert has_warned == ("01" in listed)
+
+
+class Features(nn.Module):
+    """Has random features that it does not save, and a scale in its extra state."""
+
+    launch = 0
+
+    def __init__(self, spec, seeded=True, behavior=""):
+        super().__init__()
+        drawn = np.random.rand(3, 8) if seeded else np.full((3, 8), self.launch)  # noqa: NPY002
+        self.features = torch.randn(3, 8) + torch.tensor(drawn).float()
+        self.head, self.behavior = nn.Linear(8, 1), behavior
+        self.statistics = {"steps": 0, "scale": torch.ones(())}
+
+    def get_extra_state(self):
+        return dict(self.statistics)
+
+    def set_extra_state(self, state):
+        self.statistics = dict(state)
+
+    def forward(self, x):
+        if self.training:
+            self.statistics = {"steps": self.statistics["steps"] + 1, "scale": x.std()}
+        assert self.behavior != "picky" or x.min() < 0
+        noise = torch.randn(len(x), 1) if self.behavior == "random" else 0
+        return self.head((x / self.statistics["scale"] @ self.features).sin()) + noise
+
+
+@pytest.fixture
+def train_features(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "mine", module := types.ModuleType("mine"))
+    module.Features = Features
+    np.save(tmp_path / "x.npy", x := np.random.default_rng(0).normal(0, 3, (32, 3)))
+    np.save(tmp_path / "y.npy", x[:, :1])
+    names = {"inputs": "x.npy", "targets": "y.npy", "test_inputs": "x.npy", "test_targets": "y.npy"}
+    data = {"kind": "arrays", **names}
+
+    def train_with(**args):
+        model = {"kind": "mine:Features", "args": args}
+        return train(tmp_path, data, model, evaluate={"keep_best": "loss", "every_epochs": 0})
+
+    return train_with
+
+
+def test_unsaved_features_and_extra_state_are_rebuilt(train_features, tmp_path, capsys):
+    result = train_features()
+    run, y = result.folder, np.load(tmp_path / "y.npy")
+
+    def rmse(**options):
+        return np.sqrt(np.mean((hpctrain.predict(run, tmp_path / "x.npy", **options) - y) ** 2))
+
+    expected, numpy_state = pytest.approx(result.results["rmse"], 1e-5), np.random.get_state()  # noqa: NPY002
+    assert rmse() == rmse(weights="best") == expected
+    np.testing.assert_equal(np.random.get_state(), numpy_state)  # noqa: NPY002
+    assert [*sorted(load_file(run / "model.safetensors"))] == ["head.bias", "head.weight"]
+    saved = SavedModel.read(run / "model.safetensors")
+    for _ in range(8):  # equal models are equal files
+        write_model_safetensors(saved, tmp_path / "again")
+        assert (tmp_path / "again").read_bytes() == (run / "model.safetensors").read_bytes()
+
+    save_file(load_file(run / "model.safetensors"), run / "model.safetensors")  # as 0.4.0 wrote it
+    assert hpctrain.load(run).statistics["steps"] == 0
+    assert "lacks the extra state" in capsys.readouterr().err
+    CliRunner().invoke(app, ["export", str(run)], catch_exceptions=False)
+    assert rmse() == expected
+    (run / "model.safetensors").unlink()
+    assert rmse() == expected, "from the checkpoint"
+
+
+def test_another_model_than_the_trained_one_is_refused(train_features, tmp_path, monkeypatch):
+    run = train_features(seeded=False).folder
+    monkeypatch.setattr(Features, "launch", 1)
+    for weights in ("last", "best"):
+        with pytest.raises(DataError, match="not the trained one.*register_buffer.*--no-check"):
+            hpctrain.load(run, weights=weights)
+    assert hpctrain.load(run, check=False).statistics["steps"] == 4
+    assert predict(run, tmp_path / "x.npy", "--no-check", suffix="npy").shape == (32, 1)
+
+
+@pytest.mark.parametrize("behavior", ["picky", "random"])
+def test_a_model_without_a_probe_trains_and_loads(behavior, train_features):
+    run = train_features(behavior=behavior).folder
+    assert SavedModel.read(run / "model.safetensors").probe is None
+    assert hpctrain.load(run).statistics["steps"] == 4
+
+
+def test_the_probe_leaves_the_model_and_the_generators_as_they_were():
+    class Counting(nn.Linear):
+        def forward(self, x):
+            self.calls += 1
+            self.seen.add_(torch.rand(()))
+            return super().forward(x)
+
+    module = Counting(3, 2)
+    module.calls = 0
+    module.register_buffer("seen", torch.zeros(()))
+    state = torch.get_rng_state()
+    assert SavedModel.of(module, Spec("regression", (3,), "float32", 2)).probe
+    assert (module.calls, module.seen.item()) == (0, 0)
+    assert torch.equal(state, torch.get_rng_state())
 
 
 def test_released_runs(tmp_path):

@@ -16,7 +16,7 @@ from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.config.toml_write import dict_to_toml
-from hpctrain.data import NamedColumns
+from hpctrain.data import NamedColumns, text_file_validation
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -338,6 +338,66 @@ def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
     )
     data = load(NamedColumns(**fields, options={"keep_default_na": False}))
     assert (data.classes, len(data.train) + len(data.test)) == (["Mild", "None", "Severe"], 59)
+
+
+@pytest.mark.parametrize(
+    ("cells", "keys", "classes"),
+    [
+        (["010", "007", "9"], {}, ["007", "9", "010"]),
+        (["True", "False", "TRUE"], {}, ["False", "True"]),
+        (["1", "0", "1.0"], {}, ["0", "1"]),
+        (["1.0", "0", "1"], {"classes": ["1", "0"]}, ["1", "0"]),
+        (["007", "010"], {"classes": ["10", "7"]}, ["10", "7"]),
+        (["01.10", "01.1"], {"task": "classification"}, ["01.1", "01.10"]),
+        (["01", "02", "2A"], {"task": "classification"}, ["01", "02", "2A"]),
+    ],
+)
+def test_classes_keep_the_spelling_of_the_file(cells, keys, classes, tmp_path):
+    rows = [f"{n % 7}.5,{cells[n % len(cells)]}\n" for n in range(30)]
+    fields = write_csv(tmp_path, "size,price\n" + "".join(rows))
+    assert load(NamedColumns(**fields, **keys)).classes == classes
+
+
+def test_rows_in_no_listed_category_get_a_warning(tmp_path):
+    fields = write_csv(tmp_path, cities("1.1", "1.10", "2.0")) | {
+        "test": str(tmp_path / "houses.csv")
+    }
+    (warning,) = load(NamedColumns(**fields, words={"city": ["1.1", "2.0"]})).warnings
+    assert 'in 20 of 60 training rows, as with "1.10"' in warning
+
+
+def test_a_column_of_codes_is_refused_with_the_list_of_its_categories(tmp_path):
+    with pytest.raises(DataError, match=r'words = { "city" = \["01", "02", "2A"\] }') as caught:
+        load(NamedColumns(**write_csv(tmp_path, cities("01", "02", "2A"))))
+    assert "Remove" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "step", "keys", "warns"),
+    [
+        ("customerId", 17, {}, True),
+        ("passenger", 1, {}, True),
+        ("paid", 17, {}, False),
+        ("id", 1, {"inputs": ["id"]}, False),
+    ],
+)
+def test_a_column_that_looks_like_an_id_gets_a_warning(name, step, keys, warns, tmp_path):
+    rows = [f"{n * 7 % 30 * step},{n}.5\n" for n in range(30)]
+    data = load(NamedColumns(**write_csv(tmp_path, f"{name},price\n" + "".join(rows)), **keys))
+    assert [f'leave_out = ["{name}"]' in text for text in data.warnings] == [True] * warns
+
+
+def test_check_reads_the_first_rows_of_a_large_table(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_file_validation, "PREVIEW_BYTES", 100)
+    monkeypatch.setattr(text_file_validation, "PREVIEW_ROWS", 40)
+    check = text_file_validation.check_csv_and_libsvm_files
+    fields = write_csv(tmp_path, PLAIN + "1,?,2\n")
+    assert "rows after the first 40" in check(NamedColumns(**fields))
+    with pytest.raises(ConfigError, match="no column prise"):
+        check(NamedColumns(**fields | {"targets": "prise"}))
+    monkeypatch.setattr(text_file_validation, "PREVIEW_ROWS", 41)
+    with pytest.raises(DataError, match=r'age holds "\?"'):
+        check(NamedColumns(**fields))
 
 
 COMPOSED, DECOMPOSED = "\xc9vry", "E\u0301vry"

@@ -1,0 +1,157 @@
+"""Records a model's outputs for a made-up input, so that a rebuilt model can be compared with it.
+
+Weights alone do not make a model: it may keep random features or statistics in plain attributes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpctrain import torch_compat
+from hpctrain.data.shared_rng import GLOBAL_RNGS
+from hpctrain.data.spec import Spec
+from hpctrain.models.compile_and_recompute import force_eager_mode
+from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
+
+_log = logging.getLogger(__name__)
+
+_SAMPLES = 2
+"""Batch normalization without running statistics needs two."""
+_SHORT_CONTEXT = 16
+"""A long context would take minutes on the CPU that loads a large language model."""
+_MAX_VALUES = 128
+"""The values that are kept of each output tensor."""
+_CPU_TOLERANCE, _GPU_TOLERANCE = 5e-3, 3e-2
+"""By the device that recorded. A GPU may multiply in TF32, which has three decimal digits."""
+_NEGLIGIBLE = 1e-4
+"""Outputs below this size may be the rounding error of larger terms that cancel."""
+
+
+@dataclass(frozen=True)
+class OutputProbe:
+    """Some of a model's outputs for an input that depends only on its shape and dtype."""
+
+    input_shape: tuple[int, ...]
+    input_dtype: str
+    outputs: list[float]
+    tolerance: float
+    """The largest `measure_deviation` that the rounding of another device explains."""
+
+    def measure_deviation(self, module: nn.Module) -> float:
+        """Return the relative distance of a module's outputs from the recorded ones. Local.
+
+        The module is in eval mode. Its own exceptions pass through.
+        """
+        with _preserve_module(module):
+            outputs = _compute_outputs(module, self.input_shape, self.input_dtype)
+        if len(outputs) != len(self.outputs) or not np.isfinite(outputs).all():
+            return float("inf")
+        size = max(np.linalg.norm(self.outputs), _NEGLIGIBLE * np.sqrt(len(outputs)))
+        return float(np.linalg.norm(outputs - self.outputs) / size)
+
+
+def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
+    """Run a module in eval mode on a made-up input, and leave it as it was. Local.
+
+    Returns None if the module fails on that input, or does not give the same finite output twice.
+    """
+    shapes = [spec.input_shape]
+    if spec.task == "language" and spec.input_shape > (_SHORT_CONTEXT,):
+        shapes.insert(0, (_SHORT_CONTEXT, *spec.input_shape[1:]))
+    tolerance = _CPU_TOLERANCE if _find_device(module).type == "cpu" else _GPU_TOLERANCE
+    for shape in shapes:
+        try:
+            # Compiled layers would be compiled again for this shape.
+            with _preserve_module(module), force_eager_mode():
+                first = _compute_outputs(module, shape, spec.input_dtype)
+                second = _compute_outputs(module, shape, spec.input_dtype)
+        except Exception as error:  # the user's code, which owes this input nothing
+            _log.info("the model takes no probe input of shape %s: %r", shape, error)
+            continue
+        # Not bitwise, because some GPU kernels add in a varying order.
+        if len(first) and np.isfinite(first).all() and _is_repeated(first, second):
+            outputs = [float(f"{value:.6g}") for value in first]
+            return OutputProbe(shape, spec.input_dtype, outputs, tolerance)
+    return None
+
+
+def _is_repeated(first: np.ndarray, second: np.ndarray) -> bool:
+    if first.shape != second.shape:
+        return False
+    return bool(np.linalg.norm(first - second) <= 1e-5 * np.linalg.norm(first))
+
+
+def _compute_outputs(module: nn.Module, shape: tuple[int, ...], dtype: str) -> np.ndarray:
+    """Return evenly spaced values (N,) of each tensor that the module gives for the probe input."""
+    # NumPy guarantees the stream of this generator. Numbers from 0 to 1 are valid even as indices,
+    # whereas an invalid index would make a GPU unusable for the rest of the run.
+    values = np.random.RandomState(0).random_sample((_SAMPLES, *shape))  # noqa: NPY002
+    values = values.round() if dtype == "int64" else values
+    inputs = torch.from_numpy(values.astype(dtype)).to(_find_device(module))
+    outputs = call_no_grad_if_possible(lambda: module(cast_inputs(inputs, module)))
+    kept: list[float] = []
+    for tensor in _iter_float_tensors(getattr(outputs, "logits", outputs)):
+        values_N = tensor.detach().flatten()
+        kept += values_N[:: len(values_N) // _MAX_VALUES + 1].tolist()
+    return np.array(kept)
+
+
+def _iter_float_tensors(value: Any) -> Iterator[Tensor]:
+    """Yield the real tensors of a nested output. Integers are left out: rounding can flip them."""
+    if isinstance(value, Mapping | list | tuple):
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _iter_float_tensors(part)
+    elif isinstance(value, Tensor) and value.is_complex():
+        yield torch.view_as_real(value.resolve_conj())
+    elif isinstance(value, Tensor) and value.is_floating_point():
+        yield value
+
+
+def _find_device(module: nn.Module) -> torch.device:
+    return next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
+
+
+@contextmanager
+def preserve_generators() -> Iterator[None]:
+    """Restore the global generators of Python, NumPy and torch after the block. Local."""
+    state = GLOBAL_RNGS.state()
+    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+    gpu_states = [torch.cuda.get_rng_state(gpu) for gpu in gpus]
+    try:
+        yield
+    finally:
+        GLOBAL_RNGS.load_state(state)
+        for gpu, gpu_state in zip(gpus, gpu_states, strict=True):
+            torch.cuda.set_rng_state(gpu_state, gpu)
+
+
+@contextmanager
+def _preserve_module(module: nn.Module) -> Iterator[None]:
+    """Restore the generators, and a module's attributes and buffers, after the block."""
+    # A cache is often a buffer and an attribute with its length, which must stay consistent.
+    tables = [vars(part) for part in module.modules()]
+    tables += [torch_compat.buffer_dict(part) for part in module.modules()]
+    # One level deeper, for a model that counts its calls in a dictionary.
+    tables += [v for part in module.modules() for v in vars(part).values() if type(v) is dict]
+    entries = [dict(table) for table in tables]
+    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
+    try:
+        with preserve_generators():
+            yield
+    finally:
+        for table, saved in zip(tables, entries, strict=True):
+            for key in table.keys() - saved.keys():
+                del table[key]
+            table.update(saved)
+        for buffer, values in buffers:
+            # An expanded buffer cannot be written, so only changed ones are.
+            if buffer.layout == torch.strided and not torch.equal(buffer, values):
+                buffer.detach().copy_(values)

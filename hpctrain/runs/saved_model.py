@@ -1,0 +1,98 @@
+"""The content of a model file: the tensors for plain PyTorch, and what `hpctrain.load` adds.
+
+Extra state and the probe are in the file's metadata, so that its keys are those of the module.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+from pydantic import TypeAdapter
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from hpctrain.data.spec import Spec
+from hpctrain.errors import DataError, warn_user
+from hpctrain.models.module_state import unwrapped_state_dict
+from hpctrain.models.output_probe import OutputProbe, record_probe
+from hpctrain.models.state_serialization import deserialize, serialize
+
+_METADATA_KEY = "hpctrain"
+_MAX_METADATA_BYTES = 90_000_000
+"""safetensors refuses a header of more than 100 MB."""
+
+
+class SavedModel(dict[str, Tensor]):
+    """A model's tensors on the host by name, with its other state and its probe."""
+
+    extra_text: str = ""
+    """The serialized entries of `state_dict()` that are no tensors; "" if there are none."""
+    extra_tensors: tuple[Tensor, ...] = ()
+    """The tensors inside these entries."""
+    probe: OutputProbe | None = None
+
+    @classmethod
+    def of(cls, module: nn.Module, spec: Spec) -> SavedModel:
+        """Copy the state of a module in eval mode, and record its probe. Local."""
+        state = unwrapped_state_dict(module)
+        saved = cls({n: _copy_to_host(t) for n, t in state.items() if isinstance(t, Tensor)})
+        if extra := {name: value for name, value in state.items() if name not in saved}:
+            # The checkpoints have already warned of a value that cannot be saved.
+            saved.extra_text, tensors = serialize(extra, "state_dict()", objects=True, skipped=[])
+            saved.extra_tensors = tuple(map(_copy_to_host, tensors))
+        saved.probe = record_probe(module, spec)
+        return saved
+
+    @classmethod
+    def read(cls, file: Path) -> SavedModel:
+        """Read a model file. Those from before release 0.5.0 hold only tensors. Local.
+
+        Raises:
+            DataError: The file is missing or damaged.
+        """
+        try:
+            saved = cls(safetensors.torch.load_file(file))
+            with safe_open(file, "pt") as opened:
+                content = json.loads((opened.metadata() or {}).get(_METADATA_KEY, "{}"))
+            if "probe" in content:
+                saved.probe = TypeAdapter(OutputProbe).validate_python(content["probe"])
+            if "extra" in content:
+                tensors = safetensors.torch.load(base64.b64decode(content["extra_tensors"]))
+                saved.extra_text = content["extra"]
+                saved.extra_tensors = tuple(tensors[str(n)] for n in range(len(tensors)))
+        except (OSError, SafetensorError, ValueError, KeyError, TypeError, RecursionError) as error:
+            raise DataError(f"{file}: cannot be read: {error}") from None
+        return saved
+
+    def encode_metadata(self) -> dict[str, str]:
+        """Return the extra state and the probe as metadata of a safetensors file. Local."""
+        content: dict[str, Any] = {"probe": asdict(self.probe)} if self.probe else {}
+        if self.extra_text:
+            tensors = {str(n): t.contiguous().clone() for n, t in enumerate(self.extra_tensors)}
+            packed = base64.b64encode(safetensors.torch.save(tensors)).decode()
+            extra = {"extra": self.extra_text, "extra_tensors": packed}
+            # The header is JSON too, so the text is escaped twice.
+            if len(json.dumps(json.dumps(extra))) <= _MAX_METADATA_BYTES:
+                content |= extra
+            else:
+                warn_user(
+                    "warning: the model's extra state is too large for the model file, and is "
+                    "left out; keep its tensors with register_buffer"
+                )
+        return {_METADATA_KEY: json.dumps(content)} if content else {}
+
+    def unpack_extra_state(self, current: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return the entries that are no tensors; objects are restored into `current`'s. Local."""
+        if not self.extra_text:
+            return {}
+        return dict(deserialize(self.extra_text, [*self.extra_tensors], current))
+
+
+def _copy_to_host(tensor: Tensor) -> Tensor:
+    return tensor.detach().cpu().clone()
