@@ -22,6 +22,7 @@ from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
 from tests.framework_imports import SCRIPT_ENV
 from tests.needs import framework_params
+from tests.unit.custom_loop.test_prefetching_wrappers import Ahead
 
 # The libraries warn of their own code, and of settings that only a small test has.
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -51,7 +52,7 @@ def stop(comm) -> None:
     ).resume_manager._run_manager.stop._stop_file_seen = True  # it is looked for every 2 s
 
 
-def lightning(comm, out, stop_at=None, *, epochs=2, **extra):
+def lightning(comm, out, stop_at=None, *, epochs=2, wrap=lambda loader: loader, **extra):
     """Fit with Lightning, stopping after `stop_at` steps; return the steps and final state."""
     import lightning as L
 
@@ -87,7 +88,7 @@ def lightning(comm, out, stop_at=None, *, epochs=2, **extra):
         logger=False, enable_checkpointing=False, enable_progress_bar=False,
         enable_model_summary=False, default_root_dir=out.parent, **extra,
     )  # fmt: skip
-    trainer.fit(module, DataLoader(Noisy(18), 4, shuffle=True), DataLoader(Noisy(4), 4))
+    trainer.fit(module, wrap(DataLoader(Noisy(18), 4, shuffle=True)), DataLoader(Noisy(4), 4))
     return steps, [p.tolist() for p in module.parameters()]
 
 
@@ -168,6 +169,19 @@ def test_a_resume_from_any_step_is_bitwise_identical(fit, extra, tmp_path):
         assert rest == steps[len(steps) - len(rest) :], stop_at
         assert rest_end == end, stop_at
         assert len(rest) <= len(steps) - stop_at
+
+
+@pytest.mark.frameworks("lightning")
+@pytest.mark.parametrize("has_length", [True, False])
+def test_lightning_resumes_through_a_prefetching_wrapper(has_length, tmp_path):
+    class Sized(Ahead):
+        def __len__(self):
+            return len(self.loader)
+
+    wrap = Sized if has_length else Ahead
+    steps, end = run(lightning, tmp_path / "whole", wrap=wrap)
+    assert run(lightning, tmp_path / "parts", 2, wrap=wrap) is None
+    assert run(lightning, tmp_path / "parts", wrap=wrap) == (steps[2:], end)
 
 
 @pytest.mark.parametrize("fit", FITS)

@@ -167,7 +167,7 @@ def _is_iterator_code(frame: FrameType) -> bool:
 
 def _begins_training(frame: FrameType) -> bool:
     """Return True for a call of a trainable module, of autograd or of compiled code."""
-    if frame.f_code is nn.Module.__call__.__code__ or frame.f_code.co_name == "forward":
+    if frame.f_code.co_name == "forward":
         module = _owner(frame)
         parameters = module.parameters() if isinstance(module, nn.Module) else ()
         return torch.is_grad_enabled() and any(p.requires_grad for p in parameters)
