@@ -7,11 +7,12 @@ waiting for it, and reads the parameters once each time.
 
 A projection, such as weight clipping or a pruning mask, moves a parameter at most as far as the
 update before it did, and counts as part of that update. If some parameter has moved more than twice
-as far, all parameters that changed with it count as set.
+as far, all parameters that changed with it count as set. So does one that stops being inf or NaN.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -56,7 +57,8 @@ class WeightWatcher:
 
     def check(self, positions: tuple[int, ...] | None = None) -> None:
         """Note which of these parameters (by default all) were set since they were last seen."""
-        moved_T = self._measure_moves(positions or self._everything)
+        # Weights that replace NaN have jumped. Those that are NaN now fail every comparison below.
+        moved_T = self._measure_moves(positions or self._everything, non_finite=math.inf)
         rounding_T = _ROUNDING_ULPS * torch.finfo(moved_T.dtype).eps * self._sketch_TK.norm(dim=1)
         has_jumped = (moved_T > _JUMP_FACTOR * self._update_T + rounding_T).any()
         self._was_set_RT.masked_fill_((moved_T > rounding_T) & has_jumped, 1.0)
@@ -121,8 +123,11 @@ class WeightWatcher:
             self._measure_moves(self._everything)
             self.clear_flags()
 
-    def _measure_moves(self, positions: tuple[int, ...]) -> Tensor:
-        """Sketch these parameters again; return the (T,) distances moved, 0 for all others."""
+    def _measure_moves(self, positions: tuple[int, ...], non_finite: float = 0.0) -> Tensor:
+        """Sketch these parameters again; return the (T,) distances moved, 0 for all others.
+
+        A distance that is inf or NaN is returned as `non_finite`.
+        """
         previous_TK = self._sketch_TK.clone()
         sketches = self._sketch_TK.unbind()
         for position in positions:
@@ -136,4 +141,4 @@ class WeightWatcher:
             else:
                 sketch_K[:rest].copy_(values_N)
         moved_T: Tensor = previous_TK.sub_(self._sketch_TK).norm(dim=1)
-        return moved_T.nan_to_num_(0.0, 0.0)
+        return moved_T.nan_to_num_(non_finite, non_finite)

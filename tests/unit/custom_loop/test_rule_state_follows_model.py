@@ -126,6 +126,20 @@ def test_weights_set_during_training_stay(rule, how, after):
         torch.testing.assert_close(result, weights(build(5)), rtol=0, atol=1e-6)
 
 
+@pytest.mark.parametrize("name", ["diloco", "sparseloco"])
+@pytest.mark.parametrize("gain", [torch.nan, torch.inf])
+def test_weights_that_replace_nan_stay(name, gain):
+    def program(comm):
+        loop = Loop(comm, RULES[name])
+        loop.train(range(6))
+        loop.train([6], gain=gain)
+        loop.model.load_state_dict(build(5).state_dict())
+        loop.train(range(5), gain=0.0)
+        return loop.join()
+
+    torch.testing.assert_close(run_threads(2, program)[0], weights(build(5)), rtol=0, atol=1e-6)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 4])
 def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentum(after):
