@@ -141,6 +141,13 @@ polynomial that brings closest to 1 the singular values that began at 0.003 to 1
 """
 _SAFETY_FACTOR = 1.02
 """Margin for bfloat16 rounding in a singular value; the iteration diverges well above 1."""
+_DAMPED_COEFFICIENTS = (
+    *((a / 1.01, b / 1.01**3, c / 1.01**5) for a, b, c in _COEFFICIENTS[:-1]),
+    _COEFFICIENTS[-1],
+)
+"""For bfloat16, the argument of every polynomial but the last is divided by 1.01, as in arXiv
+2505.16932. The later ones would otherwise amplify a rounding error at the first one's peak.
+"""
 
 
 def apply_muon_update(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
@@ -172,7 +179,8 @@ def _newton_schulz(x: Tensor) -> Tensor:
     """Orthogonalize an (m, n) matrix by applying the Newton-Schulz steps one by one. Local."""
     gram, length = _normalized_gram_matrix(x)
     x = x / length
-    for number, (a, b, c) in enumerate(_COEFFICIENTS):
+    coefficients = _DAMPED_COEFFICIENTS if x.dtype == torch.bfloat16 else _COEFFICIENTS
+    for number, (a, b, c) in enumerate(coefficients):
         gram = x @ x.T if number else gram
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
     return x

@@ -22,6 +22,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
+from hpctrain.optimiser import muon
 from hpctrain.optimiser.sgd import SgdOptimizer
 from hpctrain.sync import Average, DiLoCo
 from hpctrain.trainer import trainer_builder
@@ -148,6 +149,7 @@ def test_noise_in_the_optimizers_metric_is_as_on_the_cpu(tables, tmp_path, monke
     tree, steps = TREE | tables | {"lr": {"base": 0.003}, "batch": batch}, 14
     if "exchange" in tables:
         steps = 42  # a sketch is taken at every fourth step
+    monkeypatch.setattr(muon, "_COEFFICIENTS", muon._DAMPED_COEFFICIENTS)  # as on a GPU
     train(tree | {"train": {"steps": steps, "device": "cpu"}}, tmp_path / "cpu")
     with one_gpu(monkeypatch):
         train(tree | {"train": TREE["train"] | {"steps": steps}}, tmp_path / "gpu")

@@ -13,7 +13,12 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import MuonOptimizer, _newton_schulz, apply_muon_update
+from hpctrain.optimiser.muon import (
+    _DAMPED_COEFFICIENTS,
+    MuonOptimizer,
+    _newton_schulz,
+    apply_muon_update,
+)
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -178,8 +183,9 @@ def test_an_orthogonal_update_keeps_singular_vectors_and_has_values_near_1(m, n,
 
 
 @pytest.mark.parametrize("smallest", [1.0, 0.1, 0.003])
-def test_the_bfloat16_iteration_gives_the_same_result(smallest):
-    """The GPU path matches the CPU path, also for a matrix with one large singular value."""
+def test_the_bfloat16_iteration_gives_the_same_result(smallest, monkeypatch):
+    """The GPU path matches a damped CPU path, also for a matrix with one large singular value."""
+    monkeypatch.setattr("hpctrain.optimiser.muon._COEFFICIENTS", _DAMPED_COEFFICIENTS)
     random = torch.Generator().manual_seed(0)
     left, _ = torch.linalg.qr(torch.randn(64, 64, generator=random))
     right, _ = torch.linalg.qr(torch.randn(96, 64, generator=random))
@@ -190,6 +196,14 @@ def test_the_bfloat16_iteration_gives_the_same_result(smallest):
     expected = torch.linalg.svdvals(orthogonal(matrix))
     assert result.max() < 1.8
     assert result.median() == pytest.approx(expected.median().item(), rel=0.1)
+
+
+def test_the_bfloat16_iteration_does_not_overshoot():
+    random = torch.Generator().manual_seed(0)
+    for _ in range(40):
+        row_sizes = torch.randn(32, 1, generator=random).exp()
+        matrix = torch.randn(32, 96, generator=random) * row_sizes
+        assert torch.linalg.svdvals(_newton_schulz(matrix.bfloat16()).float()).max() < 1.8
 
 
 @pytest.mark.parametrize("nesterov", [True, False])

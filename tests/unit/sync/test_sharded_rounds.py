@@ -14,6 +14,7 @@ from torch import nn
 from hpctrain.custom_loop import replica_backup
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.models.flat import FlatModel
+from hpctrain.optimiser import muon
 from hpctrain.sync import (
     Average,
     DiLoCo,
@@ -121,6 +122,7 @@ def test_a_gpu_ends_as_a_cpu(name, nccl, monkeypatch):
     """Two replicas share a node, and the third has a surplus rank."""
     layout = [0, 0, 1, 1, 2, 2, 2], [0, 0, 0, 0, 1, 1, 1]
     run = partial(train, (RULES | BY_SHARD)[name], *layout)
+    monkeypatch.setattr(muon, "_COEFFICIENTS", muon._DAMPED_COEFFICIENTS)  # as on a GPU
     expected = run()
     monkeypatch.setattr(tensor_collectives, "_STAGED_ELEMENTS", 50)
     with_nccl(monkeypatch)
