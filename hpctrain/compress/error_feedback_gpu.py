@@ -55,7 +55,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self.n = len(grad_N)
         self.residual_N = torch.zeros_like(grad_N if has_residual else grad_N[:0])
         self.velocity_N = torch.zeros_like(grad_N if rule.momentum else grad_N[:0])
-        self._residual_sq = AsyncHostCopy(torch.zeros((), device="cpu"))
+        self._residual_sq = AsyncHostCopy(torch.zeros((), dtype=torch.float32, device="cpu"))
         self._buffers = [self.residual_N] if has_residual else []
         self._rule, self._grad_N, self._params_N = rule, grad_N, params_N
         self._sum_N, self._has_residual, self.second_moment = sum_N, has_residual, second_moment
@@ -207,7 +207,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.residual_N = self.residual_N[:0]
         elif sent_all or not self._rule.feedback:
             self.residual_N = self._acc_N.zero_()
-            self._residual_sq = AsyncHostCopy(torch.zeros((), device="cpu"))
+            self._residual_sq = AsyncHostCopy(torch.zeros((), dtype=torch.float32, device="cpu"))
         else:
             self.residual_N = self._acc_N
             self._measure_residual_norm()
@@ -226,7 +226,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
         The value is NaN in steps that do not track the norm.
         """
-        nan = torch.tensor(math.nan, device="cpu")
+        nan = torch.tensor(math.nan, dtype=torch.float32, device="cpu")
         norm_sq = _squared_norm(self.residual_N) if self._track_norm else nan
         self._residual_sq = AsyncHostCopy(norm_sq)
 
@@ -246,7 +246,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
         unknown = not norm_tracked and bool(self.residual_N.any())
-        norm_sq = torch.tensor(math.nan) if unknown else _squared_norm(self.residual_N)
+        nan = torch.tensor(math.nan, dtype=torch.float32, device="cpu")
+        norm_sq = nan if unknown else _squared_norm(self.residual_N)
         self._residual_sq = AsyncHostCopy(norm_sq)
         if velocity_N is not None:
             self.velocity_N.copy_(velocity_N)

@@ -137,7 +137,7 @@ def _make_sample() -> Tensor:
     n_chunks = 4 * CHUNKS_PER_PROGRAM + 1
     sample = torch.empty(2, 3, n_chunks, CHUNK, dtype=torch.float32, device="cpu")
     sample.normal_(generator=torch.Generator().manual_seed(0))
-    sample *= torch.logspace(-12, 6, n_chunks, device="cpu")[:, None]
+    sample *= torch.logspace(-12, 6, n_chunks, dtype=torch.float32, device="cpu")[:, None]
     sample[:, 0, :, ::2] = 0.0
     sample[:, 2, :, 1::2] = 0.0
     sample[:, :, 1] = 0.0

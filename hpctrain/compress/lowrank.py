@@ -58,7 +58,8 @@ class LowRankFactors:
         self.residual_N = p_N.new_zeros(sum(grad.numel() for grad in grads))
         n_q = sum(grad.shape[1] * k for grad, k in zip(grads, ks, strict=True))
         generator = torch.Generator().manual_seed(0)
-        self.q_N = torch.randn(n_q, generator=generator, device="cpu").to(p_N)
+        q_N = torch.randn(n_q, generator=generator, dtype=torch.float32, device="cpu")
+        self.q_N = q_N.to(p_N)
         self.q_sum_N = p_N.new_zeros(n_q)
         self._q_local_N = p_N.new_zeros(n_q)
         self._matrices: list[_PowerSgdMatrixViews] = []

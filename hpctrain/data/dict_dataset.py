@@ -131,7 +131,7 @@ def _select_item_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
     Several fields become one vector if all are scalars, and otherwise a dictionary.
     """
     if isinstance(names, str):
-        return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]
+        return _list_to_tensor(item[names]) if isinstance(item[names], list) else item[names]
     values = {name: _select_item_fields(item, name) for name in names}
     if any(getattr(value, "shape", ()) for value in values.values()):
         return values
@@ -140,4 +140,11 @@ def _select_item_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
         raise DataError(
             f"the field {empty[0]} is empty in some items: fill them, or filter them out"
         )
-    return torch.tensor([*numbers.values()])
+    return _list_to_tensor([*numbers.values()])
+
+
+def _list_to_tensor(numbers: list[Any]) -> torch.Tensor:
+    """Return a list of numbers as a tensor, which a 16-bit default dtype must not round."""
+    tensor = torch.tensor(numbers)
+    is_rounded = tensor.dtype in (torch.bfloat16, torch.float16)
+    return torch.tensor(numbers, dtype=torch.float32) if is_rounded else tensor

@@ -118,7 +118,9 @@ class DelayedAllreduceExchange(Exchange):
         sums = {f"sum.{i}": Placed(grads_P) for i, (grads_P, _) in enumerate(self._in_flight)}
         for index, unreached in enumerate(self._unused):
             if unreached:
-                unused_mask = torch.zeros(len(self._flat.parameters), device="cpu")
+                unused_mask = torch.zeros(
+                    len(self._flat.parameters), dtype=torch.float32, device="cpu"
+                )
                 unused_mask[list(unreached)] = 1.0
                 sums[f"unreached.{index}"] = Placed(unused_mask)
         return State(sums, {"delay": self._delay})

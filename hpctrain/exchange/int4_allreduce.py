@@ -87,7 +87,7 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         self._tuner = WireDtypeTuner(formats, comm) if len(formats) > 1 else None
         self._next_bits: int | None = None
         """The next step's bits per element; None before the first step and after a resume."""
-        self.residual_N = self._next_N = torch.zeros(size, device=device)
+        self.residual_N = self._next_N = torch.zeros(size, dtype=torch.float32, device=device)
         self._buffers, self._residual_sq = [self.residual_N], 0.0
 
     def _select_bits_and_buffer(self) -> None:

@@ -76,9 +76,10 @@ class QuantizeExchange(CompressedExchange):
         n, unbiased = self._quantized.n, not config.feedback
         self._quantizer = Quantizer(n, config.scheme, config.bits, config.chunk, unbiased)
         padded = self._quantizer.padded_length
-        self._dense_buffer = torch.zeros(HEADER + self._dense.n, device="cpu")
-        self._acc, self._total = (torch.zeros(padded, device="cpu") for _ in range(2))
-        self._residual = torch.zeros(padded if config.feedback else 0, device="cpu")
+        self._acc = torch.zeros(padded, dtype=torch.float32, device="cpu")
+        self._total = torch.zeros_like(self._acc)
+        self._residual = self._acc.new_zeros(padded if config.feedback else 0)
+        self._dense_buffer = self._acc.new_zeros(HEADER + self._dense.n)
         self._message = np.zeros(self._quantizer.message_bytes, np.uint8)
         self._messages = np.zeros((comm.size, len(self._message)), np.uint8)
         self.algorithm = (

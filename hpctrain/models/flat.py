@@ -133,7 +133,7 @@ class FlatModel:
             self.slices.append(slice(self.n_params, self.n_params + size))
             self.n_params += size
         self._channels_last = [is_channels_last(p) and not p.is_complex() for p in self.parameters]
-        like = self.parameters[0].detach() if named else torch.empty(0)
+        like = self.parameters[0].detach() if named else torch.empty(0, dtype=torch.float32)
         self.device = like.device
         self.dtype = _vector_dtype(like)
         self.has_bfloat16 = any(p.dtype == torch.bfloat16 for p in self.parameters)

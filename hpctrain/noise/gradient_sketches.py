@@ -52,7 +52,7 @@ class GradientRandomProjection:
 
     def __init__(self, seed: int) -> None:
         self._seed = self._pool_seed = seed
-        self._signs = torch.empty(0)
+        self._signs = torch.empty(0, dtype=torch.float32)
         """The pool of signs; on a GPU, followed by its negation."""
         self._flat_draws = np.empty(0, np.int64)
         """The random number of each chunk of a flat gradient, as far as they have been drawn."""

@@ -81,7 +81,8 @@ class GradientNoiseMonitor(NoiseHistory):
         self._meter = GradNormMeter(flat, metric)
         self._sketch: GradientRandomProjection | None = None
         self._measuring = False
-        self.current_step = StepGradNormMeasurement(AsyncHostCopy(torch.empty(0)))
+        no_values = AsyncHostCopy(torch.empty(0, dtype=torch.float32))
+        self.current_step = StepGradNormMeasurement(no_values)
         """The step that `read` and the methods after it refer to: the latest one, unless the caller
         assigns another.
         """

@@ -49,7 +49,7 @@ class OrthogonalOuterRule(LocalSgdRule):
         """The range of the payload whose sum this rank receives."""
         self._owners = MatrixOwners(self._payload.hidden_matrices(), slices, members)
         length = self._where.stop - self._where.start
-        self._momentum_L = torch.zeros(length, device=self._payload.device)
+        self._momentum_L = torch.zeros(length, dtype=torch.float32, device=self._payload.device)
 
     def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Sum the replicas' changes, and apply the outer step to all. Collective over the group."""

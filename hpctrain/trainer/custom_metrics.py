@@ -46,7 +46,8 @@ class CustomMetrics:
                 outputs = _compute_model_outputs(self._ctx.flat.module, inputs, targets)
             pair = map_tensors([outputs, _unwrap_batch(targets)], _to_numpy_compatible)
             if target_std := self._ctx.spec.target_std:  # undoes the standardization of the targets
-                mean, std = torch.tensor([self._ctx.spec.target_mean, target_std])
+                scale = [self._ctx.spec.target_mean, target_std]
+                mean, std = torch.tensor(scale, dtype=torch.float32)
                 pair = map_tensors(pair, lambda tensor: mean + std * tensor)
             self._batches.append(pair)
 

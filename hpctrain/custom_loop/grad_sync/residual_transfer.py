@@ -25,7 +25,7 @@ def error_feedback_by_parameter(state: State, flat: FlatModel, comm: Communicato
 
     This error-feedback residual must survive a rebuild of the gradient buckets. Collective.
     """
-    total_P = torch.zeros(flat.n_params, device="cpu")
+    total_P = torch.zeros(flat.n_params, dtype=flat.dtype, device="cpu")
     for placed in state.tensors.values():
         if placed.pieces:
             total_P.index_add_(0, _strided_range_indices(placed.pieces.spans), placed.tensor.cpu())
@@ -39,14 +39,15 @@ def load_error_feedback(exchange: Exchange, flat: FlatModel, residuals: Residual
     The residual is the compression error that is still to be sent. It is split equally among the
     ranks that send gradients.
     """
-    total_P, state = torch.zeros(flat.n_params, device="cpu"), exchange.state()
+    state = exchange.state()
+    total_P = torch.zeros(flat.n_params, dtype=flat.dtype, device="cpu")
     for parameter, view in zip(flat.parameters, flat.views(total_P), strict=True):
         if parameter in residuals:
             view.copy_(residuals[parameter])
     for name, placed in state.tensors.items():
         if placed.pieces:
             spans = placed.pieces.spans
-            values = torch.zeros(placed.tensor.shape, device="cpu")
+            values = torch.zeros(placed.tensor.shape, dtype=flat.dtype, device="cpu")
             share = total_P[_strided_range_indices(spans[: len(spans) - placed.pieces.spare])]
             share /= placed.pieces.parties
             values[: len(share)] = share

@@ -70,7 +70,7 @@ class SparseMatrixDataset:
         return self.rows.nbytes + self.targets.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        dense = torch.zeros(len(indices), self.n_features)
+        dense = torch.zeros(len(indices), self.n_features, dtype=torch.float32)
         self.rows.select_rows(indices).write_to_dense(dense.numpy())
         kind = np.float32 if self.targets.dtype.kind == "f" else np.int64
         return dense, torch.from_numpy(self.targets[indices].astype(kind, copy=False))

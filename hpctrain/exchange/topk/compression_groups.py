@@ -407,14 +407,15 @@ class TopkGradientShards:
                 owner_spans.extend(where)
         group, groups = self.groups.index, self.groups.count
         pieces = FlatVectorLayout(group, groups, (*spans, *owner_spans), len(owner_spans))
+        empty = torch.empty(0, dtype=torch.float32, device="cpu")
         parts = [*residuals, *pending]
-        joined = torch.cat(parts) if parts else torch.empty(0, device="cpu")
+        joined = torch.cat(parts) if parts else empty
         placed = {"residual": Placed(joined, "pieces", "sum", pieces)}
         pieces = FlatVectorLayout(group, groups, tuple(spans))
         if any(len(velocity) for velocity in velocities):
             placed["velocity"] = Placed(torch.cat(velocities), "pieces", "sum", pieces)
         if self._scaling:
-            joined = torch.cat(squares) if squares else torch.empty(0, device="cpu")
+            joined = torch.cat(squares) if squares else empty
             placed["squares"] = Placed(joined, "pieces", "mean", pieces)
             placed["updates"] = Placed(torch.from_numpy(self._updates))
         return placed
