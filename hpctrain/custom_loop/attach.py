@@ -27,7 +27,7 @@ from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
-from hpctrain.custom_loop.loop_exchange import choose_exchange_config
+from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer
 from hpctrain.custom_loop.rng import SameRngInOptimizerStep
@@ -160,6 +160,8 @@ def attach(
             record.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
         elif comm.rank == 0:
             warn_if_batch_norm_stays_local(model, comm.size)
+        if comm.rank == 0 and reducer.comm.size > 1:
+            warn_if_gradients_are_widened(model, config)
         if comm.size > 1:
             SameRngInOptimizerStep(hooks)
         handle = GradSyncHandle(comm, record, coordinator, reducer)

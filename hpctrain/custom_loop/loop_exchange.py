@@ -71,6 +71,20 @@ def choose_exchange_config(
     return config
 
 
+def warn_if_gradients_are_widened(model: nn.Module, config: ExchangeConfig) -> None:
+    """Warn if a model that is mostly bfloat16 sends float32 without having asked for it. Local."""
+    if not isinstance(config, Dense) or config.wire_dtype != "native":
+        return
+    trained = [p for p in model.parameters() if p.requires_grad]
+    n_bfloat16 = sum(p.numel() for p in trained if p.dtype == torch.bfloat16)
+    if 2 * n_bfloat16 > sum(p.numel() for p in trained):
+        warn_user(
+            "warning: Dense() sends this model's bfloat16 gradients as float32, which is twice "
+            'what DDP sends. Give exchange=Dense(wire_dtype="bfloat16") to halve the traffic, or '
+            'wire_dtype="float32" to keep it without this warning'
+        )
+
+
 class LoopExchange:
     """Base class that owns a model's gradient exchange in a custom training loop.
 

@@ -14,7 +14,7 @@ from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.ddp import checks
 from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
-from hpctrain.custom_loop.loop_exchange import choose_exchange_config
+from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
 from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
@@ -99,6 +99,8 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         reducer = build_reducer()
         record.add_exchange(reducer)
         exchange_state = reducer.exchange.state()
+        if comm.rank == 0 and layout.replica_comm.size > 1:
+            warn_if_gradients_are_widened(model, config)
     else:
         record.build_omitted_exchange = build_reducer
     if methods.rules:

@@ -86,6 +86,17 @@ def test_an_exchange_trains_as_in_float32(exchange):
     assert (train(Mixed()) - expected).norm() < 0.2 * expected.norm()
 
 
+@pytest.mark.parametrize(("wire_dtype", "count"), [("native", 1), ("float32", 0), ("bfloat16", 0)])
+def test_doubled_traffic_is_reported_once_unless_it_was_chosen(capfd, wire_dtype, count):
+    def rank_program(comm):
+        model = Mixed()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        attach(model, optimizer, Dense(wire_dtype=wire_dtype), comm=comm).join()
+
+    run_threads(2, rank_program, only_waits=True)
+    assert capfd.readouterr().err.count('Dense(wire_dtype="bfloat16")') == count
+
+
 def test_the_check_for_nan_reads_the_gradients_that_the_optimizer_gets():
     def rank_program(comm):
         model = Mixed()
