@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from numbers import Number
 from typing import Any
 
@@ -12,11 +13,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
+from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, optimizer_params, unwrap_optimizers
 from hpctrain.errors import UsageError
 from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.models.state_serialization import deserialize, serialize
+from hpctrain.optimiser import weight_copies
 from hpctrain.transport.communicator import Communicator
 
 
@@ -138,8 +140,13 @@ def hash_tensors(tensors: Iterable[Tensor], text: str = "") -> bytes:
 def broadcast_optimizer_state(comm: Communicator, optimizer: Optimizer, root: int = 0) -> None:
     """Copy rank `root`'s optimizer state, including learning rates, to all ranks. Collective.
 
-    The optimizers are left untouched if their states are already equal.
+    The optimizers are left untouched if their states are already equal. Master weights outside the
+    state are copied too, if the parameters are equal already.
     """
+    for member in unwrap_optimizers(optimizer):
+        if not weight_copies.is_torch_optimizer(member):
+            own = weight_copies.find_copies_outside_state(member)
+            weight_copies.load_copies(member, broadcast_object(comm, own, "master weights", root))
     text, tensors = serialize(optimizer.state_dict(), "the optimizer's state")
     if equal_on_all_ranks(comm, hash_tensors(tensors, text)):
         return
@@ -152,9 +159,32 @@ def load_received_state_dict(target: Any, state: Any) -> None:
     """Load a state dict that came from a file or from another rank into `target`. Local.
 
     Serialization drops strides, so an optimizer's state is then given its parameters' memory format
-    again.
+    again. It also keeps its dtypes.
     """
-    target.load_state_dict(state)
-    if isinstance(target, Optimizer):
-        for optimizer in unwrap_optimizers(target):
-            match_optimizer_state_strides(optimizer)
+    if isinstance(target, MultiOptimizer):
+        for index, member in enumerate(target.optimizers):
+            load_received_state_dict(member, state[str(index)])
+    elif isinstance(target, Optimizer):
+        # Newer torch warns of its casts unless they are requested; they are undone right below.
+        with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+            target.load_state_dict(state)
+        _restore_state_dtypes(target, state)
+        match_optimizer_state_strides(target)
+    else:
+        target.load_state_dict(state)
+
+
+def _restore_state_dtypes(optimizer: Optimizer, state: Any) -> None:
+    """Give loaded optimizer state its saved dtypes again, such as float32 for master weights.
+
+    torch's `load_state_dict` casts the state to the dtype of the parameters.
+    """
+    if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
+        return
+    indices = [index for group in state["param_groups"] for index in group["params"]]
+    for index, parameter in zip(indices, optimizer_params(optimizer), strict=True):
+        stored = state["state"].get(index)
+        for key, value in stored.items() if isinstance(stored, dict) else ():
+            loaded = optimizer.state[parameter].get(key)
+            if isinstance(value, Tensor) and getattr(loaded, "dtype", value.dtype) != value.dtype:
+                optimizer.state[parameter][key] = value.to(loaded.device)

@@ -8,10 +8,12 @@ from hpctrain.custom_loop.collectives import broadcast_optimizer_state
 from hpctrain.custom_loop.grad_sync.fsdp import build_fsdp_communicators
 from hpctrain.custom_loop.method_arguments import RankGroups, list_ineffective_rules
 from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import warn_user
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.fsdp_shards import FsdpShards
+from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.sync import RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
@@ -36,7 +38,8 @@ def add_rules_without_ddp(
     layout = build_fsdp_communicators(model, comm)
     peers = layout.replica_comm
     shard_comm = layout.shard_comm if isinstance(flat, FsdpShards) else None
-    flat.broadcast(peers)
+    with moving_weight_copies(unwrap_optimizers(record.optimizer)):
+        flat.broadcast(peers)
     if shard_comm is None:
         broadcast_optimizer_state(comm, record.optimizer)
     replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))

@@ -101,6 +101,8 @@ class ReplicaSynchronizer:
                 None,
                 shard_comm,
             )
+        for member in multi_optimizer.unwrap_optimizers(optimizer):
+            self.rules.guard.add_optimizer(member)
         by_rule = self.rules.sync_group_indices
         warnings = [*sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
         warnings += filter(None, (rule.caution("iid") for rule in rules))
@@ -141,7 +143,9 @@ class ReplicaSynchronizer:
             raise UsageError(
                 "the optimizer updates parameters that were frozen or not there yet when hpctrain "
                 "got the model, and the replicas would never synchronize them. Create them before "
-                "the call of hpctrain.reconcile or track, and freeze them after it"
+                "the call of hpctrain.reconcile or track, and freeze them after it. If they are "
+                "master weights, give the model's parameters to an optimizer that keeps the copies "
+                "in its state"
             )
 
     def ignore_perturbation(self, optimizer: Optimizer) -> None:
@@ -157,6 +161,7 @@ class ReplicaSynchronizer:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Note how far any optimizer has moved the weights, before `after_update`. Local."""
+        self.rules.guard.add_optimizer(optimizer)  # the script may not have given it
         if self.rules.watcher and (positions := self._positions_of(optimizer)):
             self.rules.watcher.record_step(positions)
 
@@ -185,7 +190,11 @@ class ReplicaSynchronizer:
 
     def average_replicas(self) -> None:
         """Overwrite the model's whole state with the mean over all replicas. Collective."""
-        with self.rules.watcher.synchronizing() if self.rules.watcher else nullcontext():
+        watcher = self.rules.watcher
+        with (
+            watcher.synchronizing() if watcher else nullcontext(),
+            self.rules.guard.moving_copies(),
+        ):
             self._averager.average()
 
     def broadcast_late_changes(self) -> None:
@@ -195,7 +204,8 @@ class ReplicaSynchronizer:
         have converted for export stays as it is.
         """
         if self._averager.has_same_parameters():
-            self._averager.average(take_first=True)
+            with self.rules.guard.moving_copies():
+                self._averager.average(take_first=True)
 
     @contextmanager
     def temporarily_averaged(self) -> Iterator[None]:

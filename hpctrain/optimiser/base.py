@@ -118,6 +118,10 @@ class Optimiser(ABC):
         """
         return None
 
+    def list_torch_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the `torch.optim.Optimizer` objects that make the update, if any. Local."""
+        return []
+
     def reset(self) -> None:
         """Zero the optimizer state and the update counts. Local."""
         for vector in self.vectors.values():
@@ -236,6 +240,10 @@ class NoOpOptimizer:
 
     def second_moment(self, position: int) -> None:
         """Return None, because the gradient exchange holds the moments. Local."""
+
+    def list_torch_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return an empty list, because this placeholder wraps no optimizer. Local."""
+        return []
 
     def reset(self) -> None:
         """Do nothing, because this placeholder optimizer has no momentum to reset.

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+import torch
+
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.optimizer_metric import SecondMoment
@@ -106,6 +108,10 @@ class GroupedOptimizer(Optimiser):
         """Return a parameter's second moment from the optimizer that updates it, if any. Local."""
         moments = (optimizer.second_moment(position) for optimizer in self._optimizers.values())
         return next((moment for moment in moments if moment is not None), None)
+
+    def list_torch_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the torch optimizers of all groups. Local."""
+        return [o for part in self._optimizers.values() for o in part.list_torch_optimizers()]
 
     def reset(self) -> None:
         """Zero the state of every group's optimizer. Local."""

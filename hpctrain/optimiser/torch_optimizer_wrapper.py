@@ -15,6 +15,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.noise.optimizer_metric import SecondMoment, read_torch_second_moment
+from hpctrain.optimiser import weight_copies
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.muon import check_params_suit_muon
 from hpctrain.state import Counter, Placed, State
@@ -23,6 +24,8 @@ _PLACEHOLDER_LR = 1e-3
 """The learning rate at construction; every step overrides it, but some classes reject 0."""
 _AS_PAIRS = " as pairs"
 """Ends the key of a complex128 state tensor, which safetensors can only store as real pairs."""
+_WEIGHT_COPIES = "weight copies"
+"""The part of the state that holds master weights from outside `optimizer.state`."""
 
 
 def build_torch_optimizer(
@@ -67,7 +70,7 @@ def build_torch_optimizer(
 class TorchOptimizerWrapper(Optimiser):
     """Wraps a `torch.optim.Optimizer` in the `Optimiser` interface.
 
-    Its state is not in flat vectors, so [[sync]] methods leave it unchanged.
+    Its state is not in flat vectors, so [[sync]] methods change only its copies of the weights.
 
     Args:
         flat: The model.
@@ -132,9 +135,15 @@ class TorchOptimizerWrapper(Optimiser):
         # torch gives the state the strides of its parameter, so this is the flat vector's order.
         return moment._replace(values=moment.values.as_strided((moment.values.numel(),), (1,)))
 
+    def list_torch_optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the wrapped optimizer in a list. Local."""
+        return [self._optimizer]
+
     def reset(self) -> None:
-        """Restore the wrapped optimizer's initial state. Local."""
+        """Restore the wrapped optimizer's initial state, for the present weights. Local."""
+        copies = weight_copies.find_weight_copies([self._optimizer])
         self._optimizer.load_state_dict(deepcopy(self._initial_state))
+        weight_copies.load_copies(self._optimizer, {copy.path: copy.parameter for copy in copies})
 
     def state(self) -> State:
         """Return the wrapped optimizer's state for a checkpoint, identical on all ranks. Local.
@@ -159,6 +168,8 @@ class TorchOptimizerWrapper(Optimiser):
                 elif isinstance(value, (int, float)) and key != "lr" and value != initial.get(key):
                     dtype = torch.float64 if isinstance(value, float) else None
                     tensors[f"{key}.{name}"] = Placed(torch.tensor(value, dtype=dtype))
+        for path, copy in weight_copies.find_copies_outside_state(self._optimizer).items():
+            tensors[f"{_WEIGHT_COPIES}.{path}"] = Placed(copy)
         return State(tensors, counters)
 
     def load_state(self, state: State) -> None:
@@ -170,8 +181,12 @@ class TorchOptimizerWrapper(Optimiser):
         params = self._named_params
         shared = {name: entries for name, entries, _ in self._iter_param_group_states()}
         tensors: dict[str, Any] = {n: placed.tensor for n, placed in state.tensors.items()}
+        copies: dict[str, Any] = {}
         for name, value in (tensors | state.counters).items():
             key, _, owner = name.partition(".")
+            if key == _WEIGHT_COPIES:
+                copies[owner] = value
+                continue
             if owner not in params and owner not in shared:
                 raise ConfigError(
                     f"the stored optimizer state has {name}, which this model does not; resume "
@@ -186,6 +201,7 @@ class TorchOptimizerWrapper(Optimiser):
                 self._optimizer.state[params[owner]][key] = value
             else:
                 shared[owner][key] = value if value.dim() else value.item()
+        weight_copies.load_copies(self._optimizer, copies)
         match_optimizer_state_strides(self._optimizer)
         self._resumed = True
 

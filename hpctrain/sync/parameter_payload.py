@@ -94,6 +94,8 @@ class FlatParameterPacker:
         """Number of elements in the packed vector."""
         self.device = flat.device
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
+        self.before_access: Callable[[], None] = lambda: None
+        """Called before every access to the vector."""
 
     def drop_ignored_buffers(self, state: State) -> State:
         """Remove the buffers that DDP ignores from payloads that release 0.3.0 has saved. Local."""
@@ -259,6 +261,7 @@ class FlatParameterPacker:
 
     def _locate(self, where: slice) -> list[tuple[Tensor, slice]]:
         """Return the tensors that a range of the vector touches, each with the range in it."""
+        self.before_access()
         tensors = self._flat.tensors_in_vector_order()
         if where.stop > self.n_params:
             tensors += self._buffers_and_momentum()

@@ -10,6 +10,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
 from hpctrain.sync.config import RuleTable
+from hpctrain.sync.optimizer_guard import OptimizerGuard
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard, WholePayload
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -72,10 +73,16 @@ class RuleChain:
 
     The methods (rules), such as local SGD or gossip, run in configuration order. The list may be
     empty.
+
+    Attributes:
+        guard: Makes the rounds survive the steps of the optimizers that are added to it.
     """
 
-    def __init__(self, rules: Sequence[NamedSyncRule]) -> None:
+    def __init__(self, rules: Sequence[NamedSyncRule], guard: OptimizerGuard | None = None) -> None:
         self._rules = list(rules)
+        self.guard = guard or OptimizerGuard([])
+        for named in rules:
+            named.payload.before_access = self.guard.before_access
         self._restarts_in_a_row = [0] * len(rules)
         self.watcher: WeightWatcher | None = None
         """Reports the parameters that a script has set; None if there is no need to know."""
@@ -136,16 +143,20 @@ class RuleChain:
 
         Collective.
         """
-        self._run_rules_in_phase("before_update", at)
+        with self.guard.running_rules():
+            self._run_rules_in_phase("before_update", at)
 
     def after_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization that is due after the optimizer step. Collective."""
-        self._run_rules_in_phase("after_update", at)
+        self.guard.after_step()
+        with self.guard.running_rules():
+            self._run_rules_in_phase("after_update", at)
 
     def finish_pending(self) -> None:
         """Complete the in-flight communication of all synchronization methods. Collective."""
-        for named in self._rules:
-            named.rule.finish_pending()
+        with self.guard.running_rules():
+            for named in self._rules:
+                named.rule.finish_pending()
 
     def collect_metrics(self) -> dict[str, float]:
         """Return the metrics of all synchronization methods, to log in metrics.jsonl. Local.

@@ -27,6 +27,7 @@ from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
+from hpctrain.sync.optimizer_guard import OptimizerGuard
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ranks_to_sync_groups
@@ -137,10 +138,14 @@ def build_sync_rules(
         [config.scope for config in configs], scopes, comm.topology, replicas.replica_of_rank
     )
     check_groups_nested(configs, groups)
+    guard = OptimizerGuard(flat.parameters)
+    for member in optimizer.list_torch_optimizers():
+        guard.add_optimizer(member)
+    reset = partial(guard.run_after_round, optimizer.reset)
     rules = []
     for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
-        reset_state = optimizer.reset if config.momentum == "reset" else None
+        reset_state = reset if config.momentum == "reset" else None
         payload = FlatParameterPacker(
             flat, mixed_state, replicas.replica_comm, config.buffers, reset_state
         )
@@ -153,7 +158,7 @@ def build_sync_rules(
         build = partial(config.build, make_context(members, payload, probe=probe))
         name = f"{number}_{config.label}"
         rules.append(NamedSyncRule(name, build(), payload, config.counts_from_start, build))
-    return RuleChain(rules)
+    return RuleChain(rules, guard)
 
 
 def split_off_comparison_samples(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:

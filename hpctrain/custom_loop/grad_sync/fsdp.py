@@ -24,12 +24,14 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import (
     BackwardCoordinator,
 )
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models import dtensor
 from hpctrain.models.state_serialization import serialize
+from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
@@ -179,7 +181,8 @@ class FsdpGradientReducer(GradientReducer):
         """Broadcast parameter shards, buffers and optimizer state from rank `root`. Collective."""
         self._shards.copy_params_from_fsdp()
         self.flat.broadcast(self.comm, root)
-        self._shards.copy_params_to_fsdp()
+        with moving_weight_copies(unwrap_optimizers(self.optimizer)):
+            self._shards.copy_params_to_fsdp()
         text, tensors = serialize(self.optimizer.state_dict(), "the optimizer's state")
         if not equal_on_all_ranks(self.comm, text.encode()):
             raise UsageError(

@@ -19,13 +19,14 @@ from hpctrain.custom_loop.grad_sync.residual_transfer import (
 )
 from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
 from hpctrain.custom_loop.loop_exchange import LoopExchange
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.state import State
 from hpctrain.torch_compat import tensor_version
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
@@ -180,7 +181,8 @@ class GradientReducer(LoopExchange):
 
     def broadcast_model_state(self, root: int) -> None:
         """Broadcast parameters, buffers and optimizer state from rank `root`. Collective."""
-        self.flat.broadcast(self.comm, root)
+        with moving_weight_copies(unwrap_optimizers(self.optimizer)):
+            self.flat.broadcast(self.comm, root)
         broadcast_optimizer_state(self.comm, self.optimizer, root)
 
     def zero_grad(self) -> None:

@@ -114,5 +114,6 @@ def check_model_and_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer
         raise UsageError(
             f"the optimizer holds {len(foreign)} parameter(s) that the model does not have; "
             "make it from model.parameters(), or attach all models that it updates as one, "
-            "nn.ModuleList([one, other])"
+            "nn.ModuleList([one, other]). If they are master weights, give the model's parameters "
+            "to an optimizer that keeps the copies in its state"
         )

@@ -1,0 +1,223 @@
+"""Finds the copies of the weights from which an optimizer overwrites the model, and updates them.
+
+    master weights:  any tensors that round to the parameters, whatever their name
+    slow weights:    tensors that resemble the parameters, under a name that Lookahead or a
+                     schedule-free optimizer uses
+
+Only the name tells slow weights from initial or averaged ones, which must stay as they are. A Kahan
+compensation is relative to its parameter, and needs no update.
+
+The search covers an optimizer's state, its parameter groups, its other attributes, and optimizers
+among these. Nothing is remembered between two searches, so a resumed run finds the same copies.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from hpctrain.models.dtensor import local_shard
+
+_TORCH_STATE = re.compile(
+    r"step|step_size|momentum_buffer|(max_)?exp_avg(_sq)?|exp_inf|square_avg|grad_avg|acc_delta|"
+    r"sum|prev|ax|variance|row_var|col_var"
+)
+"""The keys of torch's own state, which is not read, so that its optimizers cost nothing."""
+_SLOW_WEIGHTS = re.compile(r"slow|lookahead|cached_param|master|\.[xyz]$", re.IGNORECASE)
+_MIN_OVERLAP = 0.25
+"""The inner product of slow weights with the parameters, over the larger of their squared norms.
+A slow momentum stays far below it, since it has another direction or another size.
+"""
+_MAX_DEPTH = 8
+
+
+class WeightCopy(NamedTuple):
+    """This rank's shard of a tensor of an optimizer, and the parameter that it stands for."""
+
+    path: str
+    """Where the optimizer keeps it, such as "0.state.3.master" for its parameter number 3."""
+    tensor: Tensor
+    parameter: Tensor
+    is_master: bool
+
+
+class _Found(NamedTuple):
+    path: str
+    tensor: Tensor
+    owner: Tensor | None
+    """The parameter under which the tensor is filed, if any."""
+
+
+def is_torch_optimizer(optimizer: object) -> bool:
+    """Return True for the classes of `torch.optim`, none of which keeps a copy of the weights."""
+    return type(optimizer).__module__.startswith("torch.optim")
+
+
+@torch.no_grad()
+def find_weight_copies(optimizers: Iterable[Any]) -> list[WeightCopy]:
+    """Return the copies that some optimizers keep. Local; it may wait for the GPU."""
+    copies: dict[int, WeightCopy] = {}
+    for number, optimizer in enumerate(optimizers):
+        search = _Search(optimizer, number)
+        for name, family in search.families.items():
+            found = _match_master_weights(family, search.parameters)
+            if not found and _SLOW_WEIGHTS.search(name):
+                found = _match_slow_weights(family, search.parameters)
+            for copy in found:
+                # `p.float()` is the parameter itself if that is float32.
+                if copy.tensor.data_ptr() != local_shard(copy.parameter).data_ptr():
+                    copies.setdefault(copy.tensor.data_ptr(), copy)
+    return list(copies.values())
+
+
+@contextmanager
+def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
+    """Move the optimizers' copies by as much as a `with` block moves the parameters. Local.
+
+    Inside the block, each copy holds its distance from the parameter, which takes no more memory.
+    """
+    copies = find_weight_copies(optimizers)
+    for copy in copies:
+        copy.tensor.sub_(_weight_beside(copy)).nan_to_num_(0.0, 0.0, 0.0)
+    try:
+        yield
+    finally:
+        for copy in copies:
+            weight = _weight_beside(copy)
+            copy.tensor.add_(weight)
+            if copy.is_master:  # its extra digits may be too large for a weight that has shrunk
+                fits = copy.tensor.to(weight.dtype) == weight
+                copy.tensor.copy_(torch.where(fits, copy.tensor, weight))
+
+
+def find_copies_outside_state(optimizer: Any) -> dict[str, Tensor]:
+    """Return the copies that are not in `optimizer.state`, by path, for a checkpoint. Local."""
+    copies = [] if is_torch_optimizer(optimizer) else find_weight_copies([optimizer])
+    return {copy.path: copy.tensor for copy in copies if not copy.path.startswith("0.state.")}
+
+
+@torch.no_grad()
+def load_copies(optimizer: Any, saved: Mapping[str, Tensor]) -> None:
+    """Overwrite an optimizer's tensors by path, except those that it has not created yet. Local."""
+    for family in _Search(optimizer, 0).families.values() if saved else ():
+        for path, tensor, _ in family:
+            if path in saved and saved[path].shape == tensor.shape:
+                tensor.copy_(saved[path])
+
+
+class _Search:
+    """Collects the floating-point tensors of an optimizer.
+
+    Attributes:
+        parameters: The optimizer's parameters.
+        families: The tensors by their path without indices, such as ".state.master". A family is
+            judged as a whole, since a single bias and its momentum may both be zero.
+    """
+
+    def __init__(self, optimizer: Any, number: int) -> None:
+        self.parameters = [p for group in optimizer.param_groups for p in group["params"]]
+        self.families: dict[str, list[_Found]] = {}
+        self._indices = {id(parameter): index for index, parameter in enumerate(self.parameters)}
+        self._seen = set(self._indices)
+        self._visit(optimizer, str(number), "", None)
+
+    def _visit(self, value: Any, path: str, name: str, owner: Tensor | None) -> None:
+        if id(value) in self._seen or path.count(".") > _MAX_DEPTH:
+            return
+        self._seen.add(id(value))
+        if isinstance(value, Tensor):
+            self._add(value, path, name, owner)
+            return
+        is_table = owner is None and _is_table_of_tensors(value)
+        for key, entry in _list_entries(value):
+            index = self._indices.get(key if isinstance(key, int) else id(key))
+            if index is not None:
+                self._visit(entry, f"{path}.{index}", name, self.parameters[index])
+            elif is_table or not isinstance(key, str):
+                self._visit(entry, f"{path}.{_label(key)}", name, owner)
+            elif not _TORCH_STATE.fullmatch(key):
+                self._visit(entry, f"{path}.{key}", f"{name}.{key}", owner)
+
+    def _add(self, tensor: Tensor, path: str, name: str, owner: Tensor | None) -> None:
+        if tensor.is_floating_point() and tensor.layout == torch.strided:
+            shard = local_shard(tensor)
+            if type(shard) is Tensor:  # and not a quantized moment
+                self.families.setdefault(name, []).append(_Found(path, shard, owner))
+
+
+def _list_entries(value: Any) -> list[tuple[Any, Any]]:
+    """Return the keys and values of a container or an optimizer, and nothing for other objects."""
+    if isinstance(value, dict):
+        return list(value.items())
+    if isinstance(value, list | tuple | torch.nn.ParameterList):
+        return list(enumerate(value))
+    if is_torch_optimizer(value):  # a wrapper may have added to its state or its groups
+        return [(key, getattr(value, key, None)) for key in ("state", "param_groups")]
+    if hasattr(value, "param_groups"):
+        return list(getattr(value, "__dict__", {}).items())
+    return []
+
+
+def _is_table_of_tensors(value: Any) -> bool:
+    """Return True for a dictionary that may hold one tensor for each parameter's name."""
+    return isinstance(value, dict) and all(isinstance(entry, Tensor) for entry in value.values())
+
+
+def _label(key: Any) -> str:
+    return str(key) if isinstance(key, int | str) else type(key).__name__
+
+
+def _match_master_weights(family: list[_Found], parameters: list[Tensor]) -> list[WeightCopy]:
+    """Pair every tensor of a family with a parameter that it rounds to, or return nothing."""
+    unpaired = dict.fromkeys(parameters)
+    copies = []
+    for path, tensor, owner in family:
+        for parameter in unpaired if owner is None else [owner]:
+            weight = local_shard(parameter)
+            if _fits(tensor, weight) and _is_rounded(tensor, weight.to(tensor.device)).all():
+                break
+        else:
+            return []
+        unpaired.pop(parameter, None)
+        copies.append(WeightCopy(path, tensor, parameter, is_master=True))
+    return copies if any(copy.tensor.any() for copy in copies) else []
+
+
+def _match_slow_weights(family: list[_Found], parameters: list[Tensor]) -> list[WeightCopy]:
+    """Pair a family with the parameters in their order, if it resembles them as a whole."""
+    remaining = iter(parameters)
+    copies = []
+    products = torch.zeros(3, dtype=torch.float64, device=family[0].tensor.device)
+    for path, tensor, owner in family:
+        candidates = remaining if owner is None else [owner]
+        parameter = next((p for p in candidates if _fits(tensor, local_shard(p))), None)
+        if parameter is None:
+            return []
+        copies.append(WeightCopy(path, tensor, parameter, is_master=False))
+        slow = tensor.float()
+        fast = local_shard(parameter).to(slow)
+        sums = [(slow * fast).sum(), slow.square().sum(), fast.square().sum()]
+        products += torch.stack(sums).to(products)
+    inner, slow_sq, fast_sq = products.tolist()
+    # NaN passes, so that a leader repairs these copies too.
+    return [] if inner <= _MIN_OVERLAP * max(slow_sq, fast_sq) else copies
+
+
+def _fits(tensor: Tensor, weight: Tensor) -> bool:
+    return tensor.shape == weight.shape and weight.is_floating_point()
+
+
+def _is_rounded(master: Tensor, weight: Tensor) -> Tensor:
+    """Return, for each element, whether the weight is the master weight rounded up or down."""
+    limits = torch.finfo(weight.dtype)
+    return torch.isclose(master, weight.to(master.dtype), limits.eps, limits.tiny, equal_nan=True)
+
+
+def _weight_beside(copy: WeightCopy) -> Tensor:
+    """Return the parameter on the device of its copy, which may be offloaded to the host."""
+    return local_shard(copy.parameter).to(copy.tensor.device)

@@ -1,0 +1,159 @@
+"""Makes what a round writes to the parameters survive the optimizer's next step.
+
+The copies of the weights that `optimiser/weight_copies.py` finds move with the parameters. For any
+other copy there is a check. If a round follows H steps, an ordinary step undoes at most about 1/H
+of it, however different the replicas' data are. A step that starts from a stale copy undoes all of
+it. With H = 1 the two cannot be told apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from hpctrain.errors import UsageError
+from hpctrain.models.dtensor import local_shard
+from hpctrain.optimiser.weight_copies import is_torch_optimizer, moving_weight_copies
+
+_SAMPLED_PARAMETERS = 8
+_SAMPLED_ELEMENTS = 1024
+"""Of each sampled parameter."""
+_MIN_MOVED_ELEMENTS = 16
+"""A step can return fewer elements to their former values by chance."""
+_SURVIVING_SHARE = 0.6
+"""A round counts as undone if a step leaves less than this share of what an ordinary one does."""
+_MIN_UNDONE_ROUNDS = 3
+_MAX_CHECKED_ROUNDS = 100
+
+
+@dataclass
+class _SampledRound:
+    """Some elements of the parameters, each (K,), around one round."""
+
+    parameters: list[Tensor]
+    steps: int
+    """H, the number of steps since the round before."""
+    before_K: Tensor
+    after_K: Tensor
+    next_step_K: Tensor | None = None
+
+
+class OptimizerGuard:
+    """Updates the optimizers' copies of the weights in a round, and checks the next step. Local.
+
+    The optimizers of `torch.optim` need no check, and cost no tensor operation. For any other, the
+    step after each of the first rounds copies a few elements, without waiting for the GPU.
+
+    Args:
+        parameters: The parameters that the rules synchronize.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self._optimizers: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        self._round_exit = ExitStack()
+        self._rules_are_running = False
+        self._is_in_round = False
+        self._steps = 0
+        self._round: _SampledRound | None = None
+        self._checked_rounds = 0
+        self._undone_rounds = 0
+
+    def add_optimizer(self, optimizer: Any) -> None:
+        """Include an optimizer of the parameters, or a wrapper of one."""
+        self._optimizers[optimizer] = None
+
+    def moving_copies(self) -> AbstractContextManager[None]:
+        """Return a context in which the optimizers' copies follow the parameters."""
+        return moving_weight_copies(list(self._optimizers))
+
+    @contextmanager
+    def running_rules(self) -> Iterator[None]:
+        """Treat a `with` block as a round from the moment at which it calls `before_access`."""
+        self._rules_are_running = True
+        try:
+            yield
+        finally:
+            self._rules_are_running = False
+            self._end_round()
+
+    def run_after_round(self, action: Callable[[], None]) -> None:
+        """Complete the copies, and then call a function that needs them, such as a reset."""
+        self._end_round()
+        action()
+
+    def before_access(self) -> None:
+        """Note that a rule is about to read or write the parameters. Reading may alias them.
+
+        Raises:
+            UsageError: The optimizer's steps have undone most rounds so far.
+        """
+        if self._rules_are_running and not self._is_in_round:
+            self._is_in_round = True
+            self._check_last_round()
+            self._round_exit.enter_context(self.moving_copies())
+            self._round_exit.enter_context(self._sampling_round())
+
+    def after_step(self) -> None:
+        """Count an update, before the rules that follow it."""
+        self._steps += 1
+        if self._round is not None and self._round.next_step_K is None:
+            self._round.next_step_K = _sample(self._round.parameters)
+
+    def _end_round(self) -> None:
+        if self._is_in_round:
+            self._is_in_round = False
+            self._round_exit.close()
+
+    @contextmanager
+    def _sampling_round(self) -> Iterator[None]:
+        steps, self._steps = self._steps, 0
+        is_checked = steps > 1 and self._checked_rounds < _MAX_CHECKED_ROUNDS
+        parameters = self._choose_parameters() if is_checked else []
+        before_K = _sample(parameters) if parameters else None
+        yield
+        if before_K is not None:
+            self._round = _SampledRound(parameters, steps, before_K, _sample(parameters))
+
+    def _list_custom_optimizers(self) -> list[Any]:
+        return [optimizer for optimizer in self._optimizers if not is_torch_optimizer(optimizer)]
+
+    def _choose_parameters(self) -> list[Tensor]:
+        """Return a few of the parameters that custom optimizers update, matrices if possible."""
+        groups = (group for o in self._list_custom_optimizers() for group in o.param_groups)
+        updated = {p for group in groups for p in group["params"]}
+        candidates = [p for p in self._parameters if p in updated and not p.is_complex()]
+        candidates = [p for p in candidates if p.ndim > 1] or candidates
+        return candidates[:: len(candidates) // _SAMPLED_PARAMETERS + 1]
+
+    def _check_last_round(self) -> None:
+        last, self._round = self._round, None
+        if last is None or last.next_step_K is None:
+            return
+        written_K = last.after_K - last.before_K
+        if written_K.count_nonzero() < _MIN_MOVED_ELEMENTS:
+            return
+        left = float((last.next_step_K - last.before_K).norm() / written_K.norm())
+        self._checked_rounds += 1
+        self._undone_rounds += left < _SURVIVING_SHARE * (1.0 - 1.0 / last.steps)
+        if self._undone_rounds >= max(_MIN_UNDONE_ROUNDS, self._checked_rounds / 2):
+            names = ", ".join(type(o).__name__ for o in self._list_custom_optimizers())
+            raise UsageError(
+                f"the next step of {names} has undone {self._undone_rounds} of "
+                f"{self._checked_rounds} synchronization rounds, so the replicas train apart. It "
+                "seems to overwrite the parameters from master weights that hpctrain cannot find. "
+                "Keep these in optimizer.state[parameter], each with its parameter's shape, or "
+                "train float32 parameters under autocast with an optimizer that keeps no copy"
+            )
+
+
+def _sample(parameters: list[Tensor]) -> Tensor:
+    """Return a float32 copy of evenly spaced elements of this rank's parameters."""
+    vectors = [local_shard(parameter).reshape(-1) for parameter in parameters]
+    return torch.cat([v[:: len(v) // _SAMPLED_ELEMENTS + 1] for v in vectors]).float()
