@@ -9,6 +9,7 @@ from functools import partial
 from hpctrain import torch_compat
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
+from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.rng import LoopRngState
@@ -55,6 +56,7 @@ class LoopCheckpoints:
         self._rng = rng
         self._position = position
         self._components = components
+        self.worker_starts = PersistentWorkerStarts()
         self._restored: dict[str, State] | None = None
         """The loaded checkpoint, kept until the second restore just before the first batch."""
         self._methods_size = CheckpointSize(0, 0)
@@ -93,6 +95,7 @@ class LoopCheckpoints:
         self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(stored["loop"].counters)
         self._position.loops.load_state(self._restored["loop"])
+        self.worker_starts.load_state(self._restored["loop"])
         self._saved_point = self._position.resume_point
         for optimizer in state.optimizers:
             # Otherwise schedulers warn if the resumed epoch has no batch before their step.
@@ -153,7 +156,7 @@ class LoopCheckpoints:
         """Collect everything that a checkpoint holds, by name. Collective."""
         loop = self._position.state()
         parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
-        loop.counters |= self.setup.checkpoint_entries()
+        loop.counters |= self.setup.checkpoint_entries() | self.worker_starts.checkpoint_entries()
         return parts | {name: part.state() for name, part in self._components.items()}
 
     def _restore(self, parts: dict[str, State], *, at_batch: bool) -> None:

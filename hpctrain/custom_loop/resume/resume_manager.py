@@ -187,6 +187,7 @@ class ResumeManager:
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}
         for model in state.models:  # all of them, since the script may join one before the others
             self._exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
+        self.checkpoints.worker_starts.watch(self._exit_stack)
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
@@ -261,6 +262,7 @@ class ResumeManager:
         self._rendezvous()
         for tracked in self.loaders.values():
             tracked.lookahead.restore_loop_rng()
+        self.checkpoints.worker_starts.is_training = True
         if self.checkpoints.restore_again():
             self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
             if self.measurement:

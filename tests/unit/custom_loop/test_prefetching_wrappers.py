@@ -235,6 +235,20 @@ def test_a_prefetching_thread_is_named_and_stops_between_epochs(tmp_path):
     assert "background thread" in read_resume_warnings(tmp_path / "parts")[0][1]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_validation_loader_with_persistent_workers_keeps_the_random_numbers(tmp_path, is_kept):
+    def loop(track, loader, train):
+        kept = DataLoader(DATA, 6, num_workers=1, persistent_workers=True)
+        for _ in track.epochs(3):
+            for batch in loader:
+                train(batch)
+            list(kept if is_kept else DataLoader(DATA, 6, num_workers=1, persistent_workers=True))
+
+    parts = [job(tmp_path / "parts", loop, stop_at) for stop_at in (8, None)]
+    assert sum(parts, []) == job(tmp_path / "whole", loop)
+
+
 def test_a_prefetcher_that_began_before_track_is_named(tmp_path):
     def loop(track, prefetcher, train):
         for _ in track.steps(2):
