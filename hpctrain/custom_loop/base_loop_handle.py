@@ -17,12 +17,17 @@ from torch import nn
 from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
 from hpctrain.custom_loop.methods_line import confirm_methods
-from hpctrain.custom_loop.model_registration import CheckpointedModel, find_grad_scaler
+from hpctrain.custom_loop.model_registration import (
+    CheckpointedModel,
+    find_grad_scaler,
+    unwrap_model,
+)
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.custom_loop.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
+from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard, exit_code_for_exception
 from hpctrain.units import parse_duration_arg
@@ -169,9 +174,10 @@ class LoopHandle:
         self._sync_ranks_at(SyncPoint.COLLECTIVE)
         if not isinstance(value, nn.Module):
             return collectives.allreduce_mean(self._comm, value, samples)
-        for tensor in value.state_dict().values():
-            if tensor.is_floating_point() or tensor.is_complex():
-                tensor.copy_(collectives.allreduce_mean(self._comm, tensor, samples))
+        with self._moving_weight_copies(value):
+            for tensor in value.state_dict().values():
+                if tensor.is_floating_point() or tensor.is_complex():
+                    tensor.copy_(collectives.allreduce_mean(self._comm, tensor, samples))
         return value
 
     def sum(self, value: Any) -> Any:
@@ -206,8 +212,14 @@ class LoopHandle:
             return collectives.broadcast_object(self._comm, value, "the value")
         state = collectives.broadcast_object(self._comm, value.state_dict(), type(value).__name__)
         if self.rank != 0:
-            collectives.load_received_state_dict(value, state)
+            with self._moving_weight_copies(value):
+                collectives.load_received_state_dict(value, state)
         return value
+
+    def _moving_weight_copies(self, value: Any) -> AbstractContextManager[None]:
+        """Return a context in which master weights follow `value`, if that is the model. Local."""
+        is_model = unwrap_model(value) is self.model.user_model
+        return moving_weight_copies(self.model.hooks.given if is_model else ())
 
     def track(
         self,

@@ -259,6 +259,12 @@ def open_loop_handle(
 
             add_ddp_methods(record, methods, ranks)
             kind = DdpReplicaHandle if methods.rules else LoopHandle
+        if record.synchronizer:  # a wrapper, such as Lookahead, may keep a copy of the weights
+            for link in (
+                link for member in optimizers for link in _optimizer_wrapper_chain(member)
+            ):
+                if hasattr(link, "param_groups") and not _is_accelerate_wrapper(link):
+                    record.synchronizer.rules.guard.add_optimizer(link)
         handle = kind(ranks, record)
     try:
         handle.called_model = model
@@ -374,5 +380,6 @@ def _check_optimizer_updates_model(model: nn.Module, optimizer: Optimizer) -> No
             "the optimizer holds none of the model's parameters, so its steps would change nothing."
             " Create the optimizer after any call that replaces the parameters, such as "
             "load_state_dict(..., assign=True). hpctrain.track restores checkpoints itself, so you "
-            "can remove your own loading code"
+            "can remove your own loading code. If it holds master weights, give the model's "
+            "parameters to an optimizer that keeps the copies in its state"
         )

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from hpctrain.custom_loop.collectives import load_received_state_dict
 from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, unwrap_optimizers
 from hpctrain.custom_loop.resume.optimizer_order import match_by_name, reorder_state_dict
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError
 from hpctrain.models.dtensor import is_dtensor
-from hpctrain.models.memory_format import match_optimizer_state_strides
+from hpctrain.optimiser.weight_copies import find_copies_outside_state, load_copies
 from hpctrain.state import EXTRA, Placed, State
 
 _ADDED_GROUPS_KEY = "added_groups"
@@ -73,6 +73,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         if standalone := self._params_outside_modules(names):
             state.tensors |= {f"param.{i}": Placed(p.detach()) for i, p in standalone.items()}
             state.counters[EXTRA] = len(standalone)
+        for index, optimizer in enumerate(() if self._sharded_by_shape else self.optimizers):
+            for path, copy in find_copies_outside_state(optimizer).items():
+                state.tensors[f"copy.{index}.{path}"] = Placed(copy)
         listed = [[names.get(id(p)) for p in _parameters_of(opt)] for opt in self.optimizers]
         state.counters[NAMES_KEY] = json.dumps(listed)
         added = []
@@ -103,6 +106,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         self._saved_positions = self._match_parameters(state, named)
         super().load_state(state)
         self._restore_in_place = True
+        for index, optimizer in enumerate(self.optimizers):
+            copies = state.below(f"copy.{index}").tensors
+            load_copies(optimizer, {path: placed.tensor for path, placed in copies.items()})
         for optimizer, settings in zip(self.optimizers, needed, strict=True):
             for group, keys in zip(optimizer.param_groups, settings, strict=True):
                 if missing := sorted(keys - group.keys()):
@@ -193,25 +199,4 @@ def _load_local_optim_state_dict(optimizer: Any, state: Any) -> None:
         for group, settings in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(settings)
         optimizer, state = optimizer.optim, state["share"]
-    # Newer torch warns of its casts unless they are requested; they are undone right below.
-    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
-        optimizer.load_state_dict(state)
-    if isinstance(optimizer, torch.optim.Optimizer):
-        _restore_state_dtypes(optimizer, state)
-        match_optimizer_state_strides(optimizer)
-
-
-def _restore_state_dtypes(optimizer: torch.optim.Optimizer, state: Any) -> None:
-    """Give loaded optimizer state its saved dtypes again, such as float32 for master weights.
-
-    torch's `load_state_dict` casts the state to the dtype of the parameters.
-    """
-    if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
-        return
-    indices = [index for group in state["param_groups"] for index in group["params"]]
-    for index, parameter in zip(indices, _parameters_of(optimizer), strict=True):
-        stored = state["state"].get(index)
-        for key, value in stored.items() if isinstance(stored, dict) else ():
-            loaded = optimizer.state[parameter].get(key)
-            if isinstance(value, Tensor) and getattr(loaded, "dtype", value.dtype) != value.dtype:
-                optimizer.state[parameter][key] = value.to(loaded.device)
+    load_received_state_dict(optimizer, state)

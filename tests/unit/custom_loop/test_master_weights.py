@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,8 +11,10 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from hpctrain import attach, reconcile
+from hpctrain import attach, reconcile, track
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
+from hpctrain.models.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo, Elastic, Gossip, Leader, OrthoLoCo, SparseLoCo
 from hpctrain.sync.optimizer_guard import OptimizerGuard
 from hpctrain.trainer.entrypoint import run_training
@@ -126,6 +129,8 @@ def test_the_broadcast_a_round_and_the_final_average_survive(place, rule):
             with handle.average():
                 pass
             assert_survives(handle)
+            handle.mean(model)
+            assert_survives(handle)
         assert_survives(handle)
 
     run_threads(2, program)
@@ -178,6 +183,31 @@ def test_slow_weights_move_with_a_round_and_other_state_stays(key, moves):
     assert torch.equal(momentum, own_momentum)
 
 
+def test_track_looks_into_a_wrapper(tmp_path, monkeypatch):
+    class Wrapper:
+        def __init__(self, optimizer):
+            self.optimizer = optimizer
+            self.param_groups = optimizer.param_groups
+            self.copies = [p.detach().float() for p in self.param_groups[0]["params"]]
+
+    def add_rules_in_place_of_ddp(record, methods, comm):
+        flat = FlatModel(record.user_model, allows_bfloat16=True)
+        add_rules_without_ddp(record, flat, methods.rules, methods.groups, comm)
+
+    def program(comm):
+        model = build()
+        wrapper = Wrapper(torch.optim.SGD(model.parameters(), lr=0.0))
+        with track(model, wrapper, sync=[Average(every=1)], out=tmp_path, comm=comm):
+            for tensor in (*model.parameters(), *wrapper.copies):
+                tensor.data.fill_(1.0 + 2.0 * comm.rank)
+            wrapper.optimizer.step()
+        return flatten(wrapper.copies).unique().tolist()
+
+    monkeypatch.setattr("hpctrain.custom_loop.ddp.setup.add_ddp_methods", add_rules_in_place_of_ddp)
+    monkeypatch.setattr(sys.modules[track.__module__], "_can_use_methods", lambda *_: True)
+    assert run_threads(2, program) == [[2.0], [2.0]]
+
+
 def test_a_copy_that_cannot_be_found_is_refused():
     def program(comm):
         model = build()
@@ -228,10 +258,11 @@ def test_steps_between_rounds_cost_no_tensor_operation(kind, busy):
 
 
 @pytest.mark.slow
-def test_a_resume_keeps_the_bits(tmp_path):
+@pytest.mark.parametrize("place", ["lazy state", "group", "list"])
+def test_a_resume_keeps_the_bits(tmp_path, place):
     def program(out, steps, comm):
         model = build()
-        optimizer = MasterSgd(model.parameters())
+        optimizer = MasterSgd(model.parameters(), place=place)
         with reconcile(model, optimizer, DiLoCo(every=4), comm=comm) as handle:
             handle.track(out=tmp_path / out)
             train(model, optimizer, handle, handle.steps(steps))
