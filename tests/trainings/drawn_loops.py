@@ -6,6 +6,9 @@ Without compression, a loop must end with the weights of plain DDP. With compres
 with the same bits when the gradients that it discards are changed, and when it is stopped and
 resumed. Each parameter has a bucket of its own here: in a shared one, a discarded gradient delays
 the elements of the others.
+
+A loop may fetch batches ahead, keep master weights in its optimizer, and resume with its parameters
+in another order. If that resume is refused, one in the earlier order must be right.
 """
 
 import argparse
@@ -16,9 +19,10 @@ import sys
 import tempfile
 import time
 import warnings
-from collections import Counter
+from collections import Counter, deque
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -29,7 +33,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop.base_loop_handle import get_training_services
-from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
 from hpctrain.exchange import Dense, NoExchange, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Gossip, Nesterov, Qsparse, SlowMo
 from hpctrain.transport import mpi
@@ -89,6 +93,11 @@ class Loop:
     load_at: int | None
     stop_at: int | None
     batches: tuple[tuple[Phase, ...], ...]
+    fetches_ahead: int
+    master_dtype: torch.dtype | None
+    reorders: str | None
+    """Where a resumed script has its parameters in reverse: in the "optimizer" or the "model"."""
+    is_resumed: bool = False
     discarded_factor: float = 1.0
     overflows_everywhere: bool = False
 
@@ -134,13 +143,63 @@ def draw_loop(seed, entry_point, kind):
         load_at=rng.choice([None, 0, rng.randrange(12)]),
         stop_at=stop_at,
         batches=tuple(batches),
+        fetches_ahead=rng.choice([0, 0, 1, 2]),
+        master_dtype=rng.choice([None, None, torch.float32, torch.float64]),
+        reorders=rng.choice([None, "optimizer", "model"]),
     )
 
 
-def build_net(seed):
-    torch.manual_seed(seed)
-    pairs = [(nn.Linear(WIDTH, WIDTH, bias=False), nn.Tanh()) for _ in range(LAYERS)]
-    return nn.Sequential(*(layer for pair in pairs for layer in pair))
+class Net(nn.Module):
+    def __init__(self, seed, is_reversed=False):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.in_order = [nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)]
+        for number in sorted(range(LAYERS), reverse=is_reversed):
+            self.add_module(f"layer{number}", self.in_order[number])
+
+    def forward(self, x):
+        for layer in self.in_order:
+            x = layer(x).tanh()
+        return x
+
+
+class MasterSgd(torch.optim.Optimizer):
+    """SGD that updates a copy of each weight, and overwrites the weight with it."""
+
+    def __init__(self, weights, lr, momentum, dtype):
+        super().__init__(weights, {"lr": lr, "momentum": momentum})
+        self.dtype = dtype
+
+    def step(self, closure=None):
+        loss = closure() if closure else None
+        (group,) = self.param_groups
+        for weight in (weight for weight in group["params"] if weight.grad is not None):
+            state = self.state[weight]
+            if not state:
+                state["master"] = weight.detach().to(self.dtype, copy=True)
+                state["velocity"] = torch.zeros_like(weight)
+            state["velocity"].mul_(group["momentum"]).add_(weight.grad.detach())
+            state["master"].sub_(state["velocity"], alpha=group["lr"])
+            weight.detach().copy_(state["master"])
+        return loss
+
+
+class Prefetcher:
+    """Wraps a loader, and stays some batches ahead of the loop."""
+
+    def __init__(self, loader, depth):
+        self.loader, self.depth = loader, depth
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        waiting = deque()
+        for batch in self.loader:
+            waiting.append(batch)
+            if len(waiting) > self.depth:
+                yield waiting.popleft()
+        yield from waiting
 
 
 class Script:
@@ -148,14 +207,17 @@ class Script:
 
     def __init__(self, loop, comm):
         self.loop, self.comm = loop, comm
-        self.model = self.net = build_net(0)
-        self.weights = list(self.net.parameters())
+        reversed_in = loop.reorders if loop.is_resumed else None
+        self.model = self.net = Net(0, is_reversed=reversed_in == "model")
+        self.weights = [layer.weight for layer in self.net.in_order]
         size = LAYERS // loop.n_optimizers
         self.owners = [layer // size for layer in range(LAYERS)]
         momentum = 0.5 if loop.set_to_none else 0.0  # a resume turns zero gradients into None
+        kind = partial(MasterSgd, dtype=loop.master_dtype) if loop.master_dtype else torch.optim.SGD
+        shares = [self.weights[first : first + size] for first in range(0, LAYERS, size)]
         self.optimizers = [
-            torch.optim.SGD(self.weights[first : first + size], lr=0.5, momentum=momentum)
-            for first in range(0, LAYERS, size)
+            kind(share[::-1] if reversed_in else share, lr=0.5, momentum=momentum)
+            for share in shares
         ]
         self.scaler = torch.amp.GradScaler("cpu", 256.0, growth_interval=4, enabled=loop.has_scaler)
         self.no_sync, self.backward = nullcontext, torch.Tensor.backward
@@ -163,7 +225,10 @@ class Script:
     def begin_batch(self, batch):
         self.random = torch.Generator().manual_seed(2 * batch + self.comm.rank)
         if batch == self.loop.load_at:
-            self.net.load_state_dict(build_net(1).state_dict())
+            self.net.load_state_dict(Net(1).state_dict())
+            for optimizer in self.optimizers if self.loop.master_dtype else ():
+                for weight, state in optimizer.state.items():
+                    state["master"].copy_(weight.detach())
         if batch == self.loop.stop_at:
             get_training_services(self.comm).resume_manager._run_manager.stop._stop_file_seen = True
 
@@ -224,6 +289,9 @@ class Script:
     def train_with_handle(self, entry_point, method, out):
         given = self.optimizers if self.loop.gives_all_optimizers else self.optimizers[:1]
         options = {"out": out, "scaler": self.scaler, "last": self.optimizers[-1]}
+        if self.loop.fetches_ahead:
+            loader = DataLoader(range(len(self.loop.batches)))
+            options["loader"] = Prefetcher(loader, self.loop.fetches_ahead)
         if entry_point == "track":
             self.wrap_in_ddp()
             handle = hpctrain.track(self.model, given, comm=self.comm, **as_ddp(method), **options)
@@ -235,8 +303,13 @@ class Script:
         with handle:
             if entry_point != "track":
                 handle.track(**options)
-            for batch in handle.steps(len(self.loop.batches)):
-                self.train_batch(batch)
+            if self.loop.fetches_ahead:
+                for _ in handle.epochs(1):
+                    for batch in options["loader"]:
+                        self.train_batch(int(batch))
+            else:
+                for batch in handle.steps(len(self.loop.batches)):
+                    self.train_batch(batch)
 
 
 def as_ddp(method):
@@ -312,13 +385,19 @@ def train(world, loop, entry_point, method, out, counts):
     except SystemExit as stop:
         if stop.code != EXIT_STOPPED:
             raise
-        for handle in list(get_training_services(script.comm).handles):
-            handle.abandon()
         counts["resumed"] += 1
+        loop = replace(loop, stop_at=None, is_resumed=True)
+    except ConfigError as error:
+        if not (loop.is_resumed and loop.reorders == "model" and "by position" in str(error)):
+            raise
+        counts["order refused"] += 1
+        loop = replace(loop, reorders=None)
     else:
         counts["ended before the stop"] += loop.stop_at is not None
         return torch.stack(script.weights).detach()
-    return train(world, replace(loop, stop_at=None), entry_point, method, out, counts)
+    for handle in list(get_training_services(script.comm).handles):
+        handle.abandon()
+    return train(world, loop, entry_point, method, out, counts)
 
 
 def check_draw(world, seed, entry_point, kind, folder, counts):
