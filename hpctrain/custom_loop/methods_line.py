@@ -18,8 +18,7 @@ def confirm_methods(
     if model and model.exchange_config:
         parts.append(f"exchange {_as_call(model.exchange_config)}")
     if model and model.synchronizer:
-        rules = [rule.describe() for rule in model.rule_configs]
-        parts.append(f"sync {', '.join(rules or model.synchronizer.rules.sync_rule_names)}")
+        parts.append(f"sync {', '.join(rule.describe() for rule in model.rule_configs)}")
     if model and model.replicas:
         parts.append(f"{model.replicas.n_replicas} replica(s)")
     if batch := measurement.get("batch"):

@@ -139,6 +139,7 @@ class LocalSgdHandle(ReplicaHandle):
         for parameter in flat.parameters:
             parameter.grad = None
         record = CheckpointedModel(model, optimizer)
+        record.rule_configs = rules
         with record.closed_on_error():
             self._shard_comm = add_rules_without_ddp(record, flat, rules, groups, comm)
             record.watch_unapplied_gradients()
