@@ -154,11 +154,7 @@ class TrainingContext:
         """The configuration, completed with the values that were inferred from the data."""
         self.config_toml = config_to_toml(self.resolved_config)
         """The resolved configuration as TOML, which every checkpoint stores."""
-        self.data_fingerprint = ""
-        """Hashes of the data files, which every checkpoint stores; "" if there is none to store."""
-        if run_manager.claimed_run:
-            with warn_if_slow("reading the data for their fingerprint"):
-                self.data_fingerprint = fingerprint_data(config.data, data, comm)
+        self.data_fingerprint = self._fingerprint_data() if run_manager.claimed_run else ""
         self.ema = EmaWeights(flat, config.train.average)
         self.budget = (
             NodeHourBudget(config, comm, run_manager.meter) if config.train.budget else None
@@ -173,6 +169,11 @@ class TrainingContext:
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.compiles_loss = config.train.compile and self.device.type == "cuda"
         """True if torch.compile covers the loss. On a CPU it does not, to keep earlier results."""
+
+    def _fingerprint_data(self) -> str:
+        """Return the hashes of the data files, which every checkpoint stores. Collective."""
+        with warn_if_slow("reading the data for their fingerprint"):
+            return fingerprint_data(self.config.data, self.data, self.comm)
 
     @property
     def logger(self) -> RunLogger:

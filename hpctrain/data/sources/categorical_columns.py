@@ -16,7 +16,7 @@ _ALWAYS_CATEGORICAL = 20
 """Up to this number, any texts count as categories; more could be identifiers or dates."""
 _ROWS_PER_CATEGORY = 4
 _LISTED_SPELLINGS = 3
-_NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|[.,]\d+)(e[-+]?\d{1,3})?", re.ASCII)
+_NUMBER = re.compile(r"[-+]?(\d+(?:[.,]\d*)?|[.,]\d+)(e[-+]?\d{1,3})?", re.ASCII)
 _PLAIN_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.0|\.\d*[1-9])?|True|False")
 
 

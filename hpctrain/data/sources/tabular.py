@@ -139,13 +139,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     meta["found"]["codes_as_numbers"] = config.codes_as_numbers and bool(codes)
     real = meta["task"] == "regression"
 
-    if config.test:
-        rows = [np.flatnonzero(~held_out), np.flatnonzero(held_out)]
-    else:
-        share = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
-        labels = None if real else targets_N
-        rows = [*train_test_split(labels, len(data), share, "name a file with data.test")]
-    train, test = rows[0][: config.limit_train], rows[1][: config.limit_test]
+    train, test = _split_rows(config, held_out, None if real else targets_N)
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     parts, vocab, texts = [], dict[str, list[str]](), dict[str, str]()
@@ -160,11 +154,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
             column = _parse_column(config, files, data[name], known)
         if column.dtype == np.float64:
             if not config.inputs and looks_like_id(name, column.to_numpy()[~held_out]):
-                warnings.append(
-                    f"the column {name} looks like an id, and the model takes it as an input. "
-                    f'data.leave_out = ["{name}"] leaves it out, and `predict --keep` can still '
-                    "copy it; if it is a quantity, list the input columns in data.inputs"
-                )
+                warnings.append(_describe_id_column(name))
         else:
             vocab[name] = known or categorical.list_column_categories(path, column.iloc[train])
             n_inputs += len(vocab[name]) - 1
@@ -202,6 +192,27 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     meta["warnings"] = warnings[:_MAX_LISTED]
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
     return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
+
+
+def _split_rows(
+    config: NamedColumns, held_out_N: np.ndarray, labels_N: np.ndarray | None
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the indices of the training rows and of the validation rows."""
+    if config.test:
+        train, test = np.flatnonzero(~held_out_N), np.flatnonzero(held_out_N)
+    else:
+        share = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
+        remedy = "name a file with data.test"
+        train, test = train_test_split(labels_N, len(held_out_N), share, remedy)
+    return train[: config.limit_train], test[: config.limit_test]
+
+
+def _describe_id_column(name: str) -> str:
+    return (
+        f"the column {name} looks like an id, and the model takes it as an input. "
+        f'data.leave_out = ["{name}"] leaves it out, and `predict --keep` can still '
+        "copy it; if it is a quantity, list the input columns in data.inputs"
+    )
 
 
 def _normalize_column_names(config: NamedColumns) -> NamedColumns:

@@ -388,6 +388,7 @@ def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, cap
     assert "2 ranks saved it after 10 batches" in capfd.readouterr().err
 
 
+@pytest.mark.cold
 def test_workers_end_with_a_script_whose_loader_did_not_start():
     """Startup fails, as when memory cannot be pinned, after some workers have started."""
     script = """

@@ -152,12 +152,14 @@ def resume_in_another_order(method, folder):
     return run_threads(2, program, node_of=[0, 1])[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [Dense(), Average(every=2)], ids=["dense", "average"])
 def test_a_method_without_flat_state_resumes(method, tmp_path):
     resumed, straight = resume_in_another_order(method, tmp_path)
     assert resumed == straight
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method", [Topk(gives="gradient", dense_below=0), DiLoCo(every=2)], ids=["topk", "diloco"]
 )
@@ -233,6 +235,7 @@ class Shadow:
         self.weights = dict(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["module", "object"])
 @pytest.mark.parametrize(
     ("method", "compact", "ranks"),

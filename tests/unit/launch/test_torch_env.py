@@ -219,6 +219,7 @@ with ThreadPoolExecutor(40) as pool:
 """
 
 
+@pytest.mark.cold
 def test_more_ranks_start_than_the_soft_limit_on_open_files_allows(tmp_path):
     command = [sys.executable, "-c", WITH_FEW_FILES]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)

@@ -34,6 +34,7 @@ def test_the_files_of_a_moved_package_can_be_read():
     assert (importlib.resources.files("hpctrain.noise") / "noise_scale_estimate.py").is_file()
 
 
+@pytest.mark.cold
 def test_a_moved_module_can_be_reloaded():
     code = (
         "import importlib, hpctrain.runs.signals as module\n"

@@ -94,6 +94,7 @@ def test_terminal_behind_the_launcher(tmp_path, case, launched, stream_path, lau
     assert (find_terminal(launched, tmp_path) is not None) == shown, case
 
 
+@pytest.mark.cold
 def test_a_real_terminal_is_found_with_its_size(tmp_path):
     ours, theirs = pty.openpty()
     import fcntl
