@@ -182,6 +182,10 @@ class ResumeManager:
         """Watch the script's optimizers, schedulers and loaders until the run closes. Local."""
         others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
         self._optimizers = [*state.optimizers, *others]
+        # After a resume, a round may come before such an optimizer's first step in this job.
+        for synchronizer in filter(None, (model.synchronizer for model in state.models)):
+            for optimizer in others:
+                synchronizer.rules.guard.add_optimizer(optimizer)
         self.untracked_check = UnsavedStateChecker(state, self.warnings)
         self._exit_stack.callback(self.untracked_check.close)
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}

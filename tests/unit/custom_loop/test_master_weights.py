@@ -312,3 +312,26 @@ def test_the_mean_of_a_resume_on_other_replicas_survives(tmp_path):
     first, second = run_threads(2, partial(program, 6, 1.0))
     (resumed,) = run_threads(1, partial(program, 7, 0.0))
     torch.testing.assert_close(resumed, (first + second) / 2)
+
+
+@pytest.mark.slow
+def test_a_round_before_a_second_optimizers_first_step_after_a_resume_survives(tmp_path):
+    def train_until(comm, end, out):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
+        first, second = (MasterSgd(layer.parameters()) for layer in model)
+        with reconcile(model, first, Gossip(), comm=comm.duplicate()) as handle:
+            handle.track(out=out, second=second)
+            for step in handle.steps(end):
+                model.zero_grad()
+                model(torch.full((1, 3), 1.0 + comm.rank)).sin().sum().backward()
+                if step % 3 == 0:
+                    second.step()
+                first.step()
+        return [p.tolist() for p in model.parameters()]
+
+    def program(comm):
+        train_until(comm, 1, tmp_path / "parts")
+        assert train_until(comm, 5, tmp_path / "parts") == train_until(comm, 5, tmp_path / "whole")
+
+    run_threads(2, program, node_of=[0, 1])
