@@ -250,7 +250,11 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 def test_a_folder_that_knows_a_single_loop_is_continued():
     loops = ResumableLoopCounters([])
     loops.load_state(State(counters={"position": 2}))
-    assert (list(loops.resumable_range(4)), list(loops.resumable_range(3)), loops.n_iterations) == (
+    assert (
+        list(loops.resumable_range(0, 4)),
+        list(loops.resumable_range(0, 3)),
+        loops.n_iterations,
+    ) == (
         [2, 3],
         [0, 1, 2],
         7,

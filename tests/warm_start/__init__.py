@@ -68,14 +68,18 @@ def fork_servers(parent: Path | None = None) -> Iterator[Path]:
         raise CannotStartWarm("this Python or this kernel lacks pidfd_open") from None
     _install_hook()
     folder = Path(tempfile.mkdtemp(prefix="warm-", dir=parent))
-    try:
-        if len(os.fsencode(folder)) > _MAX_FOLDER_BYTES:
-            raise CannotStartWarm(f"{folder} is too long for a socket; set a shorter TMPDIR")
-        (folder / "owner").write_text(str(os.getpid()))
-        (folder / "running").touch()
-        yield folder
-    finally:
-        _end_servers(folder)
+    if len(os.fsencode(folder)) > _MAX_FOLDER_BYTES:
+        folder.rmdir()
+        raise CannotStartWarm(f"{folder} is too long for a socket; set a shorter TMPDIR")
+    (folder / "starting").touch()
+    (folder / "running").touch()
+    # The servers see this pipe close if this process dies, even from another pid namespace.
+    os.mkfifo(folder / "owner")
+    with open(folder / "owner", "r+b", buffering=0):
+        try:
+            yield folder
+        finally:
+            _end_servers(folder)
 
 
 def warm_environment(folder: Path, modules: Iterable[str] = ()) -> dict[str, str]:
@@ -109,6 +113,6 @@ def _install_hook() -> None:
 
 def _end_servers(folder: Path) -> None:
     """Remove the folder, which ends its servers, and wait until they have ended."""
-    with open(folder / "running", "a") as running:
+    with open(folder / "running") as running:
         shutil.rmtree(folder, ignore_errors=True)
         fcntl.flock(running, fcntl.LOCK_EX)  # each server holds a shared lock

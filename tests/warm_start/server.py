@@ -35,19 +35,14 @@ class Server:
         self.listener = socket.socket(fileno=os.dup(0))
         self.running = os.open(f"{folder}/running", os.O_RDONLY)
         fcntl.flock(self.running, fcntl.LOCK_SH)  # the owner waits for this lock at its end
-        with open(f"{folder}/owner") as file:
-            self.owner_ended = os.pidfd_open(int(file.read()))
+        self.owner = os.open(f"{folder}/owner", os.O_RDONLY | os.O_NONBLOCK)
         self.workers: dict[int, tuple[int, socket.socket]] = {}
         """Each worker's process id and connection, by the descriptor that signals its end."""
 
     def serve(self) -> tuple[Request, list[int]]:
         """Serve until the end. Return only in a worker, with its request and its open files."""
-        while os.path.exists(f"{self.folder}/owner"):
-            watched = [self.listener, self.owner_ended, *self.workers]
-            ready, _, _ = select.select(watched, [], [], 0.2)
-            if self.owner_ended in ready:
-                shutil.rmtree(self.folder, ignore_errors=True)
-                break
+        while self._is_needed():
+            ready, _, _ = select.select([self.listener, *self.workers], [], [], 0.2)
             for ended in set(ready) & set(self.workers):
                 self._report_end(ended)
             if self.listener in ready and (forked := self._fork_worker()):
@@ -56,6 +51,15 @@ class Server:
             os.killpg(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
         os._exit(0)
+
+    def _is_needed(self) -> bool:
+        """Return False if the folder is gone, or if its owner has died; then remove it."""
+        try:
+            os.read(self.owner, 1)  # succeeds, with nothing, once the pipe has no writer
+        except BlockingIOError:
+            return os.path.exists(f"{self.folder}/owner")
+        shutil.rmtree(self.folder, ignore_errors=True)
+        return False
 
     def _fork_worker(self) -> tuple[Request, list[int]] | None:
         """Answer one request. Return it in the worker, and None in the server."""
@@ -86,7 +90,7 @@ class Server:
             connection.close()
             os.close(ended)
         os.close(self.running)
-        os.close(self.owner_ended)
+        os.close(self.owner)
 
     def _report_end(self, ended: int) -> None:
         pid, connection = self.workers.pop(ended)

@@ -115,7 +115,7 @@ def connect(descriptors: list[int]) -> socket.socket:
     ]
     address = f"{FOLDER}/{zlib.crc32(repr(identity).encode()):08x}"
     # Under the lock, nobody finds a socket that is bound and does not listen yet.
-    with open(f"{FOLDER}/owner") as lock:
+    with open(f"{FOLDER}/starting") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not os.path.exists(address):
             start_server(address, variables, descriptors)

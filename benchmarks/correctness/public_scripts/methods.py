@@ -102,6 +102,9 @@ def launch(cluster: Cluster, servers: Path, training: ScriptRun, stop_at: int = 
     variables = training.environment | {"STOP_AT": str(stop_at), "LINK": "eth0"}
     variables["PAUSE_S"] = str(PAUSE_S if stop_at else 0.0)
     variables |= warm_environment(servers, PRELOADED)
+    # With the same cache and any hash seed, all trainings share one server on each node.
+    cache = str(servers.parent / "cache")
+    variables |= {"HF_HOME": cache, "HF_HUB_OFFLINE": "1", "PYTHONHASHSEED": "random"}
     command = ["env", *(f"{name}={value}" for name, value in variables.items())]
     command += ["hpctrain", "run", "--ddp", "--out=run", "--", sys.executable, *training.command]
     with (training.folder / "log").open("a") as log:
