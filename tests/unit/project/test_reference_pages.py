@@ -106,6 +106,7 @@ def test_plain_text_becomes_markdown():
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # the shell is recognized by the parent process
 def test_bash_completion_can_be_installed_and_completes(tmp_path):
     script = """
         hpctrain --install-completion >/dev/null && source ~/.bashrc
