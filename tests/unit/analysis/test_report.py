@@ -146,6 +146,7 @@ def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.cold
 def test_parser_processes_exit_when_the_report_is_killed():
     """They wait for work that nobody gives them any more."""
     code = (
