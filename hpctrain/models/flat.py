@@ -116,6 +116,8 @@ class FlatModel:
         _check_dtype_and_device(named, allows_complex, allows_bfloat16)
         self._saved_places = {name: place for place, name in enumerate(order)}
         named.sort(key=lambda item: self._saved_place(item[0]))
+        # Taken before the sorts below, which a resume repeats for its own exchange.
+        self._module_order = [name for name, _ in named]
         named.sort(key=lambda item: not item[1].is_complex())
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
@@ -278,12 +280,12 @@ class FlatModel:
     def layout(self) -> dict[str, Counter]:
         """The order and the memory format of the weights in flat vectors, for a checkpoint. Local.
 
-        The entry "order" lists the parameters and buffers. Each channels-last weight has an entry
-        "channels_last.<name>" with the value True.
+        The entry "order" lists the parameters and buffers as the run's first module had them. Each
+        channels-last weight has an entry "channels_last.<name>" with the value True.
         """
         named = zip(self.names, self._channels_last, strict=True)
         formats: dict[str, Counter] = {f"{CHANNELS_LAST}{n}": True for n, last in named if last}
-        return formats | {ORDER: json.dumps([*self.names, *self.buffers])}
+        return formats | {ORDER: json.dumps([*self._module_order, *self.buffers])}
 
     def take_layout(self, counters: Mapping[str, Counter]) -> None:
         """Convert each weight to the memory format that a checkpoint recorded for it. Local.
