@@ -17,11 +17,13 @@ MAX_LOCAL_RANKS = 1024
 MAX_PLANNED_RANKS = 65_536
 MAX_INTERVAL_S = 86_400
 SUBMIT_SECTIONS = {
-    "What to run": "set out name ddp container env",
+    "What to run": "set out name ddp container env freeze",
     "Cluster": "scheduler site launcher queue account qos directive",
     "Resources": "nodes ranks_per_node gpus_per_node cpus_per_rank time mem constraint exclusive",
     "Job arrays": "seeds grid at_once",
-    "Requeueing and failures": "after_stop signal_lead max_attempts max_failures spare min_nodes",
+    "Requeueing and failures": (
+        "after_stop signal_lead max_attempts max_failures retry_errors spare min_nodes"
+    ),
 }
 """The options of `hpctrain submit` under their headings, in the order of its help."""
 _HEADINGS = {name: heading for heading, names in SUBMIT_SECTIONS.items() for name in names.split()}

@@ -85,6 +85,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         executable=HpctrainExecutable() if container or site.setup else find_hpctrain_executable(),
         site=site_name,
         submit_argv=request.command,
+        code=versioned_file_path(folder, "code.frozen", 1) if request.freeze else "",
+        retry_errors=request.retry_errors,
     )
     return site, replace(job, warnings=_collect_warnings(configs, job, {**os.environ, **rank_env}))
 

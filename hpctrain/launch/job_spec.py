@@ -103,6 +103,10 @@ class BatchJob(JobResourceOptions):
     """The `hpctrain submit` command line that created the job, for the script's header comment."""
     warnings: tuple[str, ...] = ()
     """Warnings about missing data, or about a configuration that does not match the resources."""
+    code: str = ""
+    """Path of the archive of frozen source files; "": every attempt runs the present code."""
+    retry_errors: bool = True
+    """False if the first exception ends the job. Lost processes are retried in any case."""
 
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""

@@ -140,7 +140,8 @@ def submit(
         **options: The options of `hpctrain submit`, with underscores in place of hyphens. For
             example, pass
             `scheduler="slurm", nodes=4, time="4h", gpus_per_node=4, set=["lr.base=0.1"]`. The
-            option `at_least` is an alias of `min_nodes`.
+            option `at_least` is an alias of `min_nodes`. For `--no-freeze` and `--no-retry-errors`,
+            pass `freeze=False` and `retry_errors=False`.
 
     Raises:
         HpctrainError: The function raises the same errors that the `hpctrain submit` command
@@ -193,6 +194,8 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
             raise UsageError(f"submit({name}={value!r}): a list of texts, such as [{value!r}]")
         if kind is int and not isinstance(value, int):
             raise UsageError(f"submit({name}={value!r}): a whole number")
+        if name in ("freeze", "retry_errors") and not isinstance(value, bool):
+            raise UsageError(f"submit({name}={value!r}): give True or False")
         if kind in (str, Path):
             validated[name] = kind(value)
     return validated

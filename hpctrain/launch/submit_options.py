@@ -88,14 +88,15 @@ class JobResourceOptions:
     spare: Annotated[
         int,
         _count_option(
-            "SLURM: number of spare nodes to allocate. A spare node replaces a failed node "
-            "within a minute."
+            "SLURM, with any launcher: number of spare nodes to allocate. A spare node replaces "
+            "a failed node within the same job."
         ),
     ] = 0
     min_nodes: Annotated[
         int,
         _count_option(
-            "SLURM: minimum number of nodes on which the job continues after node failures.",
+            "SLURM, with any launcher: minimum number of nodes on which the job continues after "
+            "node failures.",
             aliases="--at-least",
         ),
     ] = 0
@@ -214,6 +215,22 @@ class SubmitRequest:
             metavar="5m",
         ),
     ] = ""
+    freeze: Annotated[
+        bool,
+        CliOption(
+            "Run your .py files as they are now, also after a restart. With --no-freeze, every "
+            "attempt runs the files as they are when it starts.",
+            aliases="--no-freeze",
+        ),
+    ] = True
+    retry_errors: Annotated[
+        bool,
+        CliOption(
+            "With --no-retry-errors, the job ends at the first exception, also one of a GPU or "
+            "the file system. Lost processes are still retried.",
+            aliases="--no-retry-errors",
+        ),
+    ] = True
 
 
 @dataclass(frozen=True)
