@@ -96,8 +96,8 @@ def attach(
         warn_s: If training makes no progress for this many seconds, hpctrain prints a warning that
             lists the ranks that are behind.
         abort_s: A timeout for detecting hangs, such as 1800 (seconds) or "30m". If no training step
-            completes within the timeout, all ranks abort with exit code 71. By default, hpctrain
-            keeps waiting for a rank as long as the rank's process is alive.
+            completes within the timeout, all ranks abort with exit code 71. By default, the
+            timeouts are those of `track`.
 
     Returns:
         A `GradSyncHandle`, which has methods for uneven batches, checkpointing and communication

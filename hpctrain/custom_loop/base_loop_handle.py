@@ -81,6 +81,7 @@ class LoopHandle:
         self._context = get_training_services(comm)
         self._context.handles.append(self)
         self.watchdog = self._context.get_or_start_watchdog(comm)
+        self.watchdog.adopt_process_group_timeout()
         if self._context.observer is None and not comm.is_simulated:
             self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
@@ -505,6 +506,7 @@ class LoopHandle:
             self._abort_other_ranks(code)
             self._close(code, collective=False)
             return
+        self.watchdog.has_script_ended = True
         try:
             self._finish_training()
         except Exception as error:  # Python would print it, and exit with 0

@@ -71,8 +71,8 @@ def reconcile(
         comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
             the job take part.
         abort_s: A timeout for detecting hangs, such as 1800 (seconds) or "30m". If no training step
-            completes within the timeout, all ranks abort with exit code 71. By default, hpctrain
-            keeps waiting for a rank as long as the rank's process is alive.
+            completes within the timeout, all ranks abort with exit code 71. By default, the
+            timeouts are those of `track`.
 
     Returns:
         A `LocalSgdHandle`, which has methods for model averaging, checkpointing and communication

@@ -116,8 +116,8 @@ def track(
             `walltime`, because hpctrain detects the job's time limit.
         abort_s: A timeout for detecting hangs, such as "30m". If no training step completes within
             the timeout, all ranks abort with exit code 71. If your script sets a timeout for its
-            process group, hpctrain also enforces that timeout. Without any timeout, hpctrain keeps
-            waiting for a rank as long as the rank's process is alive.
+            process group, it also covers every wait in hpctrain. Without either, PyTorch's default
+            timeout counts from when the last rank has entered a collective.
         ignore_warnings: The categories of warnings to suppress. hpctrain normally warns about
             script state that would be lost when the run resumes. For example, pass ["scheduler"] if
             your script restores its learning rate scheduler itself. Pass True to suppress the
@@ -270,7 +270,7 @@ def open_loop_handle(
         handle.called_model = model
         warn_about_idle_cores(ranks)
         if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-            handle.watchdog.adopt_process_group_timeout()
+            handle.watchdog.count_ddp_as_waiting()
         yield handle
     except BaseException:
         handle.abandon()

@@ -3,23 +3,25 @@
 hpctrain does not know what a script does between two steps, and a validation on rank 0 may take
 hours. A late rank therefore only causes a warning. The job is aborted if a rank's process stops
 responding, if a timeout that the user has set expires, or if the replicas are certainly deadlocked.
+Without such a timeout, PyTorch's default counts from when the last rank has entered a collective.
 """
 
 from __future__ import annotations
 
 import enum
+import time
 from collections.abc import Callable
+from dataclasses import replace
 
-import torch.distributed as dist
+import torch
 
-from hpctrain import torch_compat
 from hpctrain.errors import EXIT_PROCESS_LOST, EXIT_USAGE, warn_user
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus, StallReport
+from hpctrain.transport.failure_detection.thread_stacks import is_still_in_same_wait
 from hpctrain.transport.failure_detection.watchdog import Watchdog
+from hpctrain.transport.group_timeouts import chosen_timeout_s, torch_timeout_s
 
-NEXT_BATCH_PHASE = "the next batch or step of the loop"
-"""The phase in which a rank waits for the others before each batch."""
 SYNC_ROUND_PHASE = "a synchronization round in optimizer.step()"
 """The phase in which a replica waits for the other replicas."""
 
@@ -48,7 +50,7 @@ class SyncPoint(enum.IntEnum):
     JOIN = "sync.join()"
     COLLECTIVE = "sync.mean(), sum(), gather() or broadcast()"
     PARAM_CHECK = "optimizer.step()"
-    NEXT_BATCH = NEXT_BATCH_PHASE
+    NEXT_BATCH = "the next batch or step of the loop"
     GATHER_BACKWARD = "the gradient of sync.gather()"
     DOUBLE_BACKWARD = "a derivative of the gradients"
 
@@ -66,7 +68,13 @@ class TrainingLoopWatchdog(Watchdog):
     def __init__(self, comm: Communicator, abort: Callable[[int], object]) -> None:
         self.replica_handle_name = ""
         """The handle's name in messages if ranks train independently between rounds, else empty."""
+        self.has_script_ended = False
+        """True once this rank has run the last line of its script."""
         self._group_timeout_s: float | None = None
+        self._torch_timeout_s = torch_timeout_s()
+        self._wait_seen_at_s = time.monotonic()
+        self._gpu_wait: tuple[torch.device, torch.cuda.Event, float] | None = None
+        """The GPU, an event behind its latest collective, and the time at which that was queued."""
         self._report_from_s = _WARN_S
         self._reported_s = 0.0
         self._uneven_reported = False
@@ -89,15 +97,51 @@ class TrainingLoopWatchdog(Watchdog):
         if self._abort_s and self._comm.size == 1 and self._thread is None:
             self._start_thread()
 
-    def adopt_process_group_timeout(self) -> None:
-        """Record that torch.distributed reduces the gradients, and enforce its timeout. Local.
-
-        With hpctrain, ranks wait for a late one in MPI, where the timeout of the script's process
-        group does not apply. So the watchdog applies it, if the script has set one.
-        """
+    def count_ddp_as_waiting(self) -> None:
+        """Report a rank in DDP's forward or backward pass as one that waits for others. Local."""
         self._uses_ddp = True
-        self._group_timeout_s = _process_group_timeout_s()
+
+    def adopt_process_group_timeout(self) -> None:
+        """Apply the timeout of the script's process group to the waits in hpctrain. Local.
+
+        Ranks wait for a late one in MPI or in hpctrain's NCCL groups, where torch cannot apply it.
+        """
+        self._group_timeout_s = chosen_timeout_s()
+        self._torch_timeout_s = torch_timeout_s()
         self.update_timeouts()
+
+    def _watch_stream(self, device: torch.device) -> None:
+        """Record an event that completes once the GPU has passed its queued collectives."""
+        if not self._comm.is_simulated:
+            event = torch.cuda.current_stream(device).record_event()
+            self._gpu_wait = device, event, time.monotonic()
+
+    def _main_thread_status(self) -> RankProgressStatus:
+        """Return the status for a heartbeat, with the duration of the present wait."""
+        status = super()._main_thread_status()
+        # A simulated rank runs inside the transport package, so it would always seem to wait.
+        if self._comm.size == 1 or self._comm.is_simulated:
+            return status
+        now_s = time.monotonic()
+        if not is_still_in_same_wait(self._main_thread):
+            self._wait_seen_at_s = now_s
+        wait_s = now_s - self._wait_seen_at_s
+        if status.idle_s >= self._warn_s:  # this thread leaves the GPU of a healthy run alone
+            wait_s = max(wait_s, self._measure_gpu_wait_s())
+        return replace(
+            status,
+            waits=status.waits or wait_s > 0,
+            wait_s=min(wait_s, status.idle_s),  # the idle time leaves out a suspension of the job
+            has_ended=self.has_script_ended,
+        )
+
+    def _measure_gpu_wait_s(self) -> float:
+        """Return for how long the GPU's latest collective has been unfinished, or 0."""
+        if self._gpu_wait is None:
+            return 0.0
+        device, event, queued_at_s = self._gpu_wait
+        torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
+        return 0.0 if event.query() else time.monotonic() - queued_at_s
 
     def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn that some ranks make no progress, or abort the job once a timeout has expired."""
@@ -110,7 +154,7 @@ class TrainingLoopWatchdog(Watchdog):
             self._last_key = None
         elif limit := self._describe_expired_timeout(stall):
             message = f"{stall.message}\n  ending all ranks after {limit}"
-            self._report_and_abort(EXIT_PROCESS_LOST, message, stall.missing)
+            self._report_and_abort(EXIT_PROCESS_LOST, message)
         elif stall.duration_s >= self._report_from_s:
             self._reported_s = stall.duration_s
             self._report_stall_if_new(stall)
@@ -119,12 +163,18 @@ class TrainingLoopWatchdog(Watchdog):
         """Return a description of the timeout that stalled ranks have exceeded, or None."""
         if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
-        timeout_s = self._group_timeout_s
-        waiting = [
-            p for p, _ in self._routes.statuses if p and p.waits and p.phase == NEXT_BATCH_PHASE
-        ]
-        if timeout_s and any(position.idle_s >= timeout_s for position in waiting):
-            return f"{timeout_s:g} s (the timeout of the script's process group)"
+        statuses = [status for status, _ in self._routes.statuses]
+        all_wait_s = min(status.wait_s if status else 0.0 for status in statuses)
+        if timeout_s := self._group_timeout_s:
+            # Without hpctrain, a rank at the script's end would have exited instead of waiting.
+            waits_s = [status.wait_s for status in statuses if status and not status.has_ended]
+            if max(waits_s, default=all_wait_s) >= timeout_s:
+                return f"{timeout_s:g} s (the timeout of the script's process group)"
+        elif not self._abort_s and all_wait_s >= self._torch_timeout_s:
+            return (
+                f"{self._torch_timeout_s:g} s in which all of them have waited (PyTorch's default "
+                "timeout; abort_s overrides it)"
+            )
         return None
 
     def detect_uneven_step_deadlock(self, ranks: list[RankProgressStatus]) -> None:
@@ -153,14 +203,3 @@ class TrainingLoopWatchdog(Watchdog):
         elif not self._uneven_reported:
             self._report(text)
             self._uneven_reported = True
-
-
-def _process_group_timeout_s() -> float | None:
-    """Return the process group's timeout in seconds if the script has set one, else None. Local."""
-    from torch.distributed import constants
-
-    timeouts = torch_compat.process_group_timeouts(dist.group.WORLD)
-    timeouts.discard(constants.default_pg_timeout)  # Lightning and the Trainer pass it to NCCL too
-    if dist.get_backend() != "gloo":
-        timeouts -= {constants.default_pg_nccl_timeout}
-    return max(timeouts).total_seconds() if timeouts else None

@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, Literal
 import torch
 
 from hpctrain.transport.communicator import Communicator, DenseReducer
+from hpctrain.transport.group_timeouts import NO_TIMEOUT_S
 from hpctrain.transport.half_allreduce import WireDtype
 
 if TYPE_CHECKING:
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
-
-_NO_TIMEOUT_S = 1e8
 
 
 def make_dense_reducer(
@@ -69,7 +68,7 @@ def make_dense_reducer(
             wire_dtype=wire,
             scatter=scatter,
             device=device,
-            timeout_s=abort_s or _NO_TIMEOUT_S,
+            timeout_s=abort_s or NO_TIMEOUT_S,
             torch_ranks=torch_ranks,
             script_groups=script_groups,
         )

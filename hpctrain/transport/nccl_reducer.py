@@ -21,6 +21,7 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.failure_detection.watchdog import mark_gpu_wait
 from hpctrain.transport.gpu_assignment import use_device
 from hpctrain.transport.half_allreduce import (
     HALF_DTYPES,
@@ -155,6 +156,7 @@ class NcclReducer:
                 work.wait()
                 if wire is not bucket:
                     bucket.copy_(wire)
+        mark_gpu_wait(self._device)
         self._started.clear()
         self._order.reset_for_next_step()
 
@@ -308,6 +310,7 @@ class NcclTwoLevelCollectives:
     def wait_for_comm_stream(self) -> None:
         if self._stream:
             torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
+            mark_gpu_wait(self._stream.device)
 
     def reduce_scatter(self, full_N: torch.Tensor) -> torch.Tensor:
         if self.group_size == 1:

@@ -18,6 +18,8 @@ from torch import Tensor
 from hpctrain.errors import RendezvousTimeoutError, UsageError, warn_user
 from hpctrain.transport import gpu_assignment, nccl_reducer
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.watchdog import mark_gpu_wait
+from hpctrain.transport.group_timeouts import NO_TIMEOUT_S, chosen_timeout_s
 from hpctrain.transport.half_allreduce import tensor_as_uint8
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
@@ -25,8 +27,8 @@ BACKEND_ENV = "HPCTRAIN_SYNC_BACKEND"
 """Environment variable; "mpi" keeps synchronization rounds away from NCCL."""
 _STAGED_ELEMENTS = 1 << 24
 _RENDEZVOUS_TIMEOUT_S = 1800.0
-_NO_TIMEOUT = timedelta(seconds=1e8)
-"""hpctrain's watchdog detects hangs, with the limits that the user has set."""
+_WATCHDOG_LEAD_S = 60.0
+"""Time by which the watchdog acts before NCCL, which would end the process by SIGABRT."""
 
 
 def stage_on_host(vector_N: Tensor) -> Iterator[Tensor]:
@@ -96,6 +98,7 @@ class NcclCollectives(TensorCollectives):
             super().allreduce(vector_N)
         elif len(vector_N):
             self._group.allreduce([vector_N]).wait()
+            mark_gpu_wait(self._device)
             self._count(self.comm.topology.ring_allreduce_bytes(self.comm.rank, vector_N.nbytes))
 
     def broadcast(self, vector_N: Tensor, root: int) -> None:
@@ -103,6 +106,7 @@ class NcclCollectives(TensorCollectives):
             super().broadcast(vector_N, root)
         elif len(vector_N):
             self._group.broadcast(vector_N, root).wait()
+            mark_gpu_wait(self._device)
             topology = self.comm.topology
             for dest in topology.broadcast_chain_neighbors(self.comm.rank, root)[1]:
                 self._count(topology.intra_inter_node_bytes(self.comm.rank, dest, vector_N.nbytes))
@@ -192,5 +196,8 @@ def _create_process_group(comm: Communicator) -> Any:
     except RendezvousTimeoutError as error:
         remedy = f"With {BACKEND_ENV}=mpi, synchronization rounds do without NCCL"
         raise RendezvousTimeoutError(f"{error}. {remedy}") from error
+    # PyTorch's default is left to the watchdog, because NCCL would count from the first rank.
+    chosen_s = chosen_timeout_s()
+    timeout = timedelta(seconds=chosen_s + _WATCHDOG_LEAD_S if chosen_s else NO_TIMEOUT_S)
     backend: Any = dist.ProcessGroupNCCL  # its stub lacks this constructor
-    return backend(store, comm.rank, comm.size, timeout=_NO_TIMEOUT)
+    return backend(store, comm.rank, comm.size, timeout=timeout)

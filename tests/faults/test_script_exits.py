@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
 
@@ -46,6 +48,41 @@ def test_the_timeout_of_the_process_group_ends_a_wait_in_hpctrain(jobs):
     assert "missing: rank 1 (" in output
     assert "at train.py:" in output
     assert "after 15 s (the timeout of the script's process group)" in output
+
+
+STALLED_ROUND = """
+import datetime, sys, time, torch
+import torch.distributed as dist
+import hpctrain
+from hpctrain.sync import Average
+
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+rank = hpctrain.rank()
+if "chosen" in sys.argv:  # a group of one rank, whose start cannot time out
+    timeout = datetime.timedelta(seconds=3)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
+sync = hpctrain.reconcile(model, optimizer, Average(every=1))
+model(torch.ones(2)).sum().backward()
+if "default" in sys.argv:
+    sync.watchdog._torch_timeout_s = 3
+    sync.watchdog.update_timeouts(warn_s=1)
+    if rank:  # it waits too, for a message that never comes
+        sync._comm.irecv(torch.zeros(1).numpy(), 0).wait()
+time.sleep(3600 * rank)
+optimizer.step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("timeout", "reason"), [("chosen", "the script's process group"), ("default", "PyTorch's")]
+)
+def test_a_stalled_round_ends_the_attempt(timeout, reason, jobs):
+    (jobs.folder / "train.py").write_text(STALLED_ROUND)
+    job = jobs.command(2, "run", "train.py", timeout)
+    assert job.wait() == 71, job.text()
+    assert "in a synchronization round" in job.text()
+    assert reason in job.text()
 
 
 def test_a_sharded_model_is_saved_at_the_exit_after_its_process_group_is_gone(jobs):

@@ -82,3 +82,12 @@ def test_a_standalone_process_group_takes_the_calls_that_rounds_make(comm, monke
     group.broadcast(vector[1:], 1).wait()
     comm.barrier()
     assert vector.tolist() == [2**comm.size - 1, 2]
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize(("chosen_s", "expected_s"), [(100, 160), (None, 1e8)])
+def test_the_groups_of_rounds_time_out_after_the_watchdog(chosen_s, expected_s, comm, monkeypatch):
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", lambda *_, timeout: timeout, raising=False)
+    monkeypatch.setattr(tensor_collectives.nccl_reducer, "create_tcp_store", lambda *_: None)
+    monkeypatch.setattr(tensor_collectives, "chosen_timeout_s", lambda: chosen_s)
+    assert tensor_collectives._create_process_group(comm).total_seconds() == expected_s

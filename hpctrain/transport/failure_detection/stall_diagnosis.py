@@ -37,6 +37,10 @@ class RankProgressStatus:
     """True if the main thread is inside a communication call."""
     at: str
     """File, line and function that the main thread is executing."""
+    wait_s: float = 0.0
+    """Seconds that a script's rank has spent in its present collective of hpctrain, if any."""
+    has_ended: bool = False
+    """True if the rank has reached the end of its script."""
 
     @property
     def phase_and_step_text(self) -> str:
@@ -73,8 +77,6 @@ class StallReport:
     """Seconds for which the run has made no progress."""
     key: tuple[object, ...]
     """Identity of the stall: it stays equal while the same ranks are stuck at the same points."""
-    missing: tuple[int, ...] = ()
-    """The ranks that the others wait for."""
 
 
 def diagnose_stall(
@@ -137,7 +139,7 @@ def diagnose_stall(
     elif not waiting and len(heartbeats) > 1:
         lines.append("  no rank is seen waiting for another")
     key = (tuple(missing), tuple((status, tuple(ranks)) for status, ranks in waiting.items()))
-    return StallReport("\n".join(lines), stalled_s, key, tuple(missing))
+    return StallReport("\n".join(lines), stalled_s, key)
 
 
 def _describe_missing(

@@ -15,13 +15,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
 
-_COMM_MODULES = (
-    "hpctrain.transport.",
-    "hpctrain.exchange.topk.bucket_pipeline",
-    "horovod.",
-    "torch.distributed.distributed_c10d",
-)
-"""Modules in which a thread waits for other ranks; top-k's pipeline has a communication thread."""
+_OWN_COMM_MODULES = ("hpctrain.transport.", "hpctrain.exchange.topk.bucket_pipeline", "horovod.")
+"""Modules in which hpctrain waits for other ranks; top-k's pipeline has a communication thread."""
+_COMM_MODULES = (*_OWN_COMM_MODULES, "torch.distributed.distributed_c10d")
 _DISK_IO_MODULE = "hpctrain.transport.private_tmpdir"
 _BACKWARD_MODULE = "torch.autograd.graph"
 _DDP_MODULES = (_BACKWARD_MODULE, "torch.nn.parallel.distributed")
@@ -84,13 +80,41 @@ def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bo
         return waits, line
     if uses_ddp and stack and _module_name(stack[0]) in _DDP_MODULES:
         return True, line
-    if any(_module_name(frame) == _BACKWARD_MODULE for frame in stack):
-        threads = threading.enumerate()
-        python_threads = {t.ident for t in threads if not isinstance(t, threading._DummyThread)}
-        for ident in stacks.keys() - python_threads:
-            if (hook := _find_comm_call_in_stack(stacks[ident]))[0]:
-                return hook
+    for hook_stack in _backward_hook_stacks(stack, stacks):
+        if (hook := _find_comm_call_in_stack(hook_stack))[0]:
+            return hook
     return waits, line
+
+
+def is_still_in_same_wait(thread: int) -> bool:
+    """Return True if a thread is in a wait of hpctrain in which an earlier call has seen it. Local.
+
+    An evaluation with many short collectives thus does not look like one long wait. The script's
+    own calls of torch.distributed do not count, since torch applies their groups' timeouts.
+    """
+    stacks = get_all_thread_stacks()
+    own = stacks.get(thread, [])
+    for stack in (own, *_backward_hook_stacks(own, stacks)):
+        for frame in reversed(stack):  # the outermost call lasts while the inner ones poll
+            module = _module_name(frame)
+            if module.startswith(_OWN_COMM_MODULES) and module != _DISK_IO_MODULE:
+                # The frame is marked by a flag that only tracers read. A reference to it would
+                # keep its callers' tensors alive, and the next call may reuse its address.
+                was_seen = not frame.f_trace_lines
+                frame.f_trace_lines = False
+                return was_seen
+    return False
+
+
+def _backward_hook_stacks(
+    stack: Sequence[FrameType], stacks: dict[int, list[FrameType]]
+) -> list[list[FrameType]]:
+    """Return the stacks of torch's own threads if `stack` is in a backward pass."""
+    if not any(_module_name(frame) == _BACKWARD_MODULE for frame in stack):
+        return []
+    threads = threading.enumerate()
+    python_threads = {t.ident for t in threads if not isinstance(t, threading._DummyThread)}
+    return [stacks[ident] for ident in stacks.keys() - python_threads]
 
 
 def _walk_stack(frame: FrameType | None) -> list[FrameType]:

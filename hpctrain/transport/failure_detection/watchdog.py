@@ -7,7 +7,8 @@ reports for itself. `heartbeat_routes.py` carries the messages.
 
 A rank without heartbeats is stopped, frozen or cut off. Once training has begun, that aborts all
 ranks with exit code 71, which job scripts retry. The heartbeat needs the GIL, so a native call that
-holds the GIL for as long has the same effect.
+holds the GIL for as long has the same effect. Only such a rank's node is recorded as failed: a
+timeout does not show whose fault it is.
 
 Before its first step a rank reads, compiles and connects. That may take hours without a call of
 `mark_progress`, so there any reading or computing counts as progress (`io_progress_detection.py`).
@@ -22,6 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
@@ -41,6 +43,9 @@ from hpctrain.transport.failure_detection.thread_stacks import (
     get_thread_wait_and_line,
 )
 from hpctrain.units import parse_duration_s
+
+if TYPE_CHECKING:
+    import torch
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +72,16 @@ def mark_deliberate_wait() -> None:
     for watchdog in list(_ACTIVE):
         if watchdog._main_thread == threading.get_ident():
             watchdog._progress_at_s = time.monotonic()
+
+
+def mark_gpu_wait(device: torch.device) -> None:
+    """Tell the watchdogs that the current stream of `device` now waits for other ranks. Local.
+
+    NCCL's calls return at once, and the host blocks at some later line, so no stack shows the wait.
+    """
+    if device.type == "cuda":
+        for watchdog in list(_ACTIVE):
+            watchdog._watch_stream(device)
 
 
 class Watchdog:
@@ -205,6 +220,9 @@ class Watchdog:
         """Report a message and end the job, whatever its ranks are doing. Local, in any thread."""
         self._report_and_abort(exit_code, message)
 
+    def _watch_stream(self, device: torch.device) -> None:
+        """Do nothing, because `abort_s` applies wherever a rank is blocked."""
+
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
         polled_s, logged_stall_at_s = time.monotonic(), 0.0
@@ -292,7 +310,7 @@ class Watchdog:
             f"  this rank {self._comm.rank} is {status.phase_and_step_text}, at {status.at}\n"
             f"  rank 0 ({self._comm.topology.hosts[0]}) does not answer since {silent_s:.0f} s"
         )
-        return StallReport(message, status.idle_s, (status.step, status.phase), (0,))
+        return StallReport(message, status.idle_s, (status.step, status.phase))
 
     def _report_stall_or_abort(self, stall: StallReport | None) -> None:
         """Warn once about a detected hang, or abort all ranks if it has lasted too long.
@@ -303,7 +321,7 @@ class Watchdog:
             self._last_key = None
         elif self._abort_s is not None and stall.duration_s >= self._abort_s:
             ending = f"ending all ranks after {self._abort_s:.0f} s"
-            self._report_and_abort(EXIT_PROCESS_LOST, f"{stall.message}\n  {ending}", stall.missing)
+            self._report_and_abort(EXIT_PROCESS_LOST, f"{stall.message}\n  {ending}")
         else:
             self._report_stall_if_new(stall)
 
