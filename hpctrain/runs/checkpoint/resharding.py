@@ -7,8 +7,9 @@ files that belong to it, and an all-reduce adds the rest.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,12 +22,14 @@ from hpctrain.models.vector_ops import iter_blocks
 from hpctrain.runs.checkpoint import flat_vectors
 from hpctrain.runs.checkpoint.flat_vectors import PieceSum, parse_flat_vector_layout
 from hpctrain.runs.checkpoint.shared_reads import SharedReads
-from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, dtype_of
+from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader, LazyCheckpointTensor, dtype_of
 from hpctrain.runs.checkpoint.writers import digest
 from hpctrain.state import FlatVectorLayout, Placed, shard_bounds
 
 _Entries = dict[int, dict[str, Any]]
 """One tensor's metadata, by old rank."""
+_SUMMED_ELEMENTS = 1 << 22
+"""The most elements of a tensor that are held in float64 at a time."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +45,7 @@ class Resharder:
         replica_ratio: The number of new replicas divided by that of the old ones.
         regrouped: True if the ranks form other replicas than before.
         from_rank_0: The components that take rank 0's tensors in place of a mean.
+        lazy: The components whose tensors are computed on use, by all ranks in the same order.
     """
 
     files: CheckpointReader
@@ -52,6 +56,7 @@ class Resharder:
     replica_ratio: float = 1.0
     regrouped: bool = False
     from_rank_0: Collection[str] = ()
+    lazy: Collection[str] = ()
 
     def load_tensors(self, only: str = "", part: str = "") -> dict[str, Placed]:
         """Load the tensors with the placements "per_rank", "replica" and "shard".
@@ -75,10 +80,12 @@ class Resharder:
             catalog.items(), counts, strict=True
         ):
             is_mean = first["resize"] == "mean"
+            shape = first["shape"]
             if first["placement"] == "shard":
-                tensor = self._resplit_shards(key, first)
+                read = partial(self._resplit_shards, key, first)
+                shape = self._shard_shape(own.get(key, {}))
             elif is_mean and key.partition("/")[0] in self.from_rank_0:
-                tensor = self._take_from_rank_0(key, first, own.get(key, {}))
+                read = partial(self._take_from_rank_0, key, first, own.get(key, {}))
             elif n_other or (is_mean and n_alike < self.old_size):
                 raise DataError(
                     f"{self.files.folder}: {key} differs in shape between the {self.old_size} "
@@ -86,9 +93,34 @@ class Resharder:
                     f"{self.old_size} ranks"
                 )
             else:
-                tensor = self._sum_or_mean(key, first, own.get(key, {}), n_writers)
-            result[key] = Placed(tensor, first["placement"], first["resize"])
+                read = partial(self._sum_or_mean, key, first, own.get(key, {}), n_writers)
+            # Each rank decides by itself whether it uses its own tensors, such as buffers.
+            if key.partition("/")[0] in self.lazy and first["placement"] != "per_rank":
+                result[key] = self._defer(key, read, first | {"shape": shape})
+            else:
+                result[key] = Placed(read(), first["placement"], first["resize"])
         return result
+
+    def _defer(
+        self,
+        key: str,
+        read: Callable[[], Tensor],
+        entry: dict[str, Any],
+        pieces: FlatVectorLayout | None = None,
+    ) -> Placed:
+        """Return a tensor that all ranks compute together whenever they use it. Local."""
+
+        def read_together() -> Tensor:
+            self.shared.check_same_tensor(key)
+            return read()
+
+        return LazyCheckpointTensor(read_together, entry, pieces)
+
+    def _shard_shape(self, own: _Entries) -> list[int]:
+        """Return the shape of this rank's new shard of a vector."""
+        total = sum(self.shared.gather(sum(entry["shape"][0] for entry in own.values())))
+        start, stop = shard_bounds(total, self.rank, self.size)
+        return [stop - start]
 
     def _gather_entries(self, key: str) -> _Entries:
         """Return one tensor's metadata from all old ranks that have saved it."""
@@ -102,13 +134,15 @@ class Resharder:
         entries = self._gather_entries(key)
         total = sum(entry["shape"][0] for entry in entries.values())
         start, stop = shard_bounds(total, self.rank, self.size)
-        pieces, offset = [torch.empty(0, dtype=dtype_of(first), device="cpu")], 0
+        shard = torch.empty(stop - start, dtype=dtype_of(first), device="cpu")
+        offset = 0
         for old, entry in entries.items():
             where = slice(max(start - offset, 0), min(stop - offset, entry["shape"][0]))
-            if where.start < where.stop:
-                pieces.append(self.files.read(old, key, entry, where))
+            for block in flat_vectors.split_into_blocks(where.start, where.stop):
+                values = self.files.read(old, key, entry, block)
+                shard.narrow(0, offset + block.start - start, len(values)).copy_(values)
             offset += entry["shape"][0]
-        return torch.cat(pieces)
+        return shard
 
     def _take_from_rank_0(self, key: str, first: dict[str, Any], own: _Entries) -> Tensor:
         """Return the tensor of the old rank 0, which one rank reads for all."""
@@ -131,17 +165,20 @@ class Resharder:
         if len(sources) == 1 and not is_mean:
             return self.files.read(sources[0], key, first)
         wide = torch.float64 if dtype.is_floating_point else torch.int64
-        total = torch.zeros(
-            first["shape"], dtype=torch.complex128 if dtype.is_complex else wide, device="cpu"
-        )
-        for old in sources:
-            values = self.files.read(old, key, first).view(-1)
-            for block, addend in iter_blocks(total.view(-1), values):
-                block += addend  # by blocks, since torch makes a float64 copy of the values
-        if is_mean:
-            for (block,) in iter_blocks(self.shared.sum(total).view(-1)):
-                block.copy_(block / n_writers)
-        return total.to(dtype)
+        wide = torch.complex128 if dtype.is_complex else wide
+        length = math.prod(first["shape"])
+        result = torch.empty(first["shape"], dtype=dtype, device="cpu")
+        for start in range(0, length, _SUMMED_ELEMENTS):
+            where = slice(start, min(start + _SUMMED_ELEMENTS, length))
+            total = torch.zeros(where.stop - start, dtype=wide, device="cpu")
+            for old in sources:
+                for block, addend in iter_blocks(total, self.files.read(old, key, first, where)):
+                    block += addend  # by blocks, since torch makes a float64 copy of the values
+            if is_mean:
+                for (block,) in iter_blocks(self.shared.sum(total)):
+                    block.copy_(block / n_writers)
+            result.view(-1)[where] = total
+        return result
 
     def fits_as_saved(self, entry: dict[str, Any], target: Placed) -> bool:
         """Return True if this rank's own saved piece of a flat vector is what it needs. Local."""
@@ -165,17 +202,38 @@ class Resharder:
         """
         result = {}
         for key in self.shared.merge(dict.fromkeys(targets)):
-            entries = self._gather_entries(key)
-            entries = {old: e for old, e in entries.items() if e["placement"] == "pieces"}
+            entries = self._gather_pieces(key)
+            if not entries:
+                continue
             target = targets.get(key)
-            if entries and (tensor := self._load_flat_vector(key, entries, target)) is not None:
-                assert target is not None
+            # A rank that does not need the vector could not help to read it later.
+            if key.partition("/")[0] in self.lazy and all(self.shared.gather(key in targets)):
+                result[key] = self._defer_flat_vector(key, targets[key])
+                continue
+            tensor = self._load_flat_vector(key, entries, target)
+            if target is not None:
                 result[key] = Placed(tensor, "pieces", target.resize, target.pieces)
         return result
 
-    def _load_flat_vector(
-        self, key: str, entries: _Entries, target: Placed | None
-    ) -> Tensor | None:
+    def _gather_pieces(self, key: str) -> _Entries:
+        """Return the metadata of all saved pieces of a flat vector."""
+        entries = self._gather_entries(key)
+        return {old: entry for old, entry in entries.items() if entry["placement"] == "pieces"}
+
+    def _defer_flat_vector(self, key: str, target: Placed) -> Placed:
+        """Return this rank's ranges of one vector as a tensor that is read on use. Local."""
+        assert target.pieces is not None
+        shape = [flat_vectors.count_elements(target.pieces.spans)]
+        entry = {"placement": "pieces", "resize": target.resize, "shape": shape}
+        # Neither the present values nor the metadata of all old ranks stay in memory until then.
+        wanted = Placed(torch.empty(0, device="cpu"), "pieces", target.resize, target.pieces)
+
+        def read() -> Tensor:
+            return self._load_flat_vector(key, self._gather_pieces(key), wanted)
+
+        return self._defer(key, read, entry, target.pieces)
+
+    def _load_flat_vector(self, key: str, entries: _Entries, target: Placed | None) -> Tensor:
         """Return this rank's ranges of one vector; without a `target`, only help the others."""
         first = next(iter(entries.values()))
         wanted = target.pieces if target and target.pieces else FlatVectorLayout(0, 1, ())
@@ -203,7 +261,7 @@ class Resharder:
                 if is_over_all:
                     flat_vectors.copy_block_to_piece(piece, spans, block, values.mul_(factor))
         if is_over_all or target is None or not piece.numel():
-            return piece if target else None
+            return piece
 
         def read() -> Tensor:
             total = self._sum_of(key, sources, range(self.old_size))

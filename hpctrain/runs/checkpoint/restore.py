@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -122,6 +122,9 @@ def load_checkpoint_states(
                 targets[key] = placed
     layouts = _apply_rank_overrides(files, saved, parts)
     tensors = _load_as_saved(files, shared, saved, layouts, lazy)
+    # A rank with a layout of its own may use other tensors of that component than the rest.
+    uneven = shared.merge(dict.fromkeys(layouts))
+    resharder = replace(resharder, lazy=set(lazy) - uneven.keys())
     if not same_size or new != old:
         tensors |= resharder.load_tensors(only="replica" if same_size else "")
     tensors |= resharder.load_flat_vectors(targets)

@@ -54,6 +54,15 @@ class SharedReads:
             self._comm.allreduce(real.view(-1).numpy())
         return tensor
 
+    def check_same_tensor(self, key: str) -> None:
+        """Raise unless all ranks are restoring `key`, since a sum would mix unrelated tensors."""
+        if self._comm:
+            name = crc32(key.encode())
+            extremes = np.array([name, -name], np.int64)
+            self._comm.allreduce(extremes, "max")
+            if extremes[0] != -extremes[1]:
+                raise RuntimeError(f"rank {self._rank} restores {key}, and others another tensor")
+
     def ranks_that_agree(self, claims: Mapping[str, str]) -> dict[str, list[int]]:
         """Return, for each of this rank's claims, the ranks that make the same one."""
         by_rank = self.gather(claims)

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.errors import DataError
-from hpctrain.runs.checkpoint import flat_vectors, manifest, tensor_reader, writers
+from hpctrain.runs.checkpoint import flat_vectors, manifest, resharding, tensor_reader, writers
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states, load_unsharded_component
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
@@ -36,6 +36,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(writers, "FILE_BYTES", 40)
     monkeypatch.setattr(flat_vectors, "BLOCK_ELEMENTS", 7)
     monkeypatch.setattr(tensor_reader, "_MAX_OPEN_FILES", 2)
+    monkeypatch.setattr(resharding, "_SUMMED_ELEMENTS", 7)
 
 
 def vector(seed: int) -> torch.Tensor:
@@ -247,3 +248,38 @@ def test_every_rank_learns_that_a_shared_tensor_could_not_be_read(tmp_path):
 )
 def test_a_compact_checkpoint_is_suggested_only_where_it_saves_much(exact, compact, advises):
     assert ("checkpoint.compact = true" in CheckpointSize(exact, compact).advice()) == advises
+
+
+@pytest.mark.parametrize(("size", "width"), [(1, 1), (3, 1), (6, 3)])
+def test_a_resize_reads_each_tensor_on_use_and_in_blocks(size, width, tmp_path, read_elements):
+    def states(rank, size, width):
+        parts = make_states(rank, size, width)
+        shard = Placed(vector(700)[slice(*shard_bounds(N, rank, size))], "shard")
+        del parts["sync"].tensors["leader"]
+        return parts | {"table": State({"shard": shard})}
+
+    def body(comm):
+        initial = states(comm.rank, size, width)
+        lazy = load_checkpoint_states(path, comm.rank, size, initial, initial, comm)
+        assert not read_elements
+        comm.barrier()
+        for placed in (placed for state in lazy.values() for placed in state.tensors.values()):
+            assert placed.shape == placed.tensor.shape
+        eager = load_checkpoint_states(path, comm.rank, size, initial, (), comm)
+        assert values(lazy) == values(eager)
+        return values(lazy)["model/param.0"]
+
+    path = save(tmp_path, 6, lambda rank: states(rank, 6, 2))
+    mean = (vector(0) + vector(10) + vector(20)) / 3
+    assert on_ranks(size, body) == [mean.tolist()] * size
+    assert max(read_elements) <= 7
+
+
+def test_ranks_that_use_different_tensors_do_not_average_them(tmp_path):
+    def body(comm):
+        parts = load_checkpoint_states(path, comm.rank, 2, make_states(comm.rank, 2, 1), LAZY, comm)
+        with pytest.raises(RuntimeError, match="others another tensor"):
+            parts["model"].tensors[f"param.{comm.rank}"].tensor.sum()
+
+    path = save(tmp_path, 3, lambda rank: make_states(rank, 3, 1))
+    on_ranks(2, body)
