@@ -54,17 +54,24 @@ class Site:
     def submit(self, config: str, *options: str, scheduler: str = "slurm") -> str:
         """`hpctrain submit`; the job's id."""
         assert self.slurm
-        variables = (f"--env={name}={value}" for name, value in self.environment.items())
-        out = self.slurm.call(
-            *self.prefix, "hpctrain", "submit", config, "--scheduler", scheduler, *variables,
-            *options, cwd=self.folder,
-        )  # fmt: skip
-        match = re.search(r"^job +(\S+)", out, re.MULTILINE)
-        assert match, out
-        return match[1]
+        argv = self.submit_argv(config, *options, scheduler=scheduler)
+        return job_id(self.slurm.call(*argv, cwd=self.folder))
+
+    def submit_argv(self, config: str, *options: str, scheduler: str) -> list[str]:
+        """Return the command line of `hpctrain submit`, with this user's variables."""
+        variables = [f"--env={name}={value}" for name, value in self.environment.items()]
+        command = [*self.prefix, "hpctrain", "submit", config]
+        return [*command, "--scheduler", scheduler, *variables, *options]
 
     def log(self, run: str, job: str) -> str:
         return (self.folder / f"{run}.job" / f"slurm-{job}.log").read_text()
+
+
+def job_id(output: str) -> str:
+    """Return the job's id from the output of `hpctrain submit`."""
+    match = re.search(r"^job +(\S+)", output, re.MULTILINE)
+    assert match, output
+    return match[1]
 
 
 def last_step(run: Path) -> int:

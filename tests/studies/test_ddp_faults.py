@@ -1,4 +1,4 @@
-"""The fault benchmark runs the README's script, judges strictly, and its page quotes its record."""
+"""The comparison trains as the README does, judges strictly, and its page quotes its record."""
 
 from __future__ import annotations
 
@@ -8,29 +8,19 @@ import re
 import pytest
 
 from benchmarks.faults import ddp_faults
-from benchmarks.faults.harness import script_trial
+from benchmarks.faults.harness import readme_script, script_trial
 from tests.cluster.cluster import ROOT
 
 GOOD = {
-    "system": "hpctrain", "ranks": 4, "fault": "rank 0 killed", "complete": True,
-    "resubmissions": 0, "difference": 1e-7, "exit_codes": [71, 0], "steps_repeated": 3,
+    "system": "hpctrain", "ranks": 4, "fault": "rank 1 killed", "complete": True,
+    "resubmissions": 0, "difference": 1e-7, "starts": 2, "steps_repeated": 3,
 }  # fmt: skip
-
-
-@pytest.mark.parametrize("name", ddp_faults.FAULTS)
-def test_the_edits_of_a_fault_fit_the_readme_script(name):
-    compile(script_trial.edited_example(*ddp_faults.FAULTS[name].edits), "train.py", "exec")
-
-
-def test_an_edit_that_does_not_fit_is_refused():
-    with pytest.raises(ValueError, match="0 times"):
-        script_trial.edited_example(("batch_size=33", "batch_size=1"))
 
 
 @pytest.mark.parametrize("system", script_trial.LAUNCH)
 def test_a_baseline_has_the_data_model_and_schedule_of_the_readme_script(system):
     baseline = (script_trial.HERE / f"{system}_train.py").read_text()
-    example = script_trial.EXAMPLE.read_text()
+    example = readme_script.EXAMPLE.read_text()
     lines = re.findall(r"^(?:points|data|net|optimizer|scheduler) = .*", example, re.M)
     assert len(lines) == 5
     for line in lines:
@@ -43,7 +33,6 @@ def test_a_baseline_has_the_data_model_and_schedule_of_the_readme_script(system)
         {"complete": False},
         {"resubmissions": 1},
         {"difference": 2e-5},
-        {"ranks": 2},
         {"difference": ddp_faults.largest_difference([0.0, math.nan, 0.0], [0.0, 0.0, 0.0])},
     ],
 )
@@ -53,12 +42,12 @@ def test_what_does_not_count_as_recovered(change):
 
 
 def test_a_repeated_trial_does_not_hide_the_failed_one():
-    table, _ = ddp_faults.format_tables([GOOD | {"complete": False}, GOOD])
-    assert "**not completed**; then 71, 0 / 3 / 1e-7" in table
+    table = ddp_faults.format_table([GOOD | {"complete": False}, GOOD])
+    assert "**not completed**; then 2 / 3 / 1e-7" in table
     assert "**1 of 2**" in table
 
 
 def test_the_page_has_the_tables_of_the_record():
     page = (ROOT / "docs/benchmarks/fault-injection.md").read_text()
-    for table in ddp_faults.format_tables(ddp_faults.read_results(ddp_faults.RESULTS_FILE)):
-        assert table in page, "see: python -m benchmarks.faults.ddp_faults tables"
+    table = ddp_faults.format_table(ddp_faults.read_results(ddp_faults.RESULTS_FILE))
+    assert table in page, "see: python -m benchmarks.faults.ddp_faults tables"

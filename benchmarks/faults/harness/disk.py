@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,12 +21,14 @@ def enter_mount_namespace(module: str) -> None:
 
 
 @contextlib.contextmanager
-def small_disk() -> Iterator[Path]:
-    """Yield an empty directory on a temporary tmpfs of `DISK_BYTES` bytes."""
-    with tempfile.TemporaryDirectory(prefix="disk.") as name:
-        mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", name]
-        subprocess.run(mount, check=True)
-        try:
-            yield Path(name)
-        finally:
-            subprocess.run(["umount", "--lazy", name], check=True)
+def small_disk(folder: Path) -> Iterator[None]:
+    """Mount a tmpfs of `DISK_BYTES` bytes on a folder, which keeps the files afterward."""
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=755", "tmpfs", folder]
+    subprocess.run(mount, check=True)
+    try:
+        yield
+    finally:
+        copy = shutil.copytree(folder, folder.with_suffix(".copy"), symlinks=True)
+        subprocess.run(["umount", "--lazy", folder], check=True)
+        shutil.copytree(copy, folder, symlinks=True, dirs_exist_ok=True)
+        shutil.rmtree(copy)

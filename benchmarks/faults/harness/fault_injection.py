@@ -1,19 +1,19 @@
-"""Inject typical cluster failures into a running SLURM job."""
+"""The faults of the benchmarks, and the functions that inject them into a running SLURM job."""
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
 
-from benchmarks.faults.harness.trial import Trial
+from benchmarks.faults.harness import readme_script
+from benchmarks.faults.harness.trial import Fault, SlurmTrial
 from tests.cluster.plan import HEAD
 
 OUTAGE_S = 60.0
 """Seconds for which a disk stays full, the controller down or a node unreachable."""
 
 
-def kill_node(trial: Trial) -> None:
+def kill_node(trial: SlurmTrial) -> None:
     """Power off a node; reboot it when the job is requeued or done, or after four minutes."""
     name = trial.choose_node()
     trial.cluster.kill_node(name)
@@ -26,12 +26,37 @@ def kill_node(trial: Trial) -> None:
     trial.slurm.start_slurmd(name)
 
 
-def kill_ranks(trial: Trial) -> None:
-    """Kill the ranks of one node with SIGKILL, as the kernel's OOM killer does."""
-    trial.kill_ranks()
+def kill_rank(trial: SlurmTrial) -> None:
+    """Kill rank 1 with SIGKILL, as the kernel's OOM killer does."""
+    trial.signal("KILL", rank=1)
 
 
-def stop_controller(trial: Trial) -> None:
+def kill_during_save(trial: SlurmTrial) -> None:
+    """Kill rank 0 while it writes a checkpoint.
+
+    Raises:
+        ClusterError: the checkpoint was complete before the signal arrived.
+    """
+    report, checkpoints = trial.step_reports(0)[-1], trial.site.folder / "runs/train/checkpoints"
+    wait = 'until compgen -G "*.tmp-*/*" >/dev/null; do sleep 0.005; done'
+    kill = f"kill -KILL {report['pid']}; sleep 0.5; compgen -G '*.tmp-*'"
+    trial.cluster.on(report["node"], ["bash", "-c", f"cd {checkpoints} && {wait}; {kill}"])
+
+
+def edit_code(trial: SlurmTrial) -> None:
+    """Edit the script and its module, and kill a rank. Either edit would change the weights."""
+    for name, old, new in (
+        ("train.py", "manual_seed(0)", "manual_seed(10)"),
+        ("objective.py", "label_smoothing=0.0", "label_smoothing=0.25"),
+    ):
+        path = trial.site.folder / name
+        source = path.read_text()
+        assert old in source, name
+        path.write_text(source.replace(old, new))
+    kill_rank(trial)
+
+
+def stop_controller(trial: SlurmTrial) -> None:
     """Kill slurmctld, and restart it after a minute."""
     pid = trial.cluster.plan.slurm_conf.with_name("slurmctld.pid").read_text().strip()
     trial.cluster.on(HEAD, ["kill", "-KILL", pid])
@@ -39,18 +64,14 @@ def stop_controller(trial: Trial) -> None:
     trial.slurm.start_controller()
 
 
-def preempt(trial: Trial) -> None:
+def preempt(trial: SlurmTrial) -> None:
     """Preempt the job with a higher-priority job that needs all nodes."""
     nodes = trial.cluster.plan.nodes
     options = [f"-N{nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
     trial.slurm.sbatch(*options, cwd=trial.site.folder)
 
 
-def reach_time_limit(trial: Trial) -> None:
-    """Inject nothing: the job was submitted with a time limit that is too short for it."""
-
-
-def fill_disk(trial: Trial) -> None:
+def fill_disk(trial: SlurmTrial) -> None:
     """Fill the run directory's file system completely for a minute."""
     filler = trial.site.folder / "filler"
     with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -60,12 +81,12 @@ def fill_disk(trial: Trial) -> None:
     filler.unlink()
 
 
-def submit_twice(trial: Trial) -> None:
+def submit_twice(trial: SlurmTrial) -> None:
     """Submit the same job script again while the run is training."""
     trial.submit_again()
 
 
-def cut_off_node(trial: Trial) -> None:
+def cut_off_node(trial: SlurmTrial) -> None:
     """Take a running node's network link down for a minute."""
     name = trial.choose_node()
     trial.cluster.set_link(name, "down")
@@ -73,14 +94,44 @@ def cut_off_node(trial: Trial) -> None:
     trial.cluster.set_link(name, "up")
 
 
-FAULTS: dict[str, tuple[Callable[[Trial], None], float, str]] = {
-    "node killed": (kill_node, 0.2, "10m"),
-    "ranks killed": (kill_ranks, 0.2, "10m"),
-    "controller away": (stop_controller, 0.4, "10m"),
-    "preempted": (preempt, 0.2, "10m"),
-    "time limit": (reach_time_limit, 1.2, "2m"),
-    "disk full": (fill_disk, 1.0, "10m"),
-    "submitted twice": (submit_twice, 0.2, "10m"),
-    "node unreachable": (cut_off_node, 0.2, "10m"),
+UNDISTURBED = Fault(duration_s=0, interrupts=False)
+KINDS = {
+    "time limit": Fault(duration_s=120, minutes=2, may_requeue=True),
+    "disk full": Fault(fill_disk, duration_s=130, interrupts=False),
+    "node unreachable": Fault(cut_off_node, interrupts=False, may_requeue=True),
+    "node lost": Fault(kill_node, may_requeue=True),
+    "stalled round": Fault(in_rank="stall", edits=readme_script.ROUNDS),
+    "controller down": Fault(stop_controller, duration_s=20, interrupts=False),
+    "preempted": Fault(preempt, duration_s=30, may_requeue=True),
+    "submitted twice": Fault(submit_twice, duration_s=60),
+    "rank 1 killed": Fault(kill_rank),
+    "GPU error": Fault(in_rank="gpu error"),
+    "I/O error in a worker": Fault(in_rank="io error", edits=readme_script.LOADER_WORKER),
+    "edited code": Fault(edit_code, edits=readme_script.OWN_MODULE),
 }
-"""Maps a fault's name to its injector, the minimum seconds per step and the job's time limit."""
+"""The slowest come first, so that the others run beside them."""
+BROKEN_GPU = {
+    "broken GPU": Fault(in_rank="broken gpu", extra_nodes=1, may_requeue=True),
+    "broken GPU, --spare 1": Fault(in_rank="broken gpu", options=("--spare=1",), extra_nodes=1),
+    "broken GPU, --min-nodes 3": Fault(
+        in_rank="broken gpu", options=("--min-nodes=3",), shrinks=True
+    ),
+}
+BUG = {"bug": Fault(in_rank="bug")}
+RESTART = {
+    "crash, srun": Fault(in_rank="crash", options=("--launcher=srun",)),
+    "crash, mpirun": Fault(in_rank="crash", options=("--launcher=mpirun",)),
+    # Jobs in this partition are never preempted, so they mount the image and do not unpack it.
+    "crash, Apptainer": Fault(in_rank="crash", options=("--queue=urgent",), in_container=True),
+    "crash, OpenPBS": Fault(in_rank="crash", on_pbs=True),
+}
+VARIANTS = {
+    "node lost, --spare 1": Fault(kill_node, options=("--spare=1",), extra_nodes=1),
+    "rank 1 stopped": Fault(lambda trial: trial.signal("STOP", 1)),
+    "rank 0 killed": Fault(lambda trial: trial.signal("KILL", 0)),
+    "rank 0 killed during a save": Fault(kill_during_save, edits=readme_script.LARGE_CHECKPOINT),
+    "DataLoader worker killed": Fault(
+        lambda trial: trial.signal("KILL", 1, worker=True), edits=readme_script.LOADER_WORKER
+    ),
+}
+FAULTS = KINDS | BROKEN_GPU | BUG | RESTART | VARIANTS

@@ -1,17 +1,25 @@
-"""Base class of a fault trial: one SLURM job on a virtual cluster, with any training system."""
+"""A fault, and the base classes of a trial: one job on a virtual cluster that meets a fault."""
 
 from __future__ import annotations
 
 import abc
 import contextlib
+import json
 import random
+import shutil
 import time
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+from typing import Any
 
+from benchmarks.faults.harness.readme_script import Edit
 from tests.cluster.cluster import Cluster, ClusterError
+from tests.cluster.openpbs import OpenPbs
 from tests.cluster.site import Site
 from tests.cluster.slurm import ENDED, Slurm
 
+HERE = Path(__file__).parent
 LIMIT_S = 1500.0
 STALL_TIMEOUT_S = 360.0
 """Seconds without a step after which the run is resubmitted manually. It exceeds the time that
@@ -20,43 +28,140 @@ automatic.
 """
 REQUEUE_GRACE_S = 20.0
 """An ended job may still be requeued by SLURM for so long."""
-MAX_RESUBMISSIONS = 3
+
+Report = dict[str, Any]
+
+
+def job_logs(folder: Path) -> list[Path]:
+    """Return the logs of all jobs that were submitted from a folder."""
+    patterns = ("job-*.log", "runs/train.job/*.log", "runs/train.job/*.OU")
+    return sorted(log for pattern in patterns for log in folder.glob(pattern))
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault, the job that it needs, and how hpctrain should get over it."""
+
+    inject: Callable[[SlurmTrial], None] | None = None
+    """Causes the fault from outside the job."""
+    in_rank: str = ""
+    """The kind of fault that `probe.py` causes inside rank 1."""
+    duration_s: float = 8
+    """The least time that the training takes without the fault."""
+    minutes: int = 15
+    """The job's time limit."""
+    options: tuple[str, ...] = ()
+    """Extra options for `hpctrain submit`."""
+    edits: tuple[Edit, ...] = ()
+    extra_nodes: int = 0
+    """Nodes that the cluster has beyond one for each rank."""
+    on_pbs: bool = False
+    in_container: bool = False
+    interrupts: bool = True
+    """A job that ends after one attempt has not met this fault."""
+    may_requeue: bool = False
+    shrinks: bool = False
+    """The job continues on fewer ranks, and so ends with other weights."""
 
 
 @dataclass
 class Trial(abc.ABC):
-    """A training job on a virtual SLURM cluster, with the operations that fault injection needs."""
+    """A job of a script with one rank per node, observed through `probe.py` and the job's log."""
 
-    slurm: Slurm
+    scheduler: Slurm | OpenPbs
     site: Site
     rng: random.Random
-    job: str = ""
+    _: KW_ONLY
+    ranks: int
+    observed: Path
+    """The folder that the probe writes to."""
+    checkpoint_s: float = 5
+    max_resubmissions: int = 0
+    job: str = field(default="", init=False)
     resubmissions: int = field(default=0, init=False)
     """The number of times that the run had to be resubmitted manually."""
 
     @property
     def cluster(self) -> Cluster:
-        return self.slurm.cluster
+        return self.scheduler.cluster
 
     @abc.abstractmethod
-    def kill_ranks(self) -> None:
-        """Send SIGKILL to the ranks of one node."""
+    def submit(self, fault: Fault) -> None:
+        """Write the training script, and submit the job that the fault needs."""
+
+    @abc.abstractmethod
+    def wait_for_end(self) -> tuple[str, int]:
+        """Wait for the run's last job; return its state, and how often the run was requeued."""
+
+    def install_probe(self, duration_s: float, faults: list[tuple[str, float]]) -> None:
+        """Copy the probe into the job's folder.
+
+        Args:
+            duration_s: the time to which it stretches the training.
+            faults: the kinds that it causes, each with the fraction of the training before it.
+        """
+        settings = {
+            "folder": str(self.observed),
+            "duration_s": duration_s,
+            "checkpoint_s": self.checkpoint_s,
+            "faults": faults,
+        }
+        shutil.copy(HERE / "probe.py", self.site.folder)
+        (self.site.folder / "probe.json").write_text(json.dumps(settings))
+
+    def reports(self, name: str) -> list[Report]:
+        """Return the complete lines of one of the probe's files."""
+        path = self.observed / f"{name}.jsonl"
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [json.loads(line) for line in lines]
+
+    def step_reports(self, rank: int = 0) -> list[Report]:
+        """Return the probe's report of each step that a rank has made, in all attempts."""
+        return self.reports(f"rank-{rank}")
+
+    def last_step(self) -> int:
+        reports = self.step_reports()
+        return reports[-1]["step"] if reports else 0
+
+    def progress(self) -> float:
+        """Return the fraction of the training that is done."""
+        reports = self.step_reports()
+        return reports[-1]["step"] / reports[-1]["steps"] if reports else 0.0
+
+    def is_complete(self) -> bool:
+        return (self.observed / "weights.json").exists()
+
+    def weights(self) -> list[float]:
+        """Return all parameters of the trained model as one flat list."""
+        return json.loads((self.observed / "weights.json").read_text())
+
+    def choose_node(self) -> str:
+        """Return the node of rank 1, so that a fault hits every system in the same place."""
+        return self.step_reports(1)[-1]["node"]
+
+    def signal(self, name: str, rank: int, *, worker: bool = False) -> None:
+        """Send a signal to a rank, or to its DataLoader worker."""
+        report = self.step_reports(rank)[-1]
+        pid = report["workers"][0] if worker else report["pid"]
+        self.cluster.on(report["node"], ["sh", "-c", f"kill -{name} {pid}"])
+
+    def read_logs(self) -> str:
+        """Return the log output of all of the run's jobs."""
+        logs = job_logs(self.site.folder)
+        return "\n".join(f"== {log.name}\n{log.read_text(errors='replace')}" for log in logs)
+
+
+class SlurmTrial(Trial):
+    """A trial under SLURM, with the operations that fault injection needs."""
+
+    @property
+    def slurm(self) -> Slurm:
+        assert isinstance(self.scheduler, Slurm)
+        return self.scheduler
 
     @abc.abstractmethod
     def submit_again(self) -> str:
         """Submit the same job script again, and return the new job's id."""
-
-    @abc.abstractmethod
-    def last_step(self) -> int:
-        """Return the last training step that the run has reported."""
-
-    @abc.abstractmethod
-    def is_complete(self) -> bool:
-        """Return True if the run has made all its steps."""
-
-    @abc.abstractmethod
-    def read_logs(self) -> str:
-        """Return the log output of all of the run's jobs."""
 
     def slurm_state(self) -> dict[str, str]:
         """Return the job's fields from `scontrol`; empty while the controller does not answer."""
@@ -68,15 +173,32 @@ class Trial(abc.ABC):
         """Return True if SLURM reports the job as ended."""
         return self.slurm_state().get("JobState") in ENDED
 
-    def choose_node(self) -> str:
-        """Return the name of the node into which a fault is injected."""
-        return self.rng.choice(self.cluster.plan.names)
+    def wait_for_progress(self, fraction: float) -> None:
+        """Wait until a fraction of the training is done.
 
-    def wait_until_trained(self) -> dict[str, str]:
+        Raises:
+            ClusterError: the job did not get there, or has finished its training already.
+        """
+        deadline = time.monotonic() + STALL_TIMEOUT_S
+        while self.progress() < fraction:
+            if self.has_ended() or time.monotonic() > deadline:
+                raise ClusterError("the job did not reach the step of its fault")
+            time.sleep(0.5)
+        if self.is_complete():
+            raise ClusterError("the training was complete before its fault")
+
+    def wait_for_end(self) -> tuple[str, int]:
+        fields = self._follow_job()
+        if self.is_complete():
+            with contextlib.suppress(ClusterError):  # the steps of a duplicate job count too
+                self.slurm.until_idle(timeout_s=120)
+        return fields.get("JobState", "UNKNOWN"), int(fields.get("Restarts", 0))
+
+    def _follow_job(self) -> dict[str, str]:
         """Wait until the run is complete, and return the last SLURM state of its job.
 
         A requeued job is released early. The run is resubmitted, as a user would, if its job ends
-        too early or stalls.
+        too early or stalls, up to `max_resubmissions` times.
         """
         deadline = time.monotonic() + LIMIT_S
         hurried, moved, step, alive = "0", time.monotonic(), self.last_step(), time.monotonic()
@@ -90,7 +212,7 @@ class Trial(abc.ABC):
             elif self.is_complete():
                 return fields
             if stalled or time.monotonic() - alive > REQUEUE_GRACE_S:
-                if self.resubmissions == MAX_RESUBMISSIONS:
+                if self.resubmissions == self.max_resubmissions:
                     return fields
                 if stalled:
                     self.slurm.call("scancel", self.job)
@@ -102,5 +224,5 @@ class Trial(abc.ABC):
                 with contextlib.suppress(ClusterError):
                     self.slurm.call("scontrol", "update", f"JobId={self.job}", "StartTime=now")
                     hurried = fields["Restarts"]
-            time.sleep(0.5)
+            time.sleep(1)
         return self.slurm_state() | {"JobState": f"not done in {LIMIT_S:g} s"}

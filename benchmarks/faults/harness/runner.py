@@ -1,0 +1,174 @@
+"""Runs one trial on a virtual cluster of its own, and sums up what happened."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from benchmarks.faults.harness.disk import enter_mount_namespace, small_disk
+from benchmarks.faults.harness.fault_injection import fill_disk
+from benchmarks.faults.harness.script_trial import BaselineTrial, PbsTrial, ReadmeTrial
+from benchmarks.faults.harness.trial import Fault, Report, SlurmTrial, Trial, job_logs
+from tests.cluster.cluster import ROOT, Cluster, ClusterError
+from tests.cluster.container_jobs import hand_to_user
+from tests.cluster.openpbs import UID, OpenPbs
+from tests.cluster.site import Site
+from tests.cluster.slurm import Slurm
+
+RANKS = 4
+Result = dict[str, Any]
+
+
+def prepare_process(module: str) -> None:
+    """Give this program its own mounts, and let all that it starts use this checkout's code."""
+    enter_mount_namespace(module)
+    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    os.environ["PYTHONPATH"] = str(ROOT)
+    os.environ["APPTAINER_BIND"] = str(ROOT)
+    os.environ["LC_TIME"] = "C"  # for the dates in a job's log
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every rank would compile its imports
+
+
+def describe_checkout() -> Result:
+    """Return this checkout's commit, and whether anything but stored results differs from it."""
+    commit = _output("git", "rev-parse", "--short", "HEAD")
+    changes = _output("git", "status", "--porcelain", "--", ":!benchmarks/results")
+    return {"commit": commit, "dirty": bool(changes)}
+
+
+def new_folder(name: str) -> Path:
+    """Create a trial's folder, with one folder for its job and one for its probe."""
+    slug = re.sub(r"\W+", "-", name)
+    folder = Path(tempfile.mkdtemp(prefix=f"fault.{slug}."))
+    folder.chmod(0o755)
+    (folder / "job").mkdir()
+    (folder / "probe").mkdir()
+    (folder / "probe").chmod(0o1777)  # some jobs belong to an ordinary user
+    return folder
+
+
+def close_folder(folder: Path, *, keep: bool) -> None:
+    """Remove a trial's folder, or keep it and say where the job's log is."""
+    if not keep:
+        shutil.rmtree(folder)
+        return
+    print(f"kept {folder}", file=sys.stderr)
+    for log in job_logs(folder / "job"):
+        print(f"  log: {log}", file=sys.stderr)
+
+
+def report_error(error: ClusterError) -> str:
+    """Print why a trial could not be made; return the first line without paths, for its record."""
+    print(error, file=sys.stderr)
+    return re.sub(r"/\S+", "PATH", str(error).splitlines()[0])
+
+
+@contextlib.contextmanager
+def new_trial(
+    folder: Path, fault: Fault, system: str = "hpctrain", seed: str = "", **settings: Any
+) -> Iterator[Trial]:
+    """Start the cluster that a fault needs, and yield a trial with these further settings."""
+    site = Site(folder / "job", None)
+    if fault.in_container:
+        hand_to_user(site)
+    site.environment["PYTHONPATH"] = str(ROOT)
+    settings |= {"ranks": RANKS, "observed": folder / "probe", "rng": random.Random(seed)}
+    with contextlib.ExitStack() as stack:
+        if fault.inject is fill_disk:
+            stack.enter_context(small_disk(site.folder))
+        shared = [site.folder, folder / "probe"]
+        cluster = Cluster.up(RANKS + fault.extra_nodes, "1gbit", shared=shared, measure=False)
+        stack.enter_context(cluster)
+        if fault.on_pbs:
+            os.chown(site.folder, UID, UID)
+            yield PbsTrial(OpenPbs(cluster), site, **settings)
+            return
+        slurm = stack.enter_context(Slurm(cluster))
+        if system == "hpctrain":
+            yield ReadmeTrial(slurm, site, **settings)
+        else:
+            yield BaselineTrial(slurm, site, system=system, **settings)
+
+
+def run_trial(trial: Trial, fault: Fault, at: float = 0.35) -> Result:
+    """Submit the job, inject the fault after the fraction `at` of the steps, and wait for the end.
+
+    Raises:
+        ClusterError: the fault could not be injected, or the job ran another checkout's hpctrain.
+    """
+    trial.install_probe(fault.duration_s, [(fault.in_rank, at)] if fault.in_rank else [])
+    trial.submit(fault)
+    if fault.inject:
+        assert isinstance(trial, SlurmTrial)
+        trial.wait_for_progress(at)
+        fault.inject(trial)
+    state, requeues = trial.wait_for_end()
+    for start in trial.reports("starts"):
+        if Path(start["package"]).parent != ROOT / "hpctrain":
+            raise ClusterError(f"the job imported another hpctrain: {start['package']}")
+    return {
+        "state": state,
+        "complete": trial.is_complete(),
+        "requeues": requeues,
+        "resubmissions": trial.resubmissions,
+        **summarize_attempts(trial.read_logs(), trial.step_reports()),
+    }
+
+
+def summarize_attempts(log: str, steps: list[Report]) -> Result:
+    """Count and time a run's attempts, from its jobs' logs and the steps of rank 0.
+
+    `startup_s` lasts from the first launch to the first step. It is up to a second too long,
+    because the log has whole seconds. `pause_s` lasts from the last step before the first
+    interruption to the first step after it, which follows the checkpoint of `resumed_after`.
+    """
+    launches = re.findall(r"job \S+: attempt \d+, (.+)", log)
+    exit_codes = re.findall(r"job \S+: attempt \d+ ended with (\d+)", log)
+    result: Result = {
+        "attempts": len(launches),
+        "exit_codes": [int(code) for code in exit_codes],
+        "starts": len({step["started"] for step in steps}),
+        "steps_repeated": len(steps) - len({step["step"] for step in steps}),
+    }
+    if launches and steps:
+        launched = int(_output("date", f"--date={launches[0]}", "+%s"))
+        result["startup_s"] = round(steps[0]["time"] - launched, 1)
+    for before, after in pairwise(steps):
+        if before["started"] != after["started"]:
+            result["pause_s"] = round(after["time"] - before["time"], 1)
+            result["resumed_after"] = after["step"] - 1
+            break
+    return result
+
+
+def train_undisturbed(job: Fault, system: str = "hpctrain") -> list[float]:
+    """Run a variant of `UNDISTURBED`, and return its final weights.
+
+    Raises:
+        ClusterError: it did not complete without an interruption.
+    """
+    folder = new_folder("undisturbed")
+    weights = None
+    try:
+        with new_trial(folder, job, system) as trial:
+            result = run_trial(trial, job)
+        if not result["complete"] or result["starts"] != 1:
+            raise ClusterError(f"the undisturbed job of {system} failed:\n{result}")
+        weights = trial.weights()
+    finally:
+        close_folder(folder, keep=weights is None)
+    return weights
+
+
+def _output(*argv: str) -> str:
+    return subprocess.check_output(argv, cwd=ROOT, text=True).strip()
