@@ -7,10 +7,17 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from hpctrain.errors import WriteError, WriteTimeoutError
+from hpctrain.errors import (
+    DataError,
+    TransientIOError,
+    WriteError,
+    WriteTimeoutError,
+    is_transient_io_error,
+)
 
 log = logging.getLogger(__name__)
 
@@ -165,4 +172,39 @@ def format_os_error(error: BaseException) -> str:
 
 def write_error_class(number: int | None) -> type[WriteError]:
     """Return the exception class for a write that failed with the errno `number`. Local."""
-    return WriteTimeoutError if number == errno.ETIMEDOUT else WriteError
+    is_transient = number and is_transient_io_error(OSError(number, os.strerror(number)))
+    return WriteTimeoutError if is_transient else WriteError
+
+
+@contextmanager
+def raise_transient_read_errors(path: Path) -> Iterator[None]:
+    """Turn a failure of the file system into an error that nothing mistakes for damage. Local.
+
+    Raises:
+        TransientIOError: The block has failed for such a reason while it read `path`.
+    """
+    try:
+        yield
+    except (OSError, DataError) as error:  # another rank's failure arrives as a DataError
+        if not is_transient_io_error(error):
+            raise
+        raise TransientIOError(
+            f"{path} could not be read: {error}. The file system has failed, and no checkpoint "
+            "was changed; run the same command again"
+        ) from error
+
+
+def file_mode(path: Path, *, follow_symlinks: bool = True) -> int:
+    """Return the `st_mode` of a path, or 0 if nothing is there. Local.
+
+    Since Python 3.14, `Path.exists` and its like answer False after an I/O error too.
+
+    Raises:
+        OSError: The file system cannot tell.
+    """
+    try:
+        return os.stat(path, follow_symlinks=follow_symlinks).st_mode
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return 0
+        raise

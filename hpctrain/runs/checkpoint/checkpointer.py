@@ -32,7 +32,7 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.clock import IntervalTrigger
-from hpctrain.errors import HpctrainError, NonFinite
+from hpctrain.errors import HpctrainError, NonFinite, WriteTimeoutError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS, write_error_class
 from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, CheckpointTaskRunner
@@ -359,11 +359,14 @@ class Checkpointer:
                 f"{self.last_checkpoint_message}. Lower the learning rate, clip the gradients or "
                 "check the data before you start the run again"
             )
-        return write_error_class(self._failure_errno)(
+        kind = write_error_class(self._failure_errno)
+        remedy = "Free space or correct the permissions"
+        if kind is WriteTimeoutError:
+            remedy = "Wait until the file system works"
+        return kind(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
             f"{outcome.reason}. {self.last_checkpoint_message}, and what was trained since is "
-            "lost. Free space or correct the permissions, then run the same command again with "
-            "--resume auto"
+            f"lost. {remedy}, then run the same command again with --resume auto"
         )
 
 

@@ -25,10 +25,17 @@ import shutil
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
+from stat import S_ISDIR, S_ISREG
 from typing import Any
 
 from hpctrain.errors import DataError, UsageError, check_format_version
-from hpctrain.runs.checkpoint.atomic_io import format_os_error, fsync_folder, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import (
+    file_mode,
+    format_os_error,
+    fsync_folder,
+    raise_transient_read_errors,
+    write_atomic,
+)
 from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.size_limited_read import read_with_size_limit
@@ -108,10 +115,13 @@ def list_checkpoints(folder: Path) -> list[Path]:
     """List the complete checkpoints in a folder, newest first, without verifying them. Local.
 
     Returns an empty list if the folder does not exist.
+
+    Raises:
+        TransientIOError: The file system has failed.
     """
-    if not folder.is_dir():
-        return []
-    matches = [(path, _COMPLETE_RE.fullmatch(path.name)) for path in folder.iterdir()]
+    with raise_transient_read_errors(folder):
+        paths = list(folder.iterdir()) if S_ISDIR(file_mode(folder)) else []
+    matches = [(path, _COMPLETE_RE.fullmatch(path.name)) for path in paths]
     # Of two of the same step the one without ".old" comes first: it is the newer.
     order = [(int(match[1]), match[2] is None, path) for path, match in matches if match]
     return [path for _, _, path in sorted(order, reverse=True)]
@@ -155,18 +165,21 @@ def verify_checkpoint(folder: Path, check: FileCheck = check_files) -> VerifiedC
     Raises:
         DataError: A file is missing, truncated, changed or unlisted. The message names the first.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
+        TransientIOError: The file system has failed, which says nothing about the checkpoint.
     """
     file = folder / MANIFEST_FILE
-    manifest = _read_manifest(file)
+    with raise_transient_read_errors(folder):
+        manifest = _read_manifest(file)
+        present = [path.name for path in folder.iterdir()]
     files: dict[str, Any] = manifest["files"]
     needed = {STATE_FILE, *(f"{rank_file_stem(rank)}.json" for rank in range(manifest["size"]))}
-    needed |= {path.name for path in folder.iterdir() if _MEMBER_FILE_RE.fullmatch(path.name)}
+    needed |= set(filter(_MEMBER_FILE_RE.fullmatch, present))
     for name in sorted(needed | set(files)):
         if not _MEMBER_FILE_RE.fullmatch(name):
             raise DataError(f"{file}: lists {name!r}, which is not part of the format")
         if name not in files:
             raise DataError(f"{file}: does not list {name}")
-    with warn_if_slow(f"checking {folder}"):
+    with warn_if_slow(f"checking {folder}"), raise_transient_read_errors(folder):
         check(folder, files)
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
 
@@ -181,6 +194,7 @@ def find_latest_checkpoint(
     Raises:
         DataError: There are checkpoints, but all are damaged. The message lists them.
         NewerFormatError: A newer hpctrain wrote the newest undamaged checkpoint.
+        TransientIOError: The file system has failed. No older checkpoint is tried.
     """
     rejected: list[RejectedCheckpoint] = []
     for path in list_checkpoints(folder):
@@ -215,12 +229,15 @@ def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> Verif
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
     """
-    if path.is_dir() and (_COMPLETE_RE.fullmatch(path.name) or (path / MANIFEST_FILE).is_file()):
+    with raise_transient_read_errors(path):
+        is_folder = S_ISDIR(file_mode(path))
+        has_manifest = S_ISREG(file_mode(path / MANIFEST_FILE))
+    if is_folder and (_COMPLETE_RE.fullmatch(path.name) or has_manifest):
         return verify_checkpoint(path, check)
     for folder in (path / "checkpoints", path):
         if checkpoint := find_latest_checkpoint(folder, check):
             return checkpoint
-    problem = "holds no checkpoint" if path.is_dir() else "is no folder"
+    problem = "holds no checkpoint" if is_folder else "is no folder"
     raise UsageError(
         f"{path} {problem}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
         f"such as runs/a/checkpoints/{step_folder_name(100)}; {suggest_nearby_runs(path)}"
@@ -249,7 +266,7 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
     """
     fsync_folder(temporary)
     final = temporary.with_name(step_folder_name(step))
-    if final.exists():
+    if file_mode(final):
         old = final.with_name(f"{final.name}.old-{attempt}")
         final.rename(old)
         temporary.rename(final)
@@ -304,7 +321,7 @@ def _read_manifest(path: Path) -> dict[str, Any]:
 
 
 def _check_size_and_hash(path: Path, expected: dict[str, Any]) -> None:
-    if path.is_symlink() or not path.is_file():
+    if not S_ISREG(file_mode(path, follow_symlinks=False)):
         raise DataError(f"{path}: is missing or not a plain file")
     size_bytes = path.stat().st_size
     if size_bytes != expected["bytes"]:

@@ -10,11 +10,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, TransientIOError, is_transient_io_error
 from hpctrain.runs.checkpoint.tensor_reader import as_bytes
 from hpctrain.transport.communicator import Communicator
 
 _READ_FAILED = -1
+_FILE_SYSTEM_FAILED = -2
 
 
 class SharedReads:
@@ -90,6 +91,7 @@ class SharedReads:
 
         Raises:
             DataError: The rank could not read it.
+            TransientIOError: The file system has failed on that rank.
         """
         if self._comm is None or len(among) == 1:
             return read()
@@ -99,14 +101,16 @@ class SharedReads:
         if self._rank == reader:
             try:
                 tensor = read()
-            except (OSError, DataError):
-                self._comm.broadcast(np.array([_READ_FAILED], np.int64), reader, among=among)
+            except (OSError, DataError, TransientIOError) as error:
+                header[0] = _FILE_SYSTEM_FAILED if is_transient_io_error(error) else _READ_FAILED
+                self._comm.broadcast(header, reader, among=among)
                 raise
         else:
             tensor = torch.empty(tuple(like[0]), dtype=like[1], device="cpu")
         self._comm.broadcast(header, reader, among=among)
-        if header[0] == _READ_FAILED:
-            raise DataError(f"rank {reader} could not read {key} from the checkpoint; see its log")
+        if header[0] in (_READ_FAILED, _FILE_SYSTEM_FAILED):
+            kind = DataError if header[0] == _READ_FAILED else TransientIOError
+            raise kind(f"rank {reader} could not read {key} from the checkpoint; see its log")
         if header[0] != name:
             raise RuntimeError(
                 f"rank {self._rank} restores {key}, and rank {reader} another tensor"

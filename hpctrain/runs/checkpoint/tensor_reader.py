@@ -16,6 +16,7 @@ from torch import Tensor
 
 from hpctrain.errors import DataError, check_format_version
 from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.checkpoint.atomic_io import raise_transient_read_errors
 from hpctrain.state import FlatVectorLayout, Placed
 
 _MAX_OPEN_FILES = 64
@@ -75,7 +76,8 @@ class CheckpointReader:
 
         It is in the file of the rank `writer`, or for None in the file of replicated tensors.
         """
-        return self._read_from_file(writer, key, entry, where)
+        with raise_transient_read_errors(self.folder):
+            return self._read_from_file(writer, key, entry, where)
 
     def _read_from_file(
         self, writer: int | None, key: str, entry: dict[str, Any], where: slice | None
@@ -134,7 +136,8 @@ def read_checkpoint_index(path: Path) -> dict[str, Any]:
     Raises:
         NewerFormatError: A newer hpctrain wrote it.
     """
-    content: dict[str, Any] = json.loads(path.read_bytes())
+    with raise_transient_read_errors(path):
+        content: dict[str, Any] = json.loads(path.read_bytes())
     supported = (
         manifest.VERSION_SHARED_WRITERS if path.name == manifest.STATE_FILE else manifest.VERSION
     )
