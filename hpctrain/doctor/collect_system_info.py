@@ -57,7 +57,12 @@ _IMAGE_LABELS = Path("/.singularity.d/labels.json")
 
 
 def collect_rank_system_info(
-    launch: LauncherInfo, environment: Mapping[str, str], *, without_mpi: bool, first_on_node: bool
+    launch: LauncherInfo,
+    environment: Mapping[str, str],
+    *,
+    without_mpi: bool,
+    first_on_node: bool,
+    with_gpus: bool = True,
 ) -> Facts:
     """Collect this rank's software versions, hardware and resource limits for diagnostics.
 
@@ -68,6 +73,7 @@ def collect_rank_system_info(
         environment: This process's environment variables; only harmless ones are kept.
         without_mpi: True if MPI will not be initialized; the import probe then loads its library.
         first_on_node: True if this rank probes torch and Horovod on behalf of its node.
+        with_gpus: False to leave the GPUs, for which torch is imported, to `add_gpu_info`.
     """
     collectors: dict[str, Callable[[], Any]] = {
         "versions": lambda: _collect_package_versions(first_on_node),
@@ -80,7 +86,6 @@ def collect_rank_system_info(
         "cores": lambda: sorted(os.sched_getaffinity(0)),
         "cores_of_node": os.cpu_count,
         "omp_threads": lambda: _parse_omp_num_threads(environment.get("OMP_NUM_THREADS", "")),
-        "gpus": lambda: _collect_gpu_info(environment),
         "fabric": _list_interconnect_devices,
         "memlock_bytes": lambda: resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
         "open_files": raise_open_file_limit,
@@ -102,7 +107,7 @@ def collect_rank_system_info(
             values[name] = collector()
         except Exception as error:  # the report continues without this fact
             unknown[name] = f"{type(error).__name__}: {error}"
-    return Facts(
+    facts = Facts(
         rank=launch.rank,
         host=socket.gethostname(),
         launcher=launch.title,
@@ -113,6 +118,16 @@ def collect_rank_system_info(
         unknown=unknown,
         **values,
     )
+    return add_gpu_info(facts, environment) if with_gpus else facts
+
+
+def add_gpu_info(facts: Facts, environment: Mapping[str, str]) -> Facts:
+    """Return a copy of a rank's system information, with its GPUs. Local."""
+    try:
+        return facts.model_copy(update={"gpus": _collect_gpu_info(environment)})
+    except Exception as error:  # the report continues without this fact
+        unknown = {**facts.unknown, "gpus": f"{type(error).__name__}: {error}"}
+        return facts.model_copy(update={"unknown": unknown})
 
 
 def add_mpi_library_info(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:

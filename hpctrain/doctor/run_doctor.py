@@ -15,7 +15,11 @@ from typing import TypeVar
 from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
 from hpctrain.doctor.check_registry import run_system_info_checks
 from hpctrain.doctor.check_result import Finding
-from hpctrain.doctor.collect_system_info import add_mpi_library_info, collect_rank_system_info
+from hpctrain.doctor.collect_system_info import (
+    add_gpu_info,
+    add_mpi_library_info,
+    collect_rank_system_info,
+)
 from hpctrain.doctor.doctor_timeout import AbortOnTimeoutTimer
 from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
@@ -24,6 +28,7 @@ from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.launcher_env import LauncherInfo, detect_launcher_from_env
+from hpctrain.transport.start_order import is_mpi_first
 from hpctrain.transport.topology import Topology
 
 Result = TypeVar("Result")
@@ -158,10 +163,16 @@ def run_cluster_diagnostics(
     """
     launch = detect_launcher_from_env()
     launched = launch.family != "none" if with_launcher is None else with_launcher
+    # A launch can initialize MPI only once, so it tries the order that a training would have.
+    defers_torch = launched and is_mpi_first()
     deadline = AbortOnTimeoutTimer(launch.rank, limit_s)
     first = launch.local_rank == 0 or (launch.local_rank is None and launch.rank == 0)
     facts = collect_rank_system_info(
-        launch, os.environ, without_mpi=not launched, first_on_node=first
+        launch,
+        os.environ,
+        without_mpi=not launched,
+        first_on_node=first,
+        with_gpus=not defers_torch,
     )
     if not launched:
         deadline.stage = "the run folder's file system"
@@ -177,6 +188,8 @@ def run_cluster_diagnostics(
             raise
         return show(diagnose_single_process(facts, out, problem))
     deadline.abort = context.guard.abort_all_ranks
+    if defers_torch:
+        facts = add_gpu_info(facts, os.environ)
 
     def set_stage(stage: str) -> None:
         deadline.stage = stage

@@ -19,6 +19,7 @@ Job scripts set it, because $HOME is often small, slow, or without file locks.
 """
 _TMP_CACHES = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
 _HOME_CACHES = {
+    "MIOPEN_CUSTOM_CACHE_DIR": "miopen",
     "MIOPEN_USER_DB_PATH": "miopen",
     "MPLCONFIGDIR": "matplotlib",
     "PYTORCH_KERNEL_CACHE_PATH": "kernels",

@@ -89,7 +89,7 @@ def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkey
     assert job.pop("TRITON_CACHE_DIR") == "/mine"
     assert "XDG_CACHE_HOME" not in job, "downloaded models are below it"
     assert job["TORCH_EXTENSIONS_DIR"] == f"{folder}/extensions"
-    assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
+    assert job["MIOPEN_USER_DB_PATH"] == job["MIOPEN_CUSTOM_CACHE_DIR"] == f"{folder}/miopen"
 
 
 def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
