@@ -37,6 +37,7 @@ nav:
       - Datasets and models: guides/data-and-models.md
   - Clusters:
       - SLURM and PBS: guides/slurm-and-pbs.md
+      - Frozen code: guides/frozen-code.md
       - Site profiles and cluster checks: guides/site-profiles.md
       - Apptainer: guides/apptainer.md
       - GPUs: guides/gpus.md

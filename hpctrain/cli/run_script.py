@@ -69,6 +69,10 @@ def run(
         os.environ[RUN_DIR_VAR] = str(out.absolute())
     if walltime is not None:
         os.environ[WALLTIME_VAR] = str(parse_duration_option("--walltime", walltime))
+    if os.environ.get("HPCTRAIN_CODE"):  # other runs are spared the imports
+        from hpctrain.launch.frozen_code import use_frozen_code
+
+        use_frozen_code(in_this_process=False)
     if ddp:
         _export_torchrun_env(out.parent if out else Path())
     use_private_compile_caches()

@@ -64,11 +64,13 @@ def submit(
         if message := scheduler.validate_job_script(text):
             print_to_stderr(message)
         return
-    script = launch.write_job_files(job, profile)
+    job = launch.store_job(job, profile)
     duplicate = launch.duplicate_job_warning(job, profile)
     _print_warnings(job.warnings)
-    print_escaped(f"script      {script}")
-    job_id, cluster = scheduler.submit(script)
+    print_escaped(f"script      {job.script}")
+    if job.code:
+        print_escaped(f"code        {job.code}: later edits of .py files do not affect this job")
+    job_id, cluster = launch.submit_stored_job(job, profile)
     location = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
     folder = job.out + ("-seed-N" if job.seeds else "-SETTINGS" if job.grid else "")
     print_escaped(f"job         {job_id} ({location}), its log in {job.folder}/")

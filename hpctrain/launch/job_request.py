@@ -35,8 +35,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
 
     The defaults come from the cluster's settings file (site profile), which is returned too. Local.
 
-    Every configuration of the job is loaded and validated. The paths of the script and
-    configuration are those of a first submission; `write_job_files` replaces them with the final
+    Every configuration of the job is loaded and validated. The paths of the script, the code and
+    the configuration are those of a first submission; `store_job` replaces them with the final
     ones.
 
     Raises:
@@ -85,7 +85,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         executable=HpctrainExecutable() if container or site.setup else find_hpctrain_executable(),
         site=site_name,
         submit_argv=request.command,
-        code=versioned_file_path(folder, "code.frozen", 1) if request.freeze else "",
+        code=versioned_file_path(folder, "code.zip", 1) if request.freeze else "",
         retry_errors=request.retry_errors,
     )
     return site, replace(job, warnings=_collect_warnings(configs, job, {**os.environ, **rank_env}))

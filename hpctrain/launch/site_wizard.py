@@ -51,6 +51,7 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
         ranks_per_node=_TRIAL_RANKS_PER_NODE if cpu_only else None,
         time="1m",
         after_stop="exit",
+        freeze=False,
     )
     site, job = build_job_from_request(request)
     script = write_job_files(job, site)

@@ -16,6 +16,7 @@ from pathlib import Path
 from hpctrain.errors import WriteError
 from hpctrain.launch import pbs_script, slurm_script
 from hpctrain.launch.container_image import check_image_mpi_matches
+from hpctrain.launch.frozen_code import freeze_code, record_submission
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
@@ -95,7 +96,16 @@ def _read_if_permitted(path: Path) -> bytes | None:
 
 
 def write_job_files(job: BatchJob, site: Site) -> Path:
-    """Write a snapshot of the job's configuration and its script; return the script's path. Local.
+    """Write the job's configuration, frozen code and script; return the script's path. Local.
+
+    Raises:
+        WriteError: the folder cannot be written.
+    """
+    return Path(store_job(job, site).script)
+
+
+def store_job(job: BatchJob, site: Site) -> BatchJob:
+    """Write the job's files, and return the job with their final paths. Local.
 
     Raises:
         WriteError: the folder cannot be written.
@@ -103,12 +113,27 @@ def write_job_files(job: BatchJob, site: Site) -> Path:
     if job.config_text:
         config = write_versioned_file(job.folder, "config.toml", lambda _: job.config_text)
         job = replace(job, config=str(config))
+    if job.code:
+        job = replace(job, code=str(freeze_code(Path(job.folder), job.user_argv)))
     private = bool(job.environment or job.user_argv)
 
     def script_for(path: str) -> str:
         return render_job_script(replace(job, script=path), site)
 
-    return write_versioned_file(job.folder, "job.sh", script_for, private=private)
+    script = write_versioned_file(job.folder, "job.sh", script_for, private=private)
+    return replace(job, script=str(script))
+
+
+def submit_stored_job(job: BatchJob, site: Site) -> tuple[str, str]:
+    """Submit the result of `store_job`, and return the job's id and cluster. Local.
+
+    Raises:
+        BackendError: The scheduler is missing or rejects the job.
+    """
+    job_id, cluster = SCHEDULERS[site.scheduler].submit(Path(job.script))
+    if job.code:
+        record_submission(Path(job.code), job_id)
+    return job_id, cluster
 
 
 def duplicate_job_warning(job: BatchJob, site: Site) -> str | None:

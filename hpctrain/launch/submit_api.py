@@ -24,7 +24,7 @@ from hpctrain.runs.status import RunStatus, read_status
 JobState = Literal["waiting", "running", "complete", "stopped", "failed"]
 _SCHEDULER_TIMEOUT_S = 300.0
 """Time for which `wait` tolerates a scheduler that is too busy to respond."""
-_NON_LOG_SUFFIXES = (".sh", ".toml", ".failures")
+_NON_LOG_SUFFIXES = (".sh", ".toml", ".failures", ".zip", ".json")
 """Suffixes of the files in a job's folder that are not logs."""
 
 
@@ -168,12 +168,13 @@ def submit(
     site, job = build_job_from_request(submit_request)
     if job.container:
         launch.check_job_container_mpi(job, site)
-    script = launch.write_job_files(job, site)
+    job = launch.store_job(job, site)
+    script = Path(job.script)
     folder = Path(job.out)
     old_status = read_status(folder)
     for text in filter(None, (*job.warnings, launch.duplicate_job_warning(job, site))):
         warnings.warn(text, stacklevel=2)
-    job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
+    job_id, cluster = launch.submit_stored_job(job, site)
     return SubmittedJob(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
 
 

@@ -32,6 +32,7 @@ from hpctrain.runs.checkpoint.atomic_io import (
     write_atomic,
     write_error_class,
 )
+from hpctrain.runs.frozen.changes import record_code_and_packages
 from hpctrain.runs.metrics.async_writer import Submit, run_synchronously
 from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import RunStatus, get_process_identity, read_status
@@ -98,6 +99,7 @@ class RunFolder:
         Raises:
             WriteError: The folder cannot be written.
         """
+        environment = {**environment, **record_code_and_packages(self.path, self.attempt)}
         environment_text = json.dumps(environment, indent=1, default=str) + "\n"
         try:
             for path in (self.checkpoints, self.path / "logs"):

@@ -39,7 +39,7 @@ def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tupl
     environment = {
         key: value
         for key, value in os.environ.items()
-        if key not in CHAIN_VARIABLES
+        if key not in (*CHAIN_VARIABLES, "HPCTRAIN_CODE")
         and (not key.startswith("SLURM_") or key.startswith(_KEPT_SLURM_VARIABLES))
     }
     try:

@@ -237,8 +237,8 @@ def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
     again = RunFolder(tmp_path / "a", 2)
     again.write_startup_files("seed = 1\n", {"ranks": 4})
     assert run.config.read_text() == "seed = 1\n"
-    assert json.loads(run.env_json_path.read_text()) == {"ranks": 4}
-    assert json.loads((run.path / "env.attempt-1.json").read_text()) == {"ranks": 2}
+    assert json.loads(run.env_json_path.read_text())["ranks"] == 4
+    assert json.loads((run.path / "env.attempt-1.json").read_text())["ranks"] == 2
     assert not (run.path / "config.attempt-1.toml").exists()
     # The command line that env.json keeps may hold a password.
     modes = {path.name: path.stat().st_mode & 0o777 for path in run.path.glob("*.*")}

@@ -1,0 +1,1 @@
+"""The source files that `hpctrain submit` froze: reading, importing and comparing them."""

@@ -1,0 +1,191 @@
+"""Records a run's code and packages in env.json, and reports what has changed. No torch or MPI."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import hpctrain
+from hpctrain.errors import warn_user
+from hpctrain.runs.frozen.archive import FROZEN_CODE_ENV, ArchiveError, FrozenCode
+from hpctrain.runs.frozen.import_hooks import get_active_code
+from hpctrain.runs.size_limited_read import read_with_size_limit
+
+log = logging.getLogger(__name__)
+
+LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages", "node_modules", "__pycache__"})
+HPCTRAIN_FOLDER = os.path.realpath(os.path.dirname(hpctrain.__file__))
+_MAX_NAMES = 10
+_NOT_IN_USE = (
+    "the script runs the present code, not the frozen code. Start Python without -E, -I and -S, "
+    "and let a wrapper add to PYTHONPATH instead of replacing it: PYTHONPATH=$PYTHONPATH:src"
+)
+
+
+def record_code_and_packages(folder: Path, attempt: int) -> dict[str, Any]:
+    """Log how the code and the packages have changed, and return the entries for env.json.
+
+    Call it before the previous attempt's env.json is replaced. Local, rank 0.
+    """
+    earlier = _read_environment(folder)
+    packages = list_packages()
+    changes = [
+        f"{name} {old} -> {packages.get(name, 'removed')} (attempt {attempt})"
+        for name, old in _get_entry(earlier, "packages", dict).items()
+        if packages.get(name) != old
+    ]
+    entries: dict[str, Any] = {
+        "packages": packages,
+        "package_changes": [*changes, *_get_entry(earlier, "package_changes", list)],
+    }
+    facts: dict[str, Any] = {"package_changes": changes}
+    if code := get_active_code():
+        entries["git"] = code.manifest["git"]  # the working tree may have moved on
+        entries["code"] = {
+            "archive": code.path,
+            "in_use": True,
+            "frozen_s": code.manifest["frozen_s"],
+            "not_frozen": _find_unfrozen_modules(code),
+        }
+        facts |= {"git": entries["git"], "changed_files": find_changed_files(code)}
+    elif archive := os.environ.get(FROZEN_CODE_ENV):
+        entries["code"] = {"archive": archive, "in_use": False}
+    for label, text in _format_rows(facts | entries.get("code", {})):
+        warn_user(f"{label}: {text}")
+        log.info("%s: %s", label, text)
+    return entries
+
+
+def read_code_status(folder: Path) -> dict[str, Any]:
+    """Return what is known about a run's code, as JSON values. Local.
+
+    `changed_files` compares the archive with the files as they are now. It is None if there is no
+    archive that this user can read.
+    """
+    environment = _read_environment(folder)
+    record = _get_entry(environment, "code", dict)
+    changed_files = None
+    if record.get("in_use"):
+        with suppress(ArchiveError):
+            changed_files = find_changed_files(FrozenCode(_get_entry(record, "archive", str)))
+    return {
+        "archive": record.get("archive"),
+        "in_use": bool(record.get("in_use")),
+        "frozen_s": _get_entry(record, "frozen_s", float) or None,
+        "git": _get_entry(environment, "git", dict) or None,
+        "changed_files": changed_files,
+        "not_frozen": _get_entry(record, "not_frozen", list),
+        "package_changes": _get_entry(environment, "package_changes", list),
+    }
+
+
+def format_code_rows(folder: Path) -> list[tuple[str, str]]:
+    """Return the (label, text) rows of `hpctrain status` on a run's code and packages. Local."""
+    return _format_rows(read_code_status(folder))
+
+
+def make_file_stamp(info: os.stat_result) -> str:
+    """Return a text that changes when a file is edited or replaced. Local, pure."""
+    return f"{info.st_size} {info.st_ino} {info.st_ctime_ns}"
+
+
+def find_changed_files(code: FrozenCode) -> list[str]:
+    """Name the source files that differ from the frozen ones. Local; for one rank only."""
+    changed = []
+    for path, name in code.files.items():
+        try:
+            if make_file_stamp(os.stat(path)) == code.manifest["files"][name]:
+                continue
+            if read_with_size_limit(Path(path)) != code.read_file(path):
+                changed.append(name)
+        except FileNotFoundError:
+            changed.append(f"{name} (deleted)")
+        except OSError:
+            changed.append(f"{name} (unreadable)")
+    return sorted(changed)
+
+
+def list_packages() -> dict[str, str]:
+    """Return the versions of Python and of all installed packages. Local.
+
+    They come from the names of the metadata folders. `importlib.metadata` would open hundreds of
+    files on a shared file system.
+    """
+    versions = {"python": sys.version.split()[0], "hpctrain": hpctrain.__version__}
+    for folder in sys.path:
+        with suppress(OSError):
+            for entry in sorted(os.listdir(folder)):
+                if entry.endswith((".dist-info", ".egg-info")) and "-" in Path(entry).stem:
+                    name, version, *_ = Path(entry).stem.split("-")
+                    versions.setdefault(name.lower().replace(".", "_"), version)
+    return versions
+
+
+def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
+    """Name the project's imported modules that were added later, or that the search left out."""
+    roots = [os.path.join(code.root, name, "") for name in code.manifest["script_folders"]]
+    own = (os.path.join(code.root, ""), *roots)
+    libraries = (f"{HPCTRAIN_FOLDER}/", f"{code.resolve(os.path.dirname(os.__file__))}/")
+    names = set()
+    for module_name, module in list(sys.modules.items()):
+        try:
+            file = str(object.__getattribute__(module, "__file__"))  # leaves a lazy module unloaded
+        except AttributeError:
+            continue
+        if not (os.path.isabs(file) and file.endswith(".py")):
+            continue
+        if LIBRARY_FOLDERS.intersection(file.split(os.sep)) or code.has_file(file):
+            continue
+        path = os.path.join(code.resolve(os.path.dirname(file)), os.path.basename(file))
+        is_own = module_name == "__main__" or path.startswith(own) or file.startswith(own)
+        if is_own and not path.startswith(libraries):
+            names.add(path.removeprefix(own[0]))
+    return sorted(names)
+
+
+def _format_rows(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
+    rows = []
+    if facts.get("in_use"):
+        date = time.strftime("%Y-%m-%d %H:%M", time.localtime(facts["frozen_s"]))
+        text = f"frozen on {date} in {os.path.basename(str(facts['archive']))}"
+        if git := facts["git"]:
+            text += f", commit {str(git.get('commit'))[:10]}"
+            text += " with uncommitted changes" if git.get("dirty") else ""
+        if facts["changed_files"] is None:
+            text += "; the archive cannot be read"
+        rows.append(("code", text))
+    elif facts.get("archive"):
+        rows.append(("warning", _NOT_IN_USE))
+    for label, key, text in (
+        ("code", "changed_files", "the run does not use the later changes to"),
+        ("warning", "not_frozen", "these modules are not frozen, so edits affect the run:"),
+        ("warning", "package_changes", "packages changed between attempts:"),
+    ):
+        if facts.get(key):
+            rows.append((label, f"{text} {_join_names(facts[key])}"))
+    return rows
+
+
+def _join_names(names: Sequence[object]) -> str:
+    rest = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(map(str, names[:_MAX_NAMES])) + rest
+
+
+def _read_environment(folder: Path) -> object:
+    try:
+        return json.loads(read_with_size_limit(folder / "env.json"))
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def _get_entry(table: object, key: str, kind: type) -> Any:
+    """Return an entry of a JSON object, or an empty value if it is missing or damaged."""
+    value = table.get(key) if isinstance(table, dict) else None
+    return value if isinstance(value, kind) else kind()

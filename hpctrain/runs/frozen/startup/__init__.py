@@ -1,0 +1,1 @@
+"""The folder that a job with frozen code puts first on PYTHONPATH."""

@@ -1,0 +1,58 @@
+"""Makes a starting Python process use the job's frozen code, then runs any other sitecustomize.
+
+Every Python that the job starts runs this file, also one without hpctrain. So it does not import
+the package, which would also install signal handlers.
+"""
+
+import importlib.util
+import os
+import sys
+from types import ModuleType
+
+_FOLDER = os.path.dirname(__file__)
+_OLDEST_PYTHON = (3, 10)
+"""An older interpreter belongs to a tool of the system, and is left alone."""
+
+
+def _load_module(name: str) -> ModuleType:
+    """Load a module of the parent folder without its package."""
+    path = os.path.join(os.path.dirname(_FOLDER), name + ".py")
+    spec = importlib.util.spec_from_file_location("_hpctrain_frozen_" + name, path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _use_frozen_code(path: str) -> None:
+    """Install the import hooks, or end the process.
+
+    After an exception, Python would go on and run the present code.
+    """
+    try:
+        code = _load_module("archive").FrozenCode(path)
+        hooks = _load_module("import_hooks")
+        hooks.install_hooks(code)
+        hooks.redirect_main_script(code)
+    except Exception as error:
+        sys.stderr.write("hpctrain: " + str(error) + "\n")
+        sys.stderr.flush()
+        os._exit(getattr(error, "exit_code", 71 if isinstance(error, OSError) else 70))
+
+
+def _run_other_sitecustomize() -> None:
+    """Import the module that this one hides, if there is one."""
+    this_module = sys.modules.pop(__name__)
+    try:
+        if importlib.util.find_spec(__name__):
+            importlib.import_module(__name__)
+    finally:
+        sys.modules.setdefault(__name__, this_module)
+
+
+if __name__ == "sitecustomize":
+    sys.path[:] = [entry for entry in sys.path if entry != _FOLDER]
+    if os.environ.get("HPCTRAIN_CODE") and sys.version_info >= _OLDEST_PYTHON:
+        _use_frozen_code(os.environ["HPCTRAIN_CODE"])
+    _run_other_sitecustomize()
