@@ -6,9 +6,12 @@ a bug in hpctrain, and ends the process with a traceback and exit code 70.
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import re
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 EXIT_COMPLETE = 0
@@ -17,15 +20,32 @@ EXIT_DATA = 65
 EXIT_BACKEND = 69
 EXIT_INTERNAL = 70
 EXIT_PROCESS_LOST = 71
-"""A node, a rank or a data worker died or stopped responding, or a wait timed out. Job scripts
-retry the run.
+"""A node, a rank or a data worker died or stopped responding, a wait timed out, or a GPU or a file
+system failed. Job scripts retry the run.
 """
 EXIT_CANNOT_WRITE = 73
 EXIT_STOPPED = 75
 """The run stopped early on request and wrote a checkpoint. The same command resumes it."""
 EXIT_CONFIG = 78
 
-
+_TRANSIENT_ERRNOS = (
+    errno.EIO,
+    errno.EREMOTEIO,
+    errno.ESTALE,
+    errno.ETIMEDOUT,
+    errno.ENOTCONN,
+    errno.ESHUTDOWN,  # Lustre has evicted the node
+    errno.ECOMM,
+    errno.ENOLINK,
+    errno.ECONNABORTED,
+    errno.EHOSTDOWN,
+    errno.EHOSTUNREACH,
+    errno.ENETDOWN,
+)
+_TRANSIENT_ERRNO_TEXT = re.compile(
+    "|".join(rf"\[Errno {code}\]|{re.escape(os.strerror(code))}" for code in _TRANSIENT_ERRNOS),
+    re.IGNORECASE,
+)
 _ANSI_COLOR = re.compile(r"\x1b\[[\d;]*m")
 _CONTROL_ESCAPES = (
     {code: f"^{chr(code ^ 0x40)}" for code in (*range(0x20), 0x7F) if chr(code) not in "\n\t"}
@@ -89,6 +109,20 @@ class RendezvousTimeoutError(BackendError):
     exit_code = EXIT_PROCESS_LOST
 
 
+class MissingGpuError(BackendError):
+    """One node lacks a GPU that other nodes have. Another attempt may succeed without that node."""
+
+    exit_code = EXIT_PROCESS_LOST
+    is_own = False
+    """True on the ranks that have found no GPU."""
+
+
+class TransientIOError(HpctrainError):
+    """A file system has failed, and its files may well be intact. Another attempt may succeed."""
+
+    exit_code = EXIT_PROCESS_LOST
+
+
 class WriteError(HpctrainError):
     """Raised when the training output folder cannot be written (full disk, no permission)."""
 
@@ -115,6 +149,36 @@ class NewerFormatError(HpctrainError):
     """
 
     exit_code = EXIT_DATA
+
+
+def exception_chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and those that led to it, even if `from None` hides them. Local."""
+    visited: set[int] = set()
+    link: BaseException | None = error
+    while link is not None and id(link) not in visited:
+        yield link
+        visited.add(id(link))
+        link = link.__cause__ or link.__context__
+
+
+def exception_text(error: BaseException) -> str:
+    """Return an exception's message, or "" if its own `__str__` fails. Local."""
+    try:
+        return str(error)
+    except Exception:
+        return ""
+
+
+def is_transient_io_error(error: BaseException) -> bool:
+    """Return whether a failing file system or connection has led to an exception. Local.
+
+    A missing file, a missing permission and a full disk do not count. Messages are matched, because
+    an error loses its errno in safetensors, in a DataLoader worker and on its way to other ranks.
+    """
+    return any(
+        isinstance(link, TransientIOError) or _TRANSIENT_ERRNO_TEXT.search(exception_text(link))
+        for link in exception_chain(error)
+    )
 
 
 def check_format_version(version: object, supported: int, path: Path) -> None:

@@ -11,17 +11,23 @@
     wait        trains until SIGUSR1 asks it to stop, then saves for a while and exits 75
     file        the same, asked by a STOP file; dies of SIGUSR1
     qdel        asks PBS to delete its own job, and trains on
+    raises:KIND:NODE:CODE  reports a failure of that kind on NODE after step 5
+
+`hpctrain job-script` is the real one, but the script does not wait for the pauses that it orders.
 """
 
 from __future__ import annotations
 
 import os
 import subprocess
+import sys
+import sysconfig
 from pathlib import Path
 
 from tests.isolation import system_path
 
 HPCTRAIN = r"""#!/bin/bash
+[ "$1" != job-script ] || exec job-script "${@:2}"
 n=$(($(cat "$FAKE/starts" 2>/dev/null || echo 0) + 1))
 echo "$n" >"$FAKE/starts"
 printf '%s\0' "$@" >"$FAKE/arguments-$n"
@@ -41,6 +47,11 @@ later:*) # a script's second training stops, after its first has completed
     cp "$FAKE/stopped" "$out/training-b/status.json"; exit 1 ;;
 stop:*) touch "$out/STOP"; exit "${step#stop:}" ;;
 lost:*) echo "${step#lost:}" >>"$HPCTRAIN_FAILED_NODES"; exit 71 ;;
+raises:*) IFS=: read -r _ kind node code <<<"$step"
+    mkdir -p "$HPCTRAIN_REPORTS"
+    printf '{"kind": "%s", "exit_code": %s, "host": "%s", "step": 5, "origin": "SomeError"}' \
+        "$kind" "$code" "$node" >"$HPCTRAIN_REPORTS/1.json"
+    exit "$code" ;;
 kill) kill -9 $$ ;;
 wait) trap 'asked=yes' USR1 ;;
 file) ;;
@@ -76,6 +87,21 @@ cat "$FAKE/${0##*/}-says" 2>/dev/null
 exit "$(cat "$FAKE/${0##*/}-code" 2>/dev/null || echo 0)"
 """
 
+JOB_SCRIPT = f"""#!/bin/bash
+set -o pipefail
+{sys.executable} -S -c 'import sys
+sys.path += ["{Path(__file__).parents[1]}", "{sysconfig.get_path("purelib")}"]
+from hpctrain.launch.restart.command import answer_job_script
+sys.exit(answer_job_script(sys.argv[1:]))' "$@" | sed 's/pause_s=[0-9]*/pause_s=0/'
+"""
+
+PRELUDES = {
+    "scontrol": """[ "$1" != show ] || { tr , '\\n' <<<"$3"; exit; }""",
+    "apptainer": """[[ " $* " != *" job-script "* ]] ||
+        { while [ "$1" != job-script ]; do shift; done; exec "$@"; }""",
+}
+"""What every version of these programs answers first, without recording it."""
+
 
 class FakePrograms:
     """A folder of fake executables that record the arguments they are called with."""
@@ -86,11 +112,14 @@ class FakePrograms:
         self.bin.mkdir(parents=True)
         programs = dict.fromkeys(("srun", "mpirun", "mpiexec"), LAUNCHER)
         programs |= {"hpctrain": HPCTRAIN, "apptainer": COMMAND, "squeue": COMMAND}
+        programs |= {"job-script": JOB_SCRIPT, "scontrol": COMMAND, "scancel": COMMAND}
         for name, text in programs.items():
             self.add(name, text)
 
     def add(self, name: str, text: str = COMMAND) -> None:
         """Add a fake program; by default one that only records its arguments."""
+        if name in PRELUDES:
+            text = text.replace("\n", f"\n{PRELUDES[name]}\n", 1)
         (self.bin / name).write_text(text)
         (self.bin / name).chmod(0o755)
 
@@ -129,6 +158,7 @@ class FakePrograms:
             "LC_ALL": "C.UTF-8",
             "SLURM_JOB_ID": "7",
             "SLURM_JOB_NUM_NODES": "2",
+            "SLURM_JOB_NODELIST": "n1,n2",
             "SLURM_CPUS_PER_TASK": "3",
             "SLURMD_NODENAME": "n1",
             **{name: str(value) for name, value in extra.items()},

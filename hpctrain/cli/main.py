@@ -30,6 +30,12 @@ from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_reports import (
+    REPORTS_ENV,
+    report_early_failures,
+    report_failure,
+)
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
@@ -53,8 +59,8 @@ EPILOG = """Examples:
 
 `hpctrain COMMAND --help` shows the options of a command.
 
-Exit codes: 0 complete, 2 usage, 65 data, 69 backend unavailable, 70 internal, 71 a node or a
-process was lost, 73 cannot write, 75 stopped early with a good checkpoint (run again with
+Exit codes: 0 complete, 2 usage, 65 data, 69 backend unavailable, 70 internal, 71 a process was
+lost or hardware failed, 73 cannot write, 75 stopped early with a good checkpoint (run again with
 --resume auto), 78 configuration, 128+n signal.
 """
 
@@ -305,6 +311,10 @@ def run_command_line(arguments: list[str]) -> int:
 
     Local until training starts.
     """
+    if arguments[:1] == ["job-script"]:  # not for people, and so not in the help
+        from hpctrain.launch.restart.command import answer_job_script
+
+        return answer_job_script(arguments[1:])
     launch = detect_launcher_from_env()
     rank = launch.rank
     if rank > 0:
@@ -337,8 +347,12 @@ def run_command_line(arguments: list[str]) -> int:
         program = _build_app(_ALL_COMMANDS if needs_all else arguments[:1])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=user_argv)
     except HpctrainError as error:
+        code = error.exit_code
+        if arguments[0] in _JOB_COMMANDS:
+            report_failure(error)
+            code = exit_code_for_exception(error)
         _report_startup_error(rank, str(error))
-        return error.exit_code
+        return code
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_COMPLETE
@@ -349,6 +363,8 @@ def run_command_line(arguments: list[str]) -> int:
             _report_startup_error(rank, f"{path}...: is too long; the limits are {limits}")
             return EXIT_USAGE
         if not hasattr(error, "format_message"):
+            if REPORTS_ENV in os.environ and arguments[0] in _JOB_COMMANDS:
+                report_early_failures()
             raise
         from hpctrain.cli.typo_suggestions import explain_usage_error
 
@@ -392,6 +408,8 @@ def _print_to_real_stderr(rank: int, message: str) -> None:
 
 _MPI_COMMANDS = {"train", "run", "calibrate", "diversity", "evaluate", "plan", "doctor", "topology"}
 """Commands that start MPI, just after `unmute_stderr_on_all_ranks` or `_unmute_output`."""
+_JOB_COMMANDS = ("train", "run")
+"""Commands whose failures a job script may retry."""
 _RANK_0_ERROR_GRACE_S = 10.0
 _original_streams = (sys.stdout, sys.stderr)
 

@@ -29,7 +29,8 @@ from hpctrain.custom_loop.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
 from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard, exit_code_for_exception
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import sys
 import threading
 from typing import NoReturn
 
-from hpctrain.transport.failure_detection.abort import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 
 _exit_code: list[int] = []
 _ORIGINALS: list[tuple[object, str, object]] = []

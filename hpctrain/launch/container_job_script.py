@@ -54,7 +54,7 @@ exit "$code"'
 if [ -n "$preemptible" ] && [ -f "$image" ]; then
     unpack_dir=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
     echo "job $job: it may be preempted, so each node unpacks $image in $unpack_dir"
-    launch+=(bash -c "$unpack" unpack "$unpack_dir" "$image")
+    container=(bash -c "$unpack" unpack "$unpack_dir" "$image")
     image=$unpack_dir/image
 fi
 """
@@ -65,8 +65,8 @@ def render_container_launch(
 ) -> list[str]:
     """Return the lines of a batch job script that make each rank run in an Apptainer container.
 
-    They append `apptainer exec` to the bash array `launch`, which holds the launcher's command
-    line. Local.
+    They set the bash array `container`, which goes before a rank's command, and the array
+    `hpctrain`, with which the script itself runs the image's hpctrain. Local.
 
     Args:
         job: The job, which has a container.
@@ -85,22 +85,24 @@ def render_container_launch(
     cut = command.index(gpu_placeholder)
     program, options = command[:cut], command[cut + 1 : -1]
     lines = [f"image={shell_quote(disambiguate_path_arg(job.container))}"]
+    lines.append(f"container=() options=({shell_join(options)})")
+    if job.gpus_per_node:
+        lines.append('[ ! -e /dev/nvidiactl ] || options=(--nv "${options[@]}")')
+        lines.append('[ ! -e /dev/kfd ] || options=(--rocm "${options[@]}")')
+    if job.stages_data:
+        lines.append('options+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
+    lines.append(f'hpctrain=({shell_join(program)} "${{options[@]}}" "$image" hpctrain)')
     if site.preemptible is None and find_preemptible:
         lines += [*find_preemptible, *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]
     elif site.preemptible:
         lines += ["preemptible=yes", *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]
     else:
         lines.append("preemptible=")
-    lines.append(f"launch+=({shell_join(program)})")
+    lines.append(f"container+=({shell_join(program)})")
     if site.sharens and site.container == "apptainer":
         probe = f'{shell_join([*program, "--sharens", *site.container_flags])} "$image" true'
         lines += [
             "# Share one user namespace among the ranks of a node, if Apptainer supports it.",
-            f'[ -z "$preemptible" ] && {probe} &>/dev/null && launch+=(--sharens)',
+            f'[ -z "$preemptible" ] && {probe} &>/dev/null && container+=(--sharens)',
         ]
-    if job.gpus_per_node:
-        lines.append("[ ! -e /dev/nvidiactl ] || launch+=(--nv)")
-        lines.append("[ ! -e /dev/kfd ] || launch+=(--rocm)")
-    if job.stages_data:
-        lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
-    return [*lines, f'launch+=({shell_join(options)}{" " if options else ""}"$image")']
+    return [*lines, 'container+=("${options[@]}" "$image")']

@@ -120,11 +120,17 @@ def use_frozen_code(*, in_this_process: bool) -> None:
         code = FrozenCode(path)
     except ArchiveError as error:
         raise FrozenCodeError(error) from None
-    startup = str(Path(archive.__file__).with_name("startup"))
-    search_path = filter(None, (startup, os.environ.get("PYTHONPATH")))
-    os.environ["PYTHONPATH"] = os.pathsep.join(search_path)
+    add_startup_hook()
     if in_this_process:
         import_hooks.install_hooks(code)
+
+
+def add_startup_hook() -> None:
+    """Make the Python programs that this process starts run our sitecustomize.py first. Local."""
+    startup = str(Path(archive.__file__).with_name("startup"))
+    search_path = os.environ.get("PYTHONPATH", "")
+    if not search_path.startswith(startup):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, search_path)))
 
 
 def _is_from_submit(submitted: Path, job: str) -> bool:

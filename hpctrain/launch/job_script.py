@@ -1,7 +1,8 @@
 """Generates the parts of a batch job script that SLURM and PBS share, as text.
 
-A script has these sections, in order: header comment, directives, editable settings, signal traps,
-environment setup, the launch, and the requeue logic. It has no `set -e`, because it acts on every
+A script has these sections, in order: header comment, directives, editable settings, environment
+setup, the scheduler's and the launcher's commands, and the loop over attempts. What follows an
+attempt is decided in `restart/decision.py`. The script has no `set -e`, because it acts on every
 exit code.
 """
 
@@ -11,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from hpctrain import errors
-from hpctrain.launch import launcher_args
+from hpctrain.launch import attempt_loop, launcher_args
 from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import env_vars_for_ranks, shell_join, uses_open_mpi_mpirun
@@ -19,17 +20,11 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
-_PERMANENT_EXIT_CODES = (
-    errors.EXIT_USAGE,
-    errors.EXIT_DATA,
-    errors.EXIT_BACKEND,
-    errors.EXIT_INTERNAL,
-    errors.EXIT_CANNOT_WRITE,
-    errors.EXIT_CONFIG,
-    126,
-    127,
-)
-"""Exit codes that a retry would only repeat. The last two are the shell's: no such command."""
+_USE_ALL_NODES = "nodes=${#allocated[@]} min_nodes=${#allocated[@]}"
+_SET_NOUNSET = "[[ $BASH_VERSION = 4.[0-3].* ]] || set -u  # those take an empty array for unset"
+_PROBE_S = 20
+_GPU_PROBE_S = 180
+"""The probe of GPUs imports torch, which can take a minute on a parallel file system."""
 
 
 @dataclass(frozen=True)
@@ -41,34 +36,28 @@ class SchedulerBashSnippets:
     directives: Sequence[str]
     array_index_var: str
     """Name of the variable that holds the task's index in a job array."""
-    editable_settings: Sequence[str]
-    """Extra variable assignments for the script's section of editable settings."""
     signal_traps: Sequence[str]
-    """Signal traps, which set `cancelled` on SIGTERM, and other lines that precede the setup."""
-    identify_attempt: Sequence[str]
-    """Lines that set the bash variables `job` and `attempt`."""
-    job_id: str
-    """Quoted bash expression for the job id, as hpctrain writes it into status.json."""
-    node_count: str
-    """Bash expression for the number of allocated nodes, including spare ones."""
+    """Signal traps, which set `terminated` on SIGTERM, and other lines that precede the setup."""
+    identify_job: Sequence[str]
+    """Lines that set `job` as the scheduler's commands take it, `job_id` as hpctrain records it,
+    `attempt` as far as the scheduler counts it, and the array `allocated` of the nodes' names.
+    """
     threads: str
     """Quoted bash expression for the number of threads per rank."""
     launch: Sequence[str]
-    """Lines that fill the bash array `launch` with the MPI launcher's command line."""
-    walltime: Sequence[str]
-    """Lines that append --walltime to the bash array `train`."""
-    queue_command: str
-    """The command that shows a job in the queue, without the job id."""
-    detect_time_limit: Sequence[str]
-    """Lines that clear `cancelled` if the time limit caused the SIGTERM."""
-    restart_in_place: Sequence[str]
-    """Lines that restart the script in the same allocation after a failure; may be empty."""
-    stop_file_condition: str
-    """Bash condition, with a leading &&, that this script did not create the STOP file itself."""
+    """Lines that define `build_launch NODE...`, which puts the launcher into the array `launch`."""
+    read_job_state: Sequence[str]
+    """Lines that define `read_job_state`, which sets `interruption` and `left_s`."""
+    before_attempt: Sequence[str]
+    """Lines that precede each launch, and that set the array `walltime`."""
+    run_on_nodes: Sequence[str]
+    """Lines that define `probe_on NODE...`, which runs the array `probe` once on each node."""
     requeue: Sequence[str]
-    """Lines that requeue the same job."""
-    chain: Sequence[str]
-    """Lines that submit a follow-up job, which resumes the run."""
+    """Lines that define `requeue`, which queues the next attempt without the nodes in `chosen`."""
+    before_probe: Sequence[str] = ()
+    """Lines that make the scheduler end what is left of a failed attempt."""
+    editable_settings: Sequence[str] = ()
+    """Extra variable assignments for the script's section of editable settings."""
     find_preemptible: Sequence[str] = ()
     """Lines that set `preemptible` to a non-empty value if the job can be preempted."""
 
@@ -77,23 +66,33 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
     """Build a complete batch job script from common sections and SLURM- or PBS-specific lines.
 
     Local.
+
+    Raises:
+        UsageError: The job has spare nodes or --min-nodes, but never restarts.
     """
+    if job.survives_node_failure and job.after_stop == "exit":
+        raise errors.UsageError("--spare and --min-nodes: nothing restarts with --after-stop exit")
     blocks: list[Iterable[str]] = [
         ["#!/bin/bash", *_render_header_comment(job, site, snippets), *snippets.directives],
         _render_editable_variables(job, snippets),
         [
-            "cancelled=  # set when the job receives SIGTERM",
-            "launcher_pid=",
+            "terminated='' warned='' made_stop_file='' launcher_pid=''  # for the signal traps",
+            "temporary=()  # files to remove at the end",
             "SECONDS=0  # do not inherit the submitting shell's value",
             *snippets.signal_traps,
         ],
         _render_env_setup(job, site),
         _render_env_defaults(job, site, snippets),
-        _render_launch_command(job, site, snippets),
-        _render_launch_and_wait(site),
-        _render_exit_code_lookup(site, snippets),
-        _render_requeue_logic(job, snippets),
+        _render_commands(job, site, snippets),
+        snippets.read_job_state,
+        attempt_loop.render_run_attempt(snippets.before_attempt),
+        attempt_loop.render_decide(job, launcher_keeps_code=_launcher_keeps_exit_code(site)),
     ]
+    if job.after_stop == "exit":
+        blocks.append(attempt_loop.render_single_attempt())
+    else:
+        probe = attempt_loop.render_probe(job, snippets.before_probe)
+        blocks += [[*snippets.run_on_nodes, *probe], snippets.requeue, attempt_loop.render_loop()]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
 
 
@@ -114,39 +113,47 @@ def _render_header_comment(job: BatchJob, site: Site, snippets: SchedulerBashSni
         f"    {snippets.submit_command} {shell_quote(job.script)}",
         f"Show its progress: hpctrain status {folder}",
         f"Checkpoint and stop without a requeue: hpctrain stop {folder}",
+        "shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317",
     ]
     return [f"# {line}" for line in lines]
 
 
 def _render_editable_variables(job: BatchJob, snippets: SchedulerBashSnippets) -> list[str]:
     """Return the job script's bash variables that a user may edit: limits, seed, output folder."""
+    max_attempts = 1 if job.after_stop == "exit" else job.max_attempts
+    retry_errors = "yes" if job.retry_errors else "no"
     lines = [
         f"limit_s={job.limit_s}  # the time limit above, in seconds",
         f"ranks_per_node={job.ranks_per_node}",
         *snippets.editable_settings,
+        f"max_attempts={max_attempts}  # limit on attempts, the first included",
+        f"max_failures={job.max_failures}  # limit on retries without a new checkpoint",
+        f"retry_errors={retry_errors}  # retry exceptions too, and not only lost processes",
+        f"code={shell_quote(job.code)}  # the frozen code; if empty, the files as they are",
     ]
+    if job.survives_node_failure:
+        lines.append(f"nodes={job.nodes}  # nodes that train; the others are spares")
+        lines.append(f"min_nodes={job.min_nodes or job.nodes}  # fewest nodes to continue on")
     if job.after_stop != "exit":
-        lines += [
-            f"max_attempts={job.max_attempts}  # limit on attempts, the first included",
-            f"max_failures={job.max_failures}  # limit on retries without a new checkpoint",
-        ]
+        probe_s = _GPU_PROBE_S if job.gpus_per_node else _PROBE_S
+        lines.append(f"probe_s={probe_s}  # time for a node to pass its probe after a failure")
+        lines.append("max_probes=32  # nodes that are probed separately at a time")
     if job.after_stop == "chain":
         lines.append(f"script={shell_quote(job.script)}  # to resubmit; update it if you move it")
     out = shell_quote(disambiguate_path_arg(job.out))
-    failures = shell_quote(f"{job.script.removesuffix('.sh')}.failures")
+    state = shell_quote(job.script.removesuffix(".sh"))
     if job.seeds:
         if job.is_job_array:
             lines.append(f"seeds=({' '.join(map(str, job.seeds))})")
             lines.append(f"seed=${{seeds[${snippets.array_index_var}]}}")
         else:
             lines.append(f"seed={job.seeds[0]}")
-        out, failures = f'{out}-seed-"$seed"', f'{failures}-seed-"$seed"'
+        out, state = f'{out}-seed-"$seed"', f'{state}-seed-"$seed"'
     if job.grid:
         lines += _render_array_task_overrides(job, snippets)
-        out, failures = f'{out}-"$variant"', f'{failures}-"$variant"'
+        out, state = f'{out}-"$variant"', f'{state}-"$variant"'
     lines.append(f"out={out}  # the run folder")
-    if job.after_stop != "exit":
-        lines.append(f"failure_file={failures}  # counts consecutive failures")
+    lines.append(f"state={state}  # prefix of the files that remember earlier attempts")
     return lines
 
 
@@ -176,7 +183,7 @@ def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
         lines.append(f"export PYTHONPATH={search_path}  # hpctrain runs from its source folder")
     env = env_vars_for_ranks(job, site)
     lines += [f"export {name}={shell_quote(value)}" for name, value in env.items()]
-    return [*lines, "set -u"]
+    return [*lines, _SET_NOUNSET]
 
 
 def _render_env_defaults(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
@@ -193,36 +200,44 @@ def _render_env_defaults(job: BatchJob, site: Site, snippets: SchedulerBashSnipp
     if job.container:
         lines["PYTHONNOUSERSITE"] = "export PYTHONNOUSERSITE=1  # ignore the host's ~/.local"
     user_env = env_vars_for_ranks(job, site)
-    allocation = f"{snippets.job_id[1:-1]} {snippets.node_count} $(($(date +%s) - SECONDS))"
+    # Without spares, the counts follow the allocation, which sbatch or qsub may have overridden.
+    all_nodes = [] if job.survives_node_failure else [_USE_ALL_NODES]
+    allocation = "$job_id ${#allocated[@]} $(($(date +%s) - SECONDS))"
     return [
-        *snippets.identify_attempt,
+        *snippets.identify_job,
+        "unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass them on",
+        *all_nodes,
+        'active=("${allocated[@]:0:nodes}")  # the nodes that train',
         f'export {ALLOCATION_ENV}="{allocation}"  # to count node-hours',
         *(line for name, line in lines.items() if name not in user_env),
     ]
 
 
-def _render_launch_command(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
-    """Return the job script lines that assemble the MPI launcher command and the training command.
+def _render_commands(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> list[str]:
+    """Return the job script lines that define the launcher and the command of each rank.
 
-    These are stored in the bash arrays `launch` and `train`.
+    A rank runs the arrays `train` and `arguments`, and the script itself calls `hpctrain`.
     """
-    hpctrain_argv = ("hpctrain",) if job.container else job.executable.argv
-    program = site.container if job.container else hpctrain_argv[0]
+    program = site.container if job.container else job.executable.argv[0]
     lines = [
         f"for program in {shell_join([site.launcher, program])}; do",
-        '    if ! command -v "$program" >/dev/null; then',
-        '        echo "job $job: no $program on PATH after the setup" >&2',
-        f"        exit {errors.EXIT_BACKEND}",
-        "    fi",
+        '    command -v "$program" >/dev/null && continue',
+        '    echo "job $job: no $program on PATH after the setup" >&2',
+        f"    exit {errors.EXIT_BACKEND}",
         "done",
         *snippets.launch,
-        *(render_container_launch(job, site, snippets.find_preemptible) if job.container else ()),
-        f"train=({shell_join(hpctrain_argv)} {'run' if job.user_argv else 'train'})",
-        *(["train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun"] if job.ddp else ()),
     ]
+    command = "run" if job.user_argv else "train"
+    if job.container:
+        lines += render_container_launch(job, site, snippets.find_preemptible)
+        lines.append(f'train=("${{container[@]}}" hpctrain {command})')
+    else:
+        lines.append(f"hpctrain=({shell_join(job.executable.argv)})")
+        lines.append(f'train=("${{hpctrain[@]}}" {command})')
+    if job.ddp:
+        lines.append("train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun")
     if job.user_argv:
-        program = f"train+=(-- {shell_join(job.user_argv)})"
-        return [*lines, 'train+=(--out="$out")', *snippets.walltime, program]
+        return [*lines, 'train+=(--out="$out")', f"arguments=(-- {shell_join(job.user_argv)})"]
     if job.config:
         lines.append(f"train+=({shell_quote(disambiguate_path_arg(job.config))})")
     lines += [f"train+=(--set={shell_quote(text)})" for text in job.overrides]
@@ -230,165 +245,13 @@ def _render_launch_command(job: BatchJob, site: Site, snippets: SchedulerBashSni
         lines.append('train+=(--set=seed="$seed")')
     if job.grid:
         lines.append('train+=("${settings[@]/#/--set=}")')
-    return [*lines, 'train+=(--out="$out" --resume=auto)', *snippets.walltime]
+    return [*lines, 'train+=(--out="$out" --resume=auto)', "arguments=()"]
 
 
-def _render_launch_and_wait(site: Site) -> list[str]:
-    """Return job script lines that start the ranks, wait for the launcher, and kill a hung one."""
-    return [
-        "current() { # print the run folder, or the subfolder of a script's later training",
-        '    echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"',
-        "}",
-        "status_field() { # print a field of status.json, if this attempt has written the file",
-        '    [ "$(cat "$(current)/status.json" 2>/dev/null)" = "$status_before" ] ||',
-        """        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\\1/p' """
-        '"$(current)/status.json" 2>/dev/null',
-        "}",
-        'echo "job $job: attempt $attempt, $(date)"',
-        'status_before=$(cat "$(current)/status.json" 2>/dev/null)',
-        '"${launch[@]}" "${train[@]}" &',
-        "launcher_pid=$!",
-        "( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.",
-        "  # Kill it 9 s after the run reports a lost process, or 90 s after it reports a stop",
-        "  # (sooner near the time limit, to leave time for the requeue).",
-        "    overdue=0",
-        '    until [ "$overdue" -ge 30 ]; do',
-        "        sleep 3",
-        '        case "$(status_field exit_code)" in',
-        f"            {errors.EXIT_PROCESS_LOST}) overdue=$((overdue + 10)) ;;",
-        f"            {errors.EXIT_STOPPED}) "
-        "overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
-        "        esac",
-        "    done",
-        '    kill -KILL "$launcher_pid"',
-        ") &>/dev/null &",
-        "watchdog_pid=$!",
-        "while :; do",
-        '    wait "$launcher_pid"  # returns early on a trapped signal',
-        '    kill -0 "$launcher_pid" 2>/dev/null || break',
-        "done",
-        'wait "$launcher_pid"  # get its exit code even if a signal has just arrived',
-        "rc=$?",
-        'kill "$watchdog_pid" 2>/dev/null',
-        *(['rm -rf "$session_dir" "$daemon_wrapper"'] if uses_open_mpi_mpirun(site) else ()),
-    ]
+def _launcher_keeps_exit_code(site: Site) -> bool:
+    """Return True if the launcher returns the exit code of a rank that aborts.
 
-
-def _render_exit_code_lookup(site: Site, snippets: SchedulerBashSnippets) -> list[str]:
-    """Return job script lines that store the exit code of training in the bash variable `rc`.
-
-    The code that training wrote into status.json is preferred, since some MPI launchers hide it.
+    Others return the 137 or 143 of the ranks that they kill.
     """
-    # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
-    # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
-    killed = '[ "$rc" -gt 128 ]'
     srun_with_pmix = site.launcher == "srun" and site.srun_mpi.startswith("pmix")
-    if not (uses_open_mpi_mpirun(site) or srun_with_pmix):
-        killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
-    return [
-        "# Prefer the exit code in status.json to the launcher's. Some launchers hide the code",
-        "# (PALS, srun with pmi2) or crash after all ranks have exited (mpirun).",
-        f'if [ "$(status_field job_id)" = {snippets.job_id} ]; then',
-        "    code=$(status_field exit_code)",
-        '    if [ "$code" = null ]; then  # killed before it wrote an exit code',
-        '        [ "$rc" -ne 0 ] || rc=1',
-        f'    elif [ "$code" = {errors.EXIT_INTERNAL} ] && {killed}; then',
-        '        echo "job $job: a rank was killed ($rc), and another one then failed with $code"',
-        '    elif [ "$code" != "$rc" ]; then',
-        '        echo "job $job: the launcher ended with $rc, the run with $code"',
-        "        rc=$code",
-        "    fi",
-        "fi",
-        'echo "job $job: attempt $attempt ended with $rc, $(date)"',
-    ]
-
-
-def _render_requeue_logic(job: BatchJob, snippets: SchedulerBashSnippets) -> list[str]:
-    """Return job script lines that decide from training's exit code to exit, restart or requeue."""
-    if job.after_stop == "exit":
-        return [
-            '[ -z "$cancelled" ] || echo "job $job: received SIGTERM"',
-            f'exit "$rc"  # {errors.EXIT_STOPPED}: stopped early; submit it again to resume',
-        ]
-    permanent = " | ".join(map(str, _PERMANENT_EXIT_CODES))
-    restart = [f"    {line}" for line in snippets.restart_in_place]
-    return [
-        *snippets.detect_time_limit,
-        'if [ -n "$cancelled" ]; then',
-        f'    echo "job $job: received SIGTERM. Unless requeued ({snippets.queue_command} $job),"',
-        '    echo "job $job: submit the script again to resume"',
-        '    exit "$rc"',
-        "fi",
-        '[ "$attempt" -gt 1 ] || rm -f "$failure_file"',
-        "exit_if_superseded() { # if another running job holds the run's lock, as after a resubmit",
-        '    local locks=("$(current)"/claims/????????) heartbeat',
-        '    local lock="${locks[-1]}"',
-        f"""    grep -qsF '"job_id": "'{snippets.job_id}'"' "$lock/owner.json" && return""",
-        '    heartbeat=$(cat "$lock/heartbeat" 2>/dev/null) || return',
-        "    sleep 12",
-        '    [ "$(cat "$lock/heartbeat" 2>/dev/null)" != "$heartbeat" ] || return',
-        '    echo "job $job: another job is training $out, so this one is not restarted"',
-        '    exit "$rc"',
-        "}",
-        'case "$rc" in',
-        "    0)",
-        '        rm -f "$failure_file"',
-        "        exit 0",
-        "        ;;",
-        f"    {errors.EXIT_STOPPED}) # stopped early with a good checkpoint",
-        '        rm -f "$failure_file"',
-        f'        if [ -e "$(current)/STOP" ]{snippets.stop_file_condition}; then',
-        '            echo "job $job: ended by hpctrain stop; submit the script again to resume"',
-        '            exit "$rc"',
-        "        fi",
-        "        exit_if_superseded  # a newer job may have removed the STOP file",
-        "        ;;",
-        f"    {permanent})",
-        "        # permanent errors, already reported: a retry would fail in the same way",
-        '        exit "$rc"',
-        "        ;;",
-        "    *) # a rank, a node or the launcher was lost, or a wait timed out",
-        "        exit_if_superseded",
-        '        checkpoints=("$(current)"/checkpoints/step-????????)',
-        '        if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then',
-        '            rm -f "$failure_file"  # progress since the last failure',
-        "        fi",
-        '        failures=$(($(cat "$failure_file" 2>/dev/null || echo 0) + 1))',
-        "        # Before the first checkpoint, retry only what hpctrain reports as transient.",
-        f'        [ -d "$out/checkpoints" ] || [ "$rc" = {errors.EXIT_PROCESS_LOST} ] || '
-        "max_failures=0",
-        '        if [ "$failures" -gt "$max_failures" ]; then',
-        '            echo "job $job: not restarted after failure $failures ($rc)"',
-        '            exit "$rc"',
-        "        fi",
-        '        echo "$failures" >"$failure_file"',
-        *(["        restart_in_place=yes"] if snippets.restart_in_place else ()),
-        "        ;;",
-        "esac",
-        'if [ "$attempt" -ge "$max_attempts" ]; then',
-        '    echo "job $job: all $max_attempts attempts used; submit the script again to resume"',
-        '    exit "$rc"',
-        "fi",
-        *(['if [ -n "${restart_in_place-}" ]; then', *restart, "fi"] if restart else ()),
-        *_render_resubmission(snippets.requeue if job.after_stop == "requeue" else snippets.chain),
-        'exit "$rc"',
-    ]
-
-
-def _render_resubmission(commands: Sequence[str]) -> list[str]:
-    """Return job script lines that requeue or resubmit the job, retrying if the scheduler is busy.
-
-    They define the bash function `retry`, followed by the given `commands`, which use it.
-    """
-    return [
-        'echo "job $job: queueing the next attempt"',
-        "retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond",
-        "    for _ in {1..30}; do",
-        '        "$@" && return',
-        "        sleep 10",
-        '        [ -z "$cancelled" ] || break',
-        "    done",
-        '    echo "job $job: not requeued, $1 failed: submit the script again to resume"',
-        "}",
-        *commands,
-    ]
+    return srun_with_pmix or uses_open_mpi_mpirun(site)

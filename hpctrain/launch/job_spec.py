@@ -174,7 +174,7 @@ class BatchJob(JobResourceOptions):
 
     @property
     def survives_node_failure(self) -> bool:
-        """True if the run restarts in the same allocation after a node failure."""
+        """True if the run can continue in its allocation without one of the nodes."""
         return self.spare > 0 or 0 < self.min_nodes < self.nodes
 
     @property

@@ -9,6 +9,16 @@ from hpctrain.launch.mpirun_session_dir import render_mpirun_sigterm_guard
 from hpctrain.launch.site_profile import Site
 
 
+def render_build_launch(lines: Iterable[str]) -> list[str]:
+    """Wrap lines that fill the bash array `launch` in the function `build_launch`. Local, pure."""
+    return [
+        "build_launch() { # for the nodes that are its arguments",
+        "    ranks=$(($# * ranks_per_node))",
+        *(f"    {line}" for line in lines),
+        "}",
+    ]
+
+
 def render_mpirun_command(
     job: BatchJob,
     site: Site,
@@ -17,7 +27,7 @@ def render_mpirun_command(
     *,
     remote_shell: bool,
 ) -> list[str]:
-    """Return the job script lines that build the mpirun command line in the bash array `launch`.
+    """Return the job script lines that define the bash function `build_launch` for mpirun.
 
     Local, pure.
 
@@ -29,15 +39,19 @@ def render_mpirun_command(
         remote_shell: True if mpirun may reach other nodes by ssh.
     """
     lines = [
-        "# Use the absolute path: Open MPI derives its daemon's path on ssh-reached nodes from it.",
+        "# Open MPI derives its daemon's path on other nodes from this absolute path.",
         'launch=("$(command -v mpirun)" -n "$ranks")',
         *host_lines,
     ]
     if site.mpi == "mpich":
-        return lines + render_launcher_flags(job, site, '-ppn "$ranks_per_node"')
+        lines += render_launcher_flags(job, site, '-ppn "$ranks_per_node"')
+        return render_build_launch(lines)
     lines += render_launcher_flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
     lines += render_env_forwarding(job, site, job_vars)
-    return lines + render_mpirun_sigterm_guard(job, remote_shell=remote_shell)
+    lines.append('launch=("${mpi_env[@]}" "${block_term[@]}" "${launch[@]}")')
+    flags = shell_join([*(site.placement or ()), *site.launcher_flags])
+    guard = render_mpirun_sigterm_guard(job, flags, remote_shell=remote_shell)
+    return [*guard, *render_build_launch(lines)]
 
 
 def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
@@ -46,15 +60,16 @@ def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
     Local.
 
     Args:
-        job: Provides the values of placeholders such as {nodes} in the site's `placement`.
+        job: Provides the value of {cpus_per_rank} in the site's `placement`.
         site: Its `placement`, if set, replaces `default`.
         default: Default placement flags, as bash text.
     """
     placement = default if site.placement is None else shell_join(site.placement)
-    counts = {"{nodes}": job.nodes, "{ranks}": job.nodes * job.ranks_per_node}
-    counts |= {"{ranks_per_node}": job.ranks_per_node, "{cpus_per_rank}": job.cpus_per_rank}
-    for name, value in counts.items():
-        placement = placement.replace(name, str(value))
+    placement = placement.replace("{cpus_per_rank}", str(job.cpus_per_rank))
+    variables = {"{nodes}": "$#", "{ranks}": "$ranks", "{ranks_per_node}": "$ranks_per_node"}
+    for name, variable in variables.items():
+        # A word with braces stands in single quotes, which must pause for the variable.
+        placement = placement.replace(name, f"'\"{variable}\"'")
     return [f"launch+=({text})" for text in (placement, shell_join(site.launcher_flags)) if text]
 
 

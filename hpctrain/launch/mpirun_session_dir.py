@@ -35,19 +35,19 @@ if ! "${block_term[@]}" true 2>/dev/null; then
     block_term=(env)
 fi
 # Open MPI's session directory in /tmp has a predictable name that another user could take. So
-# each node gets a private one for this attempt, unless the site has configured a location.
-session_dir=
-daemon_wrapper=
-mca_files=("${launch[0]%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
+# each node gets a private one for this job, unless the site has configured a location.
+mpirun=$(command -v mpirun)
+mca_files=("${mpirun%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
 mca_files+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
 is_configured() { # true if the environment, a flag or an MCA file sets this parameter
-    { env && echo "${launch[@]}" && cat "${mca_files[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
+    { env && echo FLAGS && cat "${mca_files[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
 }
 mpi_env=(env)
 if ! is_configured 'tmpdir_base|launch.agent|--tmpdir'; then
     mkdir -p "${TMPDIR:-/tmp}"
     session_dir=$(mktemp -dt mpi-own.XXXXXX) || exit 73
     daemon_wrapper=$(mktemp "$PWD"/FOLDER/daemon.XXXXXX) || exit 73
+    temporary+=("$session_dir" "$daemon_wrapper")
     { declare -p block_term && cat; } >"$daemon_wrapper" <<'END'
 { # Wrapper of Open MPI's daemon on other nodes. The braces make bash read the whole file first.
 [[ $* != *--daemonize* ]] || exec "${block_term[@]}" "$@"  # it would outlive this shell
@@ -66,7 +66,6 @@ END
 fi
 is_configured launch.agent ||
     mpi_env+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
-launch=("${mpi_env[@]}" "${block_term[@]}" "${launch[@]}")
 """
 _PROTECT_SSH_SCRIPT = r"""
 # The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
@@ -81,19 +80,21 @@ fi
 """
 
 
-def render_mpirun_sigterm_guard(job: BatchJob, *, remote_shell: bool) -> list[str]:
+def render_mpirun_sigterm_guard(job: BatchJob, flags: str, *, remote_shell: bool) -> list[str]:
     """Return script lines that block SIGTERM for mpirun and give it a private session folder.
 
     Local.
 
-    They wrap the bash array `launch`, so they must follow the lines that add mpirun's flags.
+    They fill the bash arrays `mpi_env` and `block_term`, which go before mpirun.
 
     Args:
         job: A helper script is written into its folder.
+        flags: The site's own flags for mpirun, quoted for bash.
         remote_shell: True if mpirun may reach other nodes by ssh instead of through SLURM.
     """
     text = _SESSION_DIR_SCRIPT.rstrip() + (_PROTECT_SSH_SCRIPT if remote_shell else "")
-    return text.strip().replace("FOLDER", shell_quote(job.folder)).splitlines()
+    values = {"FOLDER": shell_quote(job.folder), "FLAGS": flags or "''"}
+    return re.sub("FOLDER|FLAGS", lambda match: values[match[0]], text.strip()).splitlines()
 
 
 def mpirun_session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:

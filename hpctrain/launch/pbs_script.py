@@ -8,26 +8,52 @@ The design follows from behavior measured on OpenPBS 23.06:
   this one with afternotok, so none is left over when a run completes.
 - qdel, qrerun and preemption send SIGTERM to every process on the job's first node, and SIGKILL
   after the queue's kill_delay (10 s). The ranks checkpoint in between if mpirun stays alive.
+- A user cannot exclude a node. A job avoids a node with a failed GPU only if it can do without it.
 - Directives cannot have comments between them. A job starts in $HOME, with a bare environment.
 """
 
 from __future__ import annotations
 
 from hpctrain.errors import UsageError
+from hpctrain.launch.attempt_loop import split_bash
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob
-from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
+from hpctrain.launch.launcher_args import (
+    render_build_launch,
+    render_launcher_flags,
+    render_mpirun_command,
+)
 from hpctrain.launch.site_profile import Site
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """
 at_time_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
 on_term() { # qdel, a preemption, or the time limit
-    cancelled=yes
+    terminated=yes
     # At the limit the ranks get 3 s to checkpoint: the next job must be submitted before SIGKILL.
     if at_time_limit; then (sleep 3 && kill -KILL "$launcher_pid") &>/dev/null & fi
 }
 trap on_term TERM
+cd "$PBS_O_WORKDIR" || exit 73
+"""
+_IDENTIFY_JOB = r"""
+job=$PBS_JOBID job_id=$PBS_JOBID
+attempt=${HPCTRAIN_ATTEMPT:-1}
+mapfile -t allocated < <(sort -u "$PBS_NODEFILE")
+hostfiles=$(mktemp -d) || exit 73
+temporary+=("$hostfiles")
+"""
+_READ_JOB_STATE = r"""
+read_job_state() { # SIGTERM is a cancellation, unless the time limit has caused it
+    left_s=$((limit_s - SECONDS)) interruption=${terminated:+canceled}
+    ! at_time_limit || interruption='time-limit'
+}
+"""
+_PROBE_ON = r"""
+probe_on() {
+    ranks_per_node=1 build_launch "$@"
+    timeout -k 1 "$probe_s" "${launch[@]}" "${probe[@]}" </dev/null
+}
 """
 
 
@@ -43,38 +69,20 @@ def render_pbs_script(job: BatchJob, site: Site) -> str:
             f"{unsupported}: PBS has no such request. Sites use --queue, or a resource that "
             "the profile names in `chunk`"
         )
-    if job.survives_node_failure:
-        raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
     launcher = _render_cray_mpiexec if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
     snippets = SchedulerBashSnippets(
         submit_command="qsub",
         directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
         array_index_var="PBS_ARRAY_INDEX",
         editable_settings=(f"cpus_per_rank={job.cpus_per_rank}",),
-        signal_traps=(*_SIGTERM_TRAP.strip().splitlines(), 'cd "$PBS_O_WORKDIR" || exit 73'),
-        identify_attempt=(
-            'job="$PBS_JOBID"',
-            "attempt=${HPCTRAIN_ATTEMPT:-1}",
-            "unset HPCTRAIN_ATTEMPT",
-        ),
-        job_id='"$PBS_JOBID"',
-        node_count='$(sort -u "$PBS_NODEFILE" | wc -l)',
+        signal_traps=split_bash(_SIGTERM_TRAP),
+        identify_job=split_bash(_IDENTIFY_JOB),
         threads='"$cpus_per_rank"',
-        launch=[
-            'nodes=$(sort -u "$PBS_NODEFILE" | wc -l)',
-            "ranks=$((nodes * ranks_per_node))",
-            *launcher(job, site),
-        ],
-        walltime=('train+=(--walltime="$((limit_s - SECONDS))")',),
-        queue_command="qstat",
-        detect_time_limit=(
-            "# SIGTERM at the time limit is no cancellation: resubmit even without a checkpoint.",
-            "! at_time_limit || cancelled=",
-        ),
-        stop_file_condition="",
-        restart_in_place=(),
-        requeue=(),
-        chain=_render_follow_up_qsub(job),
+        launch=launcher(job, site),
+        read_job_state=split_bash(_READ_JOB_STATE),
+        before_attempt=['walltime=(--walltime="$((limit_s - SECONDS))")'],
+        run_on_nodes=split_bash(_PROBE_ON),
+        requeue=_render_follow_up_qsub(job),
     )
     return assemble_job_script(job, site, snippets)
 
@@ -82,7 +90,7 @@ def render_pbs_script(job: BatchJob, site: Site) -> str:
 def _qsub_options(job: BatchJob, site: Site) -> list[str]:
     """Return the options for the script's #PBS lines."""
     chunk = [
-        f"{job.nodes}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
+        f"{job.nodes + job.spare}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
         f"mpiprocs={job.ranks_per_node}",
         *([f"ngpus={job.gpus_per_node}"] if job.gpus_per_node else ()),
         *([f"mem={_to_pbs_memory(job.memory)}"] if job.memory else ()),
@@ -113,36 +121,38 @@ def _to_pbs_memory(text: str) -> str:
 
 
 def _render_follow_up_qsub(job: BatchJob) -> list[str]:
-    """Return PBS job script lines that submit another job, which resumes interrupted training."""
-    set_next_env = 'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
+    """Return the lines that define `requeue`, which submits a job that resumes the run."""
+    lines = [
+        "requeue() {",
+        '    [ -z "${chosen[*]}" ] || echo "job $job: PBS cannot exclude the failed ${chosen[*]}"',
+        '    next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$job_id"',
+    ]
+    option = '-W depend=afternotok:"$job_id"'
     if job.is_job_array:
-        return [
-            set_next_env,
-            "# Resubmit only this task: PBS needs a range, and has no dependency on a single task.",
-            'retry qsub -J "$PBS_ARRAY_INDEX-$((PBS_ARRAY_INDEX + 1)):2" -v "$next_env" "$script"',
-        ]
-    return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
+        lines.append("    # Only this task: PBS needs a range, and has no dependency on one task.")
+        option = '-J "$PBS_ARRAY_INDEX-$((PBS_ARRAY_INDEX + 1)):2"'
+    return [*lines, f'    qsub {option} -v "$next_env" "$script"', "}"]
 
 
 def _render_cray_mpiexec(job: BatchJob, site: Site) -> list[str]:
-    """Return job script lines that build the command of Cray's MPI launcher (PALS mpiexec).
-
-    The command is stored in the bash array `launch`.
-    """
+    """Return the job script lines that define `build_launch` for Cray's PALS mpiexec."""
     default = '--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth'
-    return ['launch=(mpiexec -n "$ranks")', *render_launcher_flags(job, site, default)]
+    hosts = _render_hostfile("--hostfile", "", always=False)
+    flags = render_launcher_flags(job, site, default)
+    return render_build_launch(['launch=(mpiexec -n "$ranks")', *hosts, *flags])
 
 
 def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
-    """Return PBS job script lines that build the mpirun command.
-
-    If the cluster's settings ask for it, they also write a host file from $PBS_NODEFILE.
-    """
+    """Return the PBS job script lines that define `build_launch` for mpirun."""
     slots, flag = (" slots=", "--hostfile") if site.mpi == "openmpi" else (":", "-f")
-    hostfile_lines = [
-        "hostfile=$(mktemp) || exit 73",
-        f'sort -u "$PBS_NODEFILE" | sed "s/\\$/{slots}$ranks_per_node/" >"$hostfile"',
-        f'launch+=({flag} "$hostfile")',
+    hosts = _render_hostfile(flag, f"{slots}$ranks_per_node", always=site.hosts == "nodefile")
+    return render_mpirun_command(job, site, ("PBS_JOBID",), hosts, remote_shell=True)
+
+
+def _render_hostfile(flag: str, suffix: str, *, always: bool) -> list[str]:
+    """Return lines that name the nodes in a file. Unless `always`, only a part of them needs it."""
+    condition = "" if always else "(($# == ${#allocated[@]})) || "
+    return [
+        f'printf "%s{suffix}\\n" "$@" >"$hostfiles/$1"',
+        f'{condition}launch+=({flag} "$hostfiles/$1")',
     ]
-    host_lines = hostfile_lines if site.hosts == "nodefile" else []
-    return render_mpirun_command(job, site, ("PBS_JOBID",), host_lines, remote_shell=True)

@@ -29,163 +29,123 @@ From SLURM's source code:
 
 from __future__ import annotations
 
-from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.errors import UsageError
+from hpctrain.launch.attempt_loop import split_bash
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob, shell_quote
-from hpctrain.launch.launcher_args import render_launcher_flags, render_mpirun_command
+from hpctrain.launch.launcher_args import (
+    render_build_launch,
+    render_launcher_flags,
+    render_mpirun_command,
+)
 from hpctrain.launch.site_profile import Site
-from hpctrain.transport.failure_detection.failed_nodes import FAILED_NODES_ENV
 from hpctrain.units import format_hms
 
 _FORWARDED_JOB_VARS = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME")
-_COUNT_RANKS = "ranks=$((SLURM_JOB_NUM_NODES * ranks_per_node))"
-_SELECT_NODES_LINES = (
-    'mapfile -t all_nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")',
-    'read -ra healthy <<<"${HPCTRAIN_WELL:-${all_nodes[*]}}"',
-    "unset HPCTRAIN_WELL",
-    'active=("${healthy[@]:0:nodes}")  # the nodes that train; the rest are spares',
-    "ranks=$((${#active[@]} * ranks_per_node))",
-    "# Runs one helper task, without memory and GPUs: before SLURM 22.05 steps do not share them.",
-    "helper=(env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none)",
-    "helper+=(--nodes=1 --ntasks=1 --ntasks-per-node=1)",
-    "# If the batch node dies, SLURM drops it and the job idles. So a monitor on another node",
-    "# requeues the job.",
-    "monitor='while sleep 120; do",
-    '    nodes=$(squeue -h -j "$0" -o %N)',
-    '    [ -z "$nodes" ] || scontrol show hostnames "$nodes" | grep -qxF "$1" ||',
-    '        scontrol requeue Incomplete "$0"',
-    "done'",
-    '"${helper[@]}" --nodelist="${healthy[-1]}" bash -c "$monitor" "$job" "$SLURMD_NODENAME" '
-    "&>/dev/null &",
-)
-_ACTIVE_NODES_FLAGS = (
-    'launch+=(--overlap --nodes="${#active[@]}" --nodelist="$(IFS=,; echo "${active[*]}")")'
-)
-_RESTART_IN_PLACE_LINES = (
-    "# Restart in this allocation if enough of its nodes respond.",
-    "steps=$(squeue -h -s -j \"$job\" -o %i | grep -E '\\.[0-9]+$')",
-    "timeout 5 scancel --signal=KILL $steps 2>/dev/null  # leftover job steps",
-    "mapfile -t healthy < <({",
-    '    for node in "${all_nodes[@]}"; do',
-    '        [ "$(jobs -pr | wc -l)" -lt "$max_probes" ] || wait -n',
-    '        timeout -k 1 "$probe_s" "${helper[@]}" --nodelist="$node" true 2>/dev/null &&',
-    '            echo "$node" &',
-    "    done",
-    "    wait",
-    "} | sort -V)",
-    'echo "job $job: allocated nodes: ${all_nodes[*]}; responding: ${healthy[*]}"',
-    "mapfile -t others < <(printf '%s\\n' \"${healthy[@]}\" |",
-    f'    grep -vxFf <(cat "${FAILED_NODES_ENV}" 2>/dev/null))',
-    '[ "${#others[@]}" -lt "$nodes" ] || healthy=("${others[@]}")  # a hung node may still respond',
-    'if [ "${#healthy[@]}" -ge "$min_nodes" ] && [ -z "$cancelled" ]; then',
-    "    export HPCTRAIN_ATTEMPT=$((attempt + 1 - ${SLURM_RESTART_COUNT:-0}))",
-    '    export HPCTRAIN_SPENT_S="$SECONDS" HPCTRAIN_WELL="${healthy[*]}"',
-    '    exec bash "$0"',
-    "fi",
-)
-_TRACK_FAILED_NODES_LINES = (
-    f'export {FAILED_NODES_ENV}=$(realpath -m "$failure_file.nodes")  # the ranks list them here',
-    f'rm -f "${FAILED_NODES_ENV}"',
-)
-_CHOOSE_EXCLUDED_NODES_LINES = (
-    "# Avoid the nodes that made this attempt fail, if the job can run without them.",
-    "excluded=$(squeue -h -j \"$job\" -o %x | grep -vxF '(null)')",
-    f'failed=$([ ! -s "${FAILED_NODES_ENV}" ] || scontrol show hostnames "$SLURM_JOB_NODELIST" |',
-    f'    grep -xFf "${FAILED_NODES_ENV}" | paste -sd,)',
-    'if [ -n "$failed" ]; then',
-    '    if reply=$(sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0" 2>&1); then',
-    "        excluded=${excluded:+$excluded,}$failed",
-    '        echo "job $job: the next attempt avoids $excluded"',
-    "    else",
-    '        echo "job $job: the next attempt cannot do without $failed: $reply"',
-    "        failed=",
-    "    fi",
-    "fi",
-)
-_REQUEUE_LINES = (
-    *_CHOOSE_EXCLUDED_NODES_LINES,
-    "requeue() { # SLURM then kills this script, and accepts excluded nodes only afterwards",
-    "    (",
-    "        trap '' TERM",
-    '        scontrol requeue "$job" || exit',
-    '        [ -z "$failed" ] || scontrol update JobId="$job" ExcNodeList="$excluded" || :',
-    "    )",
-    "}",
-    "retry requeue",
-)
+_IDENTIFY_JOB = r"""
+attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
+mapfile -t allocated < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
+export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
+unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
+"""
+_READ_JOB_STATE = r"""
+read_job_state() { # SIGTERM is a cancellation, unless the time limit has caused it
+    left_s=$((limit_s - SECONDS)) interruption=${warned:+time-limit}
+    [ -z "${SLURM_JOB_END_TIME-}" ] || left_s=$((SLURM_JOB_END_TIME - $(date +%s)))
+    if [ -n "$terminated" ]; then
+        [ "$(squeue -h -o %r -j "$job")" = TimeLimit ] || interruption=canceled
+    elif [[ ! $rc =~ ^(0|75)?$ && $(squeue -h -O PreemptTime -j "$job") = *[0-9]T[0-9]* ]]; then
+        interruption=preempted
+    fi
+}
+"""
+_SET_WALLTIME = r"""
+walltime=()  # hpctrain reads SLURM_JOB_END_TIME (from 23.02 on); a limit may have been extended
+[[ -n ${SLURM_JOB_END_TIME-} || $SECONDS -ge $limit_s ]] ||
+    walltime=(--walltime="$((limit_s - SECONDS))")
+"""
+_MONITOR_BATCH_NODE = r"""
+# If the batch node dies, SLURM drops it and the job idles, so another node requeues the job.
+# That step has no memory and no GPUs: before SLURM 22.05 steps do not share them.
+monitor='while sleep 120; do
+    nodes=$(squeue -h -j "$0" -o %N)
+    [ -z "$nodes" ] || scontrol show hostnames "$nodes" | grep -qxF "$1" ||
+        scontrol requeue Incomplete "$0"
+done'
+read -ra others <<<"${healthy:-${allocated[*]}}"
+env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none --nodes=1 --ntasks=1 \
+    --ntasks-per-node=1 --nodelist="${others[-1]}" \
+    bash -c "$monitor" "$job" "$SLURMD_NODENAME" &>/dev/null &
+"""
+_PROBE_ON = r"""
+probe_on() {
+    timeout -k 1 "$probe_s" srun --mpi=none --overlap --mem=0 --nodes=$# --ntasks=$# \
+        --ntasks-per-node=1 --nodelist="$(IFS=,; echo "$*")" "${probe[@]}"
+}
+"""
+_CANCEL_STEPS = r"""
+squeue -h -s -j "$job" -o %i | grep -E '\.[0-9]+$' | xargs -r timeout 5 scancel --signal=KILL >&2
+"""
+_CHOOSE_EXCLUDED_NODES = r"""
+requeue() { # without the failed nodes, if the job can run without them
+    excluded=$(squeue -h -j "$job" -o %x | grep -vxF '(null)') failed=$(IFS=,; echo "${chosen[*]}")
+    if [ -n "$failed" ] && sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0"; then
+        excluded=${excluded:+$excluded,}$failed
+        echo "job $job: the next attempt avoids $excluded"
+    elif [ -n "$failed" ]; then
+        echo "job $job: the next attempt cannot do without $failed"
+        failed=''
+    fi"""
+_REQUEUE = r"""
+    (   # SLURM then kills this script, and accepts excluded nodes only afterwards.
+        trap '' TERM
+        scontrol requeue "$job" || exit
+        [ -z "$failed" ] || scontrol update JobId="$job" ExcNodeList="$excluded" || :
+    )
+}
+"""
+_SUBMIT_FOLLOW_UP = r"""
+    unset SLURM_RESTART_COUNT  # the next job would inherit it
+    sbatch --export="ALL,HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$job_id" \
+        ARRAY_OPTION${excluded:+--exclude="$excluded"} "$script"
+}
+"""
 
 
 def render_slurm_script(job: BatchJob, site: Site) -> str:
     """Generate the SLURM batch script for a job. Local, pure.
 
     Raises:
-        UsageError: The job has spare nodes or --min-nodes, but the launcher is not srun or restarts
-            are disabled.
+        UsageError: The job has spare nodes or --min-nodes, but the launcher is not srun.
     """
-    elastic = job.survives_node_failure
-    if elastic and site.launcher != "srun":
-        raise UsageError(f"--spare and --min-nodes: need --launcher srun, not {site.launcher}")
-    if elastic and job.after_stop == "exit":
-        raise UsageError("--spare and --min-nodes: nothing restarts with --after-stop exit")
-    node_counts = (
-        f"nodes={job.nodes}  # nodes that train; the others are spares",
-        f"min_nodes={job.min_nodes or job.nodes}  # fewest nodes to continue on after failures",
-        "probe_s=10  # time for a node to answer after a failure; raise it if SLURM is busy",
-        "max_probes=32  # nodes that are asked at a time",
-    )
-    task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_job_array else ""
+    before_attempt = split_bash(_SET_WALLTIME)
+    if job.survives_node_failure:
+        if site.launcher != "srun":  # mpirun starts its daemons on all nodes of the job
+            raise UsageError(f"--spare and --min-nodes: need --launcher srun, not {site.launcher}")
+        before_attempt += split_bash(_MONITOR_BATCH_NODE)
     job_ref = "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" if job.is_job_array else "$SLURM_JOB_ID"
-    count_ranks = _SELECT_NODES_LINES if elastic else [_COUNT_RANKS]
     launcher = _render_srun_command if site.launcher == "srun" else _render_mpirun_command
-    stops_via_file = _must_stop_ranks_via_file(job, site)
+    requeue = _REQUEUE
+    if job.after_stop == "chain":
+        task = '--array="$SLURM_ARRAY_TASK_ID" ' if job.is_job_array else ""
+        requeue = _SUBMIT_FOLLOW_UP.replace("ARRAY_OPTION", task)
     snippets = SchedulerBashSnippets(
         submit_command="sbatch",
         directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
         array_index_var="SLURM_ARRAY_TASK_ID",
-        editable_settings=node_counts if elastic else (),
         signal_traps=(
             "# Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.",
-            *_render_usr1_trap(job, site),
-            "trap 'cancelled=yes; kill -USR1 $$' TERM",
+            _render_usr1_trap(job, site),
+            "trap 'terminated=yes warned=yes; kill -USR1 $$' TERM",
         ),
-        identify_attempt=(
-            f'job="{job_ref}"',
-            "attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))",
-            *(("SECONDS=$((SECONDS + ${HPCTRAIN_SPENT_S:-0}))",) if elastic else ()),
-            "unset HPCTRAIN_ATTEMPT" + (" HPCTRAIN_SPENT_S" if elastic else ""),
-            "export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE",
-            'unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job',
-            *(_TRACK_FAILED_NODES_LINES if job.after_stop != "exit" else ()),
-        ),
-        job_id='"$SLURM_JOB_ID"',
-        node_count="$SLURM_JOB_NUM_NODES",
+        identify_job=[f"job={job_ref} job_id=$SLURM_JOB_ID", *split_bash(_IDENTIFY_JOB)],
         threads='"$SLURM_CPUS_PER_TASK"',
-        launch=[*count_ranks, *launcher(job, site)],
-        walltime=(
-            "# hpctrain reads SLURM_JOB_END_TIME, which SLURM sets from 23.02 on.",
-            "left_s=$((limit_s - SECONDS))  # negative if the limit was extended",
-            '[ -n "${SLURM_JOB_END_TIME:-}" ] || [ "$left_s" -le 0 ] || '
-            'train+=(--walltime="$left_s")',
-        ),
-        queue_command="squeue -j",
-        detect_time_limit=(
-            "# SIGTERM at the time limit is no cancellation: requeue even without a checkpoint.",
-            '[ "${cancelled:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || cancelled=',
-            "# Ranks preempted during startup die of SIGTERM, which does not count as a failure.",
-            f'[ "$rc" -eq 0 ] || [ "$rc" -eq {EXIT_STOPPED} ] ||',
-            '    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || '
-            f"rc={EXIT_STOPPED}",
-        ),
-        stop_file_condition=' && [ -z "$made_stop_file" ]' if stops_via_file else "",
-        restart_in_place=_RESTART_IN_PLACE_LINES if elastic else (),
-        requeue=_REQUEUE_LINES,
-        chain=(
-            *_CHOOSE_EXCLUDED_NODES_LINES,
-            "unset SLURM_RESTART_COUNT  # the next job would inherit it",
-            'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$SLURM_JOB_ID"',
-            f'retry sbatch --export=ALL,"$next_env" {task}'
-            '${excluded:+--exclude="$excluded"} "$script"',
-        ),
+        launch=launcher(job, site),
+        read_job_state=split_bash(_READ_JOB_STATE),
+        before_attempt=before_attempt,
+        run_on_nodes=split_bash(_PROBE_ON),
+        before_probe=split_bash(_CANCEL_STEPS),
+        requeue=split_bash(_CHOOSE_EXCLUDED_NODES + requeue),
         find_preemptible=(
             'preempt_mode=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)',
             '[ -n "$preempt_mode" ] ||',
@@ -206,18 +166,15 @@ def _must_stop_ranks_via_file(job: BatchJob, site: Site) -> bool:
     return bool(job.container) or (site.launcher == "mpirun" and site.mpi == "mpich")
 
 
-def _render_usr1_trap(job: BatchJob, site: Site) -> list[str]:
+def _render_usr1_trap(job: BatchJob, site: Site) -> str:
     """Return the bash trap that relays SLURM's time-limit warning (SIGUSR1) to the ranks.
 
     It forwards the signal, or creates the STOP file that training watches for.
     """
-    if not _must_stop_ranks_via_file(job, site):
-        return ["""trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1"""]
-    return [
-        "made_stop_file=  # set if this script, not a user, created the STOP file",
-        """trap '[ -n "$launcher_pid" ] && touch "$(current)/STOP" && """
-        """made_stop_file=yes || :' USR1""",
-    ]
+    relay = 'kill -USR1 "$launcher_pid" 2>/dev/null'
+    if _must_stop_ranks_via_file(job, site):
+        relay = 'touch "$(current)/STOP" && made_stop_file=yes'
+    return f"""trap 'warned=yes; [ -n "$launcher_pid" ] && {relay}' USR1"""
 
 
 def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
@@ -250,24 +207,24 @@ def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
 
 
 def _render_srun_command(job: BatchJob, site: Site) -> list[str]:
-    """Return the job script lines that build the srun command line in the bash array `launch`."""
+    """Return the job script lines that define `build_launch` for srun."""
     mpi = f" --mpi={shell_quote(site.srun_mpi)}" if site.srun_mpi else ""
+    lines = [
+        f'launch=(srun{mpi} --ntasks="$ranks" --ntasks-per-node="$ranks_per_node")',
+        "# Killing the other ranks when the first exits would hide its exit code. They get 30 s.",
+        'launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=30)',
+    ]
+    if job.survives_node_failure:
+        lines.append('launch+=(--overlap --nodes=$# --nodelist="$(IFS=,; echo "$*")")')
     return [
-        "# Use a new step id for every attempt: a crashed node may still hold the old step's PMIx",
-        "# socket, and a requeued job numbers its steps from 0 again.",
+        "# Skip step ids after a requeue: a crashed node may still hold an old step's PMIx socket.",
         'for ((step = 0; step < "${SLURM_RESTART_COUNT:-0}"; step++)); do',
         "    srun --mpi=none --nodes=1 --ntasks=1 --ntasks-per-node=1 true",
         "done",
-        f'launch=(srun{mpi} --ntasks="$ranks" --ntasks-per-node="$ranks_per_node")',
-        'launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK")',
-        "# Do not kill the other ranks when the first exits: that would hide its exit code (75).",
-        "# Ranks that are still running 30 s later are hung, and are killed.",
-        "launch+=(--kill-on-bad-exit=0 --wait=30)",
-        *([_ACTIVE_NODES_FLAGS] if job.survives_node_failure else ()),
-        *render_launcher_flags(job, site, ""),
+        *render_build_launch([*lines, *render_launcher_flags(job, site, "")]),
     ]
 
 
 def _render_mpirun_command(job: BatchJob, site: Site) -> list[str]:
-    """Return SLURM job script lines that build the mpirun command in the bash array `launch`."""
+    """Return SLURM job script lines that define `build_launch` for mpirun."""
     return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))

@@ -24,7 +24,7 @@ from hpctrain.runs.status import RunStatus, read_status
 JobState = Literal["waiting", "running", "complete", "stopped", "failed"]
 _SCHEDULER_TIMEOUT_S = 300.0
 """Time for which `wait` tolerates a scheduler that is too busy to respond."""
-_NON_LOG_SUFFIXES = (".sh", ".toml", ".failures", ".zip", ".json")
+_NON_LOG_SUFFIXES = (".sh", ".toml", ".failures", ".zip", ".json", ".nodes")
 """Suffixes of the files in a job's folder that are not logs."""
 
 
@@ -105,6 +105,7 @@ class SubmittedJob:
         """The output of the run's most recent batch job."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
         logs = [log for log in files if log.suffix not in _NON_LOG_SUFFIXES and log.name[0] != "."]
+        logs = [log for log in logs if log.is_file()]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 

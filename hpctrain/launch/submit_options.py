@@ -88,15 +88,14 @@ class JobResourceOptions:
     spare: Annotated[
         int,
         _count_option(
-            "SLURM, with any launcher: number of spare nodes to allocate. A spare node replaces "
-            "a failed node within the same job."
+            "Number of spare nodes to allocate. A spare node replaces a failed node within the "
+            "same job."
         ),
     ] = 0
     min_nodes: Annotated[
         int,
         _count_option(
-            "SLURM, with any launcher: minimum number of nodes on which the job continues after "
-            "node failures.",
+            "Minimum number of nodes on which the job continues after node failures.",
             aliases="--at-least",
         ),
     ] = 0
@@ -107,7 +106,7 @@ class JobResourceOptions:
         int, CliOption("Maximum number of attempts, including the first.", minimum=1)
     ] = 20
     max_failures: Annotated[
-        int, _count_option("Maximum retries after a lost rank or node without a new checkpoint.")
+        int, _count_option("Maximum retries after failures without a new checkpoint.")
     ] = 2
 
     def validate_option_values(self) -> None:

@@ -32,6 +32,7 @@ from hpctrain.runs.checkpoint.atomic_io import (
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
+from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
 from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
 from hpctrain.transport.open_files import estimate_open_files, raise_open_file_limit
 from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
@@ -201,7 +202,9 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
 
 def _count_restarts() -> int:
     """Return the number of this job's earlier attempts, as its job script counts them."""
-    texts = os.environ.get("HPCTRAIN_ATTEMPT", "1"), os.environ.get("SLURM_RESTART_COUNT", "0")
+    texts = [os.environ.get("HPCTRAIN_ATTEMPT", "1"), os.environ.get("SLURM_RESTART_COUNT", "0")]
+    if reports := os.environ.get(REPORTS_ENV):  # its number includes the restarts within a job
+        texts = [reports.rpartition("-")[2]]
     with suppress(ValueError):
         return max(sum(map(int, texts)) - 1, 0)
     return 0

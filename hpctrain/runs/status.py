@@ -11,13 +11,15 @@ import socket
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from datetime import datetime, timezone
+from functools import cache
 from pathlib import Path
-from typing import Any
-
-from pydantic import TypeAdapter, ValidationError
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import check_format_version
 from hpctrain.runs.size_limited_read import read_with_size_limit
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
 
 FORMAT = 1
 
@@ -55,7 +57,11 @@ class RunStatus:
         return json.dumps({**asdict(self), "updated": updated}, indent=1) + "\n"
 
 
-_STATUS_ADAPTER = TypeAdapter(RunStatus)
+@cache
+def _status_adapter() -> TypeAdapter[RunStatus]:
+    from pydantic import TypeAdapter  # slow, and `hpctrain run` and job scripts rarely need it
+
+    return TypeAdapter(RunStatus)
 
 
 def read_status(path: Path) -> RunStatus | None:
@@ -70,13 +76,15 @@ def read_status(path: Path) -> RunStatus | None:
     except (OSError, ValueError, TypeError, RecursionError):
         return None
     check_format_version(content["format"], FORMAT, file)
-    return None if describe_status_errors(content) else _STATUS_ADAPTER.validate_python(content)
+    return None if describe_status_errors(content) else _status_adapter().validate_python(content)
 
 
 def describe_status_errors(content: Mapping[str, Any]) -> str:
     """Describe the missing or wrongly typed fields of a status.json; "" if it is valid. Local."""
+    from pydantic import ValidationError
+
     try:
-        _STATUS_ADAPTER.validate_python({"format": None, **content})
+        _status_adapter().validate_python({"format": None, **content})
     except ValidationError as error:
         problems = [f"{e['loc'][0]}: {e['msg']}" for e in error.errors() if e["type"] != "missing"]
         return "; ".join(problems) or "fields are missing"

@@ -22,6 +22,8 @@ from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.runs.file_formats import check_file_format_version
 from hpctrain.runs.find_runs import suggest_nearby_runs
+from hpctrain.runs.frozen.changes import format_code_rows
+from hpctrain.runs.last_failure import read_last_failure
 from hpctrain.runs.lock.lease import find_lock_owner
 from hpctrain.runs.lock.lock_owner import LockOwner
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, parse_json_line
@@ -39,7 +41,9 @@ _EXIT_CODE_HINTS = {
     errors.EXIT_DATA: "data are missing or damaged; the log names the file",
     errors.EXIT_BACKEND: "a library, launcher or device is missing; the log says which",
     errors.EXIT_INTERNAL: "an exception, or inf or NaN in training; see the log",
-    errors.EXIT_PROCESS_LOST: "a process died or timed out; --resume auto and job scripts resume",
+    errors.EXIT_PROCESS_LOST: (
+        "a process died or timed out, or hardware failed; --resume auto and job scripts resume"
+    ),
     errors.EXIT_CANNOT_WRITE: "no space for the run folder; free some, then use --resume auto",
     errors.EXIT_STOPPED: "stopped early with a checkpoint; --resume auto resumes",
     errors.EXIT_CONFIG: "a mistake in the configuration; the log names the key",
@@ -76,10 +80,17 @@ def format_status(path: Path) -> str:
             rows.append(("log", message))
     if status.job_id:
         rows.append(("job", status.job_id))
+    rows += format_code_rows(path)
+    decision, traceback = read_last_failure(path, status)
+    if decision:
+        rows.append(("failure", decision))
     rows += [("warning", text) for _, text in read_resume_warnings(path)]
     width = max(len(name) for name, _ in rows)
     rows = [(name, escape_to_single_line(text)) for name, text in rows]
-    return "\n".join(f"{name:<{width}}  {_wrap_to_terminal(t, width + 2)}" for name, t in rows)
+    lines = [f"{name:<{width}}  {_wrap_to_terminal(text, width + 2)}" for name, text in rows]
+    if traceback:
+        lines += ["", errors.escape_control_chars(traceback.rstrip())]
+    return "\n".join(lines)
 
 
 def _explain_exit_code(path: Path, exit_code: int) -> str:

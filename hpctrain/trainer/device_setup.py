@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hpctrain.config_base import Train
-from hpctrain.errors import BackendError, ConfigError, warn_user
+from hpctrain.errors import BackendError, ConfigError, MissingGpuError, warn_user
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
@@ -49,6 +49,7 @@ def choose_device(
         _warn_about_unused_gpus(comm)
         return torch.device("cpu")
     if index is None or without < comm.size:
+        _raise_if_nodes_differ(comm, has_gpu=index is not None)
         raise BackendError(
             f'train.device = "{setting}" needs a GPU for each rank, and rank {without} on '
             f"{comm.topology.hosts[without]} finds none that is not another rank's. Start fewer "
@@ -58,6 +59,26 @@ def choose_device(
     device = torch.device("cuda", index)
     torch.cuda.set_device(device)
     return device
+
+
+def _raise_if_nodes_differ(comm: Communicator, *, has_gpu: bool) -> None:
+    """Blame the hardware if a node lacks a GPU although another with as many ranks does not.
+
+    Collective.
+    """
+    have_gpu = comm.allgather_json(has_gpu)
+    nodes = comm.topology.ranks_by_node
+    complete = [ranks for ranks in nodes if all(have_gpu[rank] for rank in ranks)]
+    most_ranks = max(map(len, complete), default=0)
+    if any(len(ranks) > most_ranks for ranks in nodes):
+        return
+    rank = have_gpu.index(False)
+    error = MissingGpuError(
+        f"rank {rank} on {comm.topology.hosts[rank]} finds no GPU of its own, unlike the ranks of "
+        "other nodes. Check that node's GPUs, or run without the node"
+    )
+    error.is_own = not has_gpu
+    raise error
 
 
 def _warn_about_unused_gpus(comm: Communicator) -> None:

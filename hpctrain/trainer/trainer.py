@@ -16,6 +16,7 @@ from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.failure_detection.failure_reports import note_step
 
 
 class Trainer:
@@ -53,6 +54,7 @@ class Trainer:
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         while not ctx.clock.done:
+            note_step(ctx.clock.step)
             # Early stopping may have been decided before a resume.
             if evaluator.is_validation_due() or early_stopping.should_stop:
                 self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
@@ -188,3 +190,4 @@ class Trainer:
             )
         ctx.control_plane.wait_for_allreduces()
         ctx.run_manager.save_final_checkpoint(ctx.clock, self._start_checkpoint, stopped=stopped)
+        note_step(None)

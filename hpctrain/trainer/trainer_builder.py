@@ -46,7 +46,7 @@ from hpctrain.trainer.startup_banner import log_run_start
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.failure_detection.abort import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 
 _log = logging.getLogger(__name__)

@@ -147,3 +147,17 @@ def test_the_minimal_script_continues_until_it_is_deleted(pbs: OpenPbs, site: Si
     pbs.call("qdel", status(run)["job_id"])
     pbs.drain(60)
     assert_stops(logs(site.folder, "my.o*"), "SIGTERM", "the deadline", "SIGTERM")
+
+
+def test_a_node_whose_gpu_fails_twice_is_left_out(pbs: OpenPbs, site: Site) -> None:
+    (site.folder / "job.py").write_text(
+        "import socket\n"
+        "if socket.gethostname() == 'node2':\n"
+        "    raise RuntimeError('CUDA error: uncorrectable ECC error encountered')\n"
+    )
+    job = submit(pbs, site, "--min-nodes=1", "--", "job.py")
+    pbs.drain()
+    log = logs(site.folder)
+    assert pbs.jobs()[job]["Exit_status"] == 0, log
+    assert "restarting in this allocation without node2" in log
+    assert "attempt 3 ended with 0" in log

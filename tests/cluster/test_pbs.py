@@ -41,7 +41,7 @@ def test_a_job_at_its_time_limit_is_continued_by_the_next(cluster: Cluster, tmp_
     )
 
     run = tmp_path / "runs/job"
-    text = "\n".join(path.read_text() for path in (tmp_path / "runs/job.job").iterdir())
+    text = "\n".join(path.read_text() for path in (tmp_path / "runs/job.job").glob("*.OU"))
     codes = [job["Exit_status"] for job in pbs.jobs()]
     assert codes[0] == 75, text
     assert codes[-1] == 0, text

@@ -121,15 +121,16 @@ def test_a_job_at_its_time_limit_saves_in_time_and_is_chained(site: Site, slurm:
     assert losses(run) == losses(reference.folder / "run")
 
 
-def test_killed_ranks_fail_the_job_and_the_requeued_one_resumes(
+@pytest.mark.smoke
+def test_killed_ranks_restart_in_the_same_allocation(
     site: Site, slurm: Slurm, expected: dict[int, float]
 ) -> None:
     run = site.folder / "runs/job"
     job = site.submit(site.config(STEPS, SLOW_S), *FOUR)
     reach(slurm, job, run, 25)
     slurm.cluster.on("node3", ["pkill", "-KILL", "-f", "hpctrain train"])
-    at_once(slurm, job)  # gives up long before the time limit would end the other ranks
-    assert slurm.wait(job)["JobState"] == "COMPLETED", site.log("runs/job", job)
+    table = slurm.wait(job)  # gives up long before the time limit would end the other ranks
+    assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "0"), site.log("runs/job", job)
     assert losses(run) == expected
     assert "continues after step 20 from step-00000020" in site.log("runs/job", job)
 
@@ -149,18 +150,31 @@ def test_a_lost_node_requeues_the_job_and_it_resumes(
     assert losses(run) == expected
 
 
-def test_a_requeued_job_avoids_the_node_that_hung(site: Site, slurm: Slurm) -> None:
+def test_hung_ranks_are_gone_before_the_restart(site: Site, slurm: Slurm) -> None:
     run = site.folder / "runs/job"
     options = ("--nodes", "3", "--time", "10m", "--env", "HPCTRAIN_HEARTBEAT_TIMEOUT=20")
     job = site.submit(site.config(STEPS, SLOW_S), *options)
     reach(slurm, job, run, 25)
     hung = slurm.call("scontrol", "show", "hostnames", slurm.job(job)["NodeList"]).split()[1]
     slurm.cluster.on(hung, ["bash", "-c", "pkill -STOP --ns $$ --nslist uts -f 'hpctrain trai[n]'"])
-    at_once(slurm, job)
+    slurm.until(job, lambda _: status(run)["attempt"] == 2, "restarted")
+    assert "T" not in slurm.cluster.on(hung, ["ps", "axho", "stat"])
     table, log = slurm.wait(job), site.log("runs/job", job)
-    assert (table["JobState"], table["ExcNodeList"]) == ("COMPLETED", hung), log
-    assert hung not in slurm.call("scontrol", "show", "hostnames", table["NodeList"]).split()
-    assert f"the next attempt avoids {hung}" in log
+    assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "0"), log
+
+
+def test_a_requeued_job_avoids_the_node_whose_gpu_failed_twice(site: Site, slurm: Slurm) -> None:
+    (site.folder / "train.py").write_text(
+        "import socket\n"
+        "if socket.gethostname() == 'node2':\n"
+        "    raise RuntimeError('CUDA error: CUDA-capable device(s) is/are busy or unavailable')\n"
+    )
+    job = site.submit("--nodes=3", "--time=10m", "--", "train.py")
+    at_once(slurm, job)
+    table, log = slurm.wait(job), site.log("runs/train", job)
+    assert (table["JobState"], table["ExcNodeList"]) == ("COMPLETED", "node2"), log
+    assert "the next attempt avoids node2" in log
+    assert "attempt 3 ended with 0" in log
 
 
 def test_a_spare_node_takes_the_place_of_a_lost_one(site: Site, slurm: Slurm) -> None:

@@ -27,8 +27,15 @@ from tests.framework_imports import import_frameworks
 
 FAULT, HOME = os.environ["FAULT"], Path(os.environ["GUARDS_HOME"])
 RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
+# Set only here, because `hpctrain run` would start this script cold.
+os.environ["HPCTRAIN_REPORTS"] = os.environ.get("GUARDS_REPORTS", "")
 AT_PASS, EPOCHS, STOPS_AFTER = 6, 50, 3
 LIMIT = {"abort_s": 8} if FAULT == "hang" else {}
+RAISED = {
+    "error": KeyError("label"),
+    "io": OSError(5, "Input/output error"),
+    "device": RuntimeError("CUDA error: uncorrectable ECC error encountered"),
+}
 
 
 def inject(model):
@@ -42,8 +49,8 @@ def inject(model):
             time.sleep(0.1)
     elif RANK == 1 and FAULT == "hang":
         time.sleep(3600)
-    elif RANK == 1 and FAULT == "exception":
-        raise OSError(5, "Input/output error")
+    elif RANK == 1 and FAULT in RAISED:
+        raise RAISED[FAULT]
     elif RANK == 1 and FAULT in ("kill", "stop"):
         os.kill(os.getpid(), signal.SIGKILL if FAULT == "kill" else signal.SIGSTOP)
     elif FAULT == "stop":

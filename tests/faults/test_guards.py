@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 import hpctrain
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
+from hpctrain.transport.failure_detection.failure_reports import read_reports
 from tests.faults.conftest import HPCTRAIN, ROOT
 from tests.needs import framework_params
 from tests.recorded import lines
@@ -95,10 +96,20 @@ def test_a_killed_data_worker_ends_the_attempt_with_a_code_that_is_retried(run):
     assert (code, run.status.exit_code) == (71, 71), output
 
 
-def test_an_exception_of_the_user_stays_final(run):
-    code, output = run.start("exception")
-    assert (code, run.status.exit_code) == (70, 70), output
-    assert "Input/output error" in output
+@pytest.mark.parametrize(
+    ("kind", "expected", "text"),
+    [("error", 70, "KeyError: 'label'"), ("io", 71, "Input/output error"), ("device", 71, "ECC")],
+)
+def test_an_exception_is_reported_with_its_kind_and_step(run, kind, expected, text):
+    reports, nodes = run.jobs.folder / "reports-1", run.jobs.folder / "nodes"
+    code, output = run.start(kind, GUARDS_REPORTS=str(reports), HPCTRAIN_FAILED_NODES=str(nodes))
+    assert (code, run.status.exit_code) == (expected, expected), output
+    assert text in output
+    (report,) = read_reports(reports)
+    assert (report.kind, report.exit_code) == (kind, expected)
+    assert report.step in (4, 5), "a configured run's model has one pass before its first step"
+    assert text in report.traceback
+    assert nodes.exists() == (kind == "device")
 
 
 def test_a_stopped_rank_ends_the_attempt_with_a_code_that_is_retried(run):

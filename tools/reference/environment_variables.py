@@ -105,8 +105,11 @@ VARIABLES: dict[str, dict[str, str]] = {
         "holds the lock on the run folder, the follow-up job takes over the lock immediately.",
         "HPCTRAIN_ALLOCATION": "The job ID, the number of nodes and the Unix time at which the job "
         "started, separated by spaces. hpctrain uses these values to count node-hours.",
-        "HPCTRAIN_FAILED_NODES": "The file in which the ranks list a lost or hung node, so that "
-        "the next attempt of a SLURM job can avoid it.",
+        "HPCTRAIN_CODE": "The archive of frozen code that the ranks run.",
+        "HPCTRAIN_FAILED_NODES": "The file in which the ranks list a node that is lost or whose "
+        "GPU has failed.",
+        "HPCTRAIN_REPORTS": "The folder in which a failing rank describes its exception. After a "
+        "failure, the job script kills the processes that have this attempt's value.",
         "PYTHONUNBUFFERED": "Set to `1`, so that output appears in the job's log immediately.",
     },
 }
@@ -115,8 +118,7 @@ VARIABLES: dict[str, dict[str, str]] = {
 INTERNAL = {
     "HPCTRAIN_COMPLETE": "with a leading underscore: the shell asks for tab completion",
     "HPCTRAIN_SIGNAL_HELD": "SIGUSR1 is blocked until the script has imported hpctrain",
-    "HPCTRAIN_SPENT_S": "seconds that a job script had used when it restarted on spare nodes",
-    "HPCTRAIN_WELL": "the healthy nodes on which a job script restarts",
+    "HPCTRAIN_REPORT_START": "the starting Python is a rank, and reports its failures",
 }
 """Variables through which hpctrain talks to itself, and which the page therefore leaves out."""
 

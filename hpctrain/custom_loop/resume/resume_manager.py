@@ -47,6 +47,8 @@ from hpctrain.state import Stateful
 from hpctrain.trainer import stop_request
 from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.failure_detection.failure_kinds import classify_failure
+from hpctrain.transport.failure_detection.failure_reports import note_step
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.units import parse_duration_arg
 
@@ -261,6 +263,7 @@ class ResumeManager:
             NonFinite: The state to be saved contains inf or NaN.
             UsageError: Other ranks have no batch left, or have left their loop.
         """
+        note_step(self.position.step)
         if loader is not None:
             self._length_check.check_all_ranks_have_batch(loader)
         self._rendezvous()
@@ -319,6 +322,7 @@ class ResumeManager:
         the loop body assigns.
         """
         is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
+        is_unrelated |= classify_failure(error) in ("device", "io")
         if not self._was_complete or self.position.loops.has_yielded or is_unrelated:
             return False
         self._print_on_rank_zero(
@@ -391,6 +395,7 @@ class ResumeManager:
         self._watchdog.mark_step_phase("the end of the loop")
         self._stops.announce_loop_end()
         self._save_final_checkpoint(after_loop=True)
+        note_step(None)
 
     def _save_final_checkpoint(self, *, after_loop: bool = False) -> None:
         """Complete the logs and the last checkpoint. Collective."""

@@ -18,11 +18,14 @@ from types import TracebackType
 from typing import NoReturn
 
 from hpctrain import errors
-from hpctrain.transport.failure_detection.peer_failure_detection import is_peer_failure
+from hpctrain.transport.failure_detection.failure_kinds import (
+    classify_failure,
+    exit_code_for_exception,
+)
+from hpctrain.transport.failure_detection.failure_reports import report_failure
 
 log = logging.getLogger(__name__)
 
-_EXIT_INTERRUPTED = 130
 _EXIT_TIMEOUT_S = 60.0
 _DELAY_PER_RANK_S = 0.3
 _MAX_DELAY_S = 1.0
@@ -39,19 +42,6 @@ _USER_ERRORS = (errors.UsageError, errors.ConfigError, errors.DataError)
 """Errors on which the ranks exit normally if all raise the same one, because the output of
 MPI_Abort would bury the message.
 """
-
-
-def exit_code_for_exception(error: BaseException) -> int:
-    """Return the process exit code that corresponds to an exception. Local."""
-    if isinstance(error, SystemExit):
-        if error.code is None or isinstance(error.code, int):
-            return error.code or 0
-        return 1
-    if isinstance(error, errors.HpctrainError):
-        return error.exit_code
-    if isinstance(error, KeyboardInterrupt):
-        return _EXIT_INTERRUPTED
-    return errors.EXIT_PROCESS_LOST if is_peer_failure(error) else errors.EXIT_INTERNAL
 
 
 def _format_error(error: BaseException) -> str:
@@ -154,18 +144,21 @@ class AbortAllRanksGuard:
 
         Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
+        if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED):
+            report_failure(SystemExit(code))
         if code and not self._all_ranks_exit(""):
             reason = message or f"exits with code {code}"
             self.abort_all_ranks(code, f"{reason} while other ranks continue; ending all ranks")
 
     def abort_with_exception(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
+        report_failure(error)  # before any delay, in which another rank may abort this one
         code = exit_code_for_exception(error)
         if isinstance(error, errors.HpctrainError):
             delay_s = _NONZERO_RANK_DELAY_S if self._rank else 0.0
             self.abort_all_ranks(code, _format_error(error), delay_s)
         text = "".join(traceback.format_exception(error))
-        if code == errors.EXIT_PROCESS_LOST:
+        if classify_failure(error) == "lost":
             time.sleep(_PEER_LOSS_DELAY_S)
             text += (
                 "another process of this run died or did not answer: ending all ranks; the run can "
@@ -180,8 +173,10 @@ class AbortAllRanksGuard:
         """
         if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
             message = _format_error(error) if self._rank == 0 else None
-            self._print_error_and_flush_logs(message, error.exit_code)
-            raise SystemExit(error.exit_code)
+            code = exit_code_for_exception(error)
+            report_failure(error)
+            self._print_error_and_flush_logs(message, code)
+            raise SystemExit(code)
         self.abort_with_exception(error)
 
     def _main_thread_excepthook(
@@ -203,6 +198,7 @@ class AbortAllRanksGuard:
     def _worker_thread_excepthook(self, args: threading.ExceptHookArgs) -> None:
         if args.exc_value is None or isinstance(args.exc_value, SystemExit):
             return
+        report_failure(args.exc_value)
         thread = args.thread.name if args.thread else "?"
         text = "".join(traceback.format_exception(args.exc_value))
         code = exit_code_for_exception(args.exc_value)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 from collections.abc import Iterable
 
 log = logging.getLogger(__name__)
@@ -13,13 +14,24 @@ FAILED_NODES_ENV = "HPCTRAIN_FAILED_NODES"
 
 
 def record_failed_nodes(hosts: Iterable[str], n_nodes: int) -> None:
-    """Append the short names of lost or hung hosts to the job script's file, if it has one. Local.
+    """Append the short names of lost hosts to the job script's file, if it has one. Local.
 
     Nothing is recorded if they are more than half of the job's `n_nodes`, because then the cause is
     more likely the network or the program.
     """
-    path, names = os.environ.get(FAILED_NODES_ENV), {host.partition(".")[0] for host in hosts}
-    if not path or not 0 < 2 * len(names) <= n_nodes:
+    names = {host.partition(".")[0] for host in hosts}
+    if 0 < 2 * len(names) <= n_nodes:
+        _append_names(names)
+
+
+def record_own_node() -> None:
+    """Append this host to the job script's file, because one of its GPUs has failed. Local."""
+    _append_names({socket.gethostname().partition(".")[0]})
+
+
+def _append_names(names: set[str]) -> None:
+    path = os.environ.get(FAILED_NODES_ENV)
+    if not path:
         return
     try:
         with open(path, "a") as file:

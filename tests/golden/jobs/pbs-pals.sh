@@ -6,6 +6,7 @@
 #     qsub runs/novels-gpt.job/job-001.sh
 # Show its progress: hpctrain status runs/novels-gpt
 # Checkpoint and stop without a requeue: hpctrain stop runs/novels-gpt
+# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
 #PBS -N novels-gpt
 #PBS -o runs/novels-gpt.job/
 #PBS -j oe
@@ -19,14 +20,19 @@
 limit_s=43200  # the time limit above, in seconds
 ranks_per_node=4
 cpus_per_rank=8
+max_attempts=1  # limit on attempts, the first included
+max_failures=2  # limit on retries without a new checkpoint
+retry_errors=yes  # retry exceptions too, and not only lost processes
+code=runs/novels-gpt.job/code-001.zip  # the frozen code; if empty, the files as they are
 out=runs/novels-gpt  # the run folder
+state=runs/novels-gpt.job/job-001  # prefix of the files that remember earlier attempts
 
-cancelled=  # set when the job receives SIGTERM
-launcher_pid=
+terminated='' warned='' made_stop_file='' launcher_pid=''  # for the signal traps
+temporary=()  # files to remove at the end
 SECONDS=0  # do not inherit the submitting shell's value
 at_time_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
 on_term() { # qdel, a preemption, or the time limit
-    cancelled=yes
+    terminated=yes
     # At the limit the ranks get 3 s to checkpoint: the next job must be submitted before SIGKILL.
     if at_time_limit; then (sleep 3 && kill -KILL "$launcher_pid") &>/dev/null & fi
 }
@@ -36,78 +42,125 @@ cd "$PBS_O_WORKDIR" || exit 73
 # Environment setup. No `set -u` yet: activation scripts often use unset variables.
 export PATH=/home/me/hpctrain/bin:"$PATH"  # the submitting hpctrain
 export MPICH_GPU_SUPPORT_ENABLED=0
-set -u
+export CXI_FORK_SAFE=1
+export CXI_FORK_SAFE_HP=1
+[[ $BASH_VERSION = 4.[0-3].* ]] || set -u  # those take an empty array for unset
 
-job="$PBS_JOBID"
+job=$PBS_JOBID job_id=$PBS_JOBID
 attempt=${HPCTRAIN_ATTEMPT:-1}
-unset HPCTRAIN_ATTEMPT
-export HPCTRAIN_ALLOCATION="$PBS_JOBID $(sort -u "$PBS_NODEFILE" | wc -l) $(($(date +%s) - SECONDS))"  # to count node-hours
+mapfile -t allocated < <(sort -u "$PBS_NODEFILE")
+hostfiles=$(mktemp -d) || exit 73
+temporary+=("$hostfiles")
+unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass them on
+nodes=${#allocated[@]} min_nodes=${#allocated[@]}
+active=("${allocated[@]:0:nodes}")  # the nodes that train
+export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $(($(date +%s) - SECONDS))"  # to count node-hours
 export HPCTRAIN_CACHES="${TMPDIR:-/tmp}"  # keep compiler caches out of $HOME
 export OMP_NUM_THREADS="$cpus_per_rank"
 export PYTHONUNBUFFERED=1
 
 for program in mpiexec hpctrain; do
-    if ! command -v "$program" >/dev/null; then
-        echo "job $job: no $program on PATH after the setup" >&2
-        exit 69
-    fi
+    command -v "$program" >/dev/null && continue
+    echo "job $job: no $program on PATH after the setup" >&2
+    exit 69
 done
-nodes=$(sort -u "$PBS_NODEFILE" | wc -l)
-ranks=$((nodes * ranks_per_node))
-launch=(mpiexec -n "$ranks")
-launch+=(--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth)
-train=(hpctrain train)
+build_launch() { # for the nodes that are its arguments
+    ranks=$(($# * ranks_per_node))
+    launch=(mpiexec -n "$ranks")
+    printf "%s\n" "$@" >"$hostfiles/$1"
+    (($# == ${#allocated[@]})) || launch+=(--hostfile "$hostfiles/$1")
+    launch+=(--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth)
+}
+hpctrain=(hpctrain)
+train=("${hpctrain[@]}" train)
 train+=(runs/novels-gpt.job/config-001.toml)
 train+=(--out="$out" --resume=auto)
-train+=(--walltime="$((limit_s - SECONDS))")
+arguments=()
 
-current() { # print the run folder, or the subfolder of a script's later training
-    echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"
+read_job_state() { # SIGTERM is a cancellation, unless the time limit has caused it
+    left_s=$((limit_s - SECONDS)) interruption=${terminated:+canceled}
+    ! at_time_limit || interruption='time-limit'
 }
-status_field() { # print a field of status.json, if this attempt has written the file
-    [ "$(cat "$(current)/status.json" 2>/dev/null)" = "$status_before" ] ||
-        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$(current)/status.json" 2>/dev/null
+
+current() { echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"; }  # a script's latest training
+read_run_code() { # print the exit code in status.json, if this attempt has written the file
+    status=$(cat "$(current)/status.json" 2>/dev/null)
+    [[ $status != "$status_before" && $status == *"\"job_id\": \"$job_id\""* ]] &&
+        sed -nE 's/.*"exit_code": *([^,}]*).*/\1/p' <<<"$status"
 }
-echo "job $job: attempt $attempt, $(date)"
-status_before=$(cat "$(current)/status.json" 2>/dev/null)
-"${launch[@]}" "${train[@]}" &
-launcher_pid=$!
-( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.
-  # Kill it 9 s after the run reports a lost process, or 90 s after it reports a stop
-  # (sooner near the time limit, to leave time for the requeue).
-    overdue=0
-    until [ "$overdue" -ge 30 ]; do
+kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner near the limit)
+    for ((overdue = 0; overdue < 30; )); do
         sleep 3
-        case "$(status_field exit_code)" in
+        case $(read_run_code) in
             71) overdue=$((overdue + 10)) ;;
             75) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;
         esac
     done
     kill -KILL "$launcher_pid"
-) &>/dev/null &
-watchdog_pid=$!
-while :; do
-    wait "$launcher_pid"  # returns early on a trapped signal
-    kill -0 "$launcher_pid" 2>/dev/null || break
-done
-wait "$launcher_pid"  # get its exit code even if a signal has just arrived
-rc=$?
-kill "$watchdog_pid" 2>/dev/null
+}
+run_attempt() {
+    echo "job $job: attempt $attempt, $(date)"
+    walltime=(--walltime="$((limit_s - SECONDS))")
+    reports=$PWD/$state.$job_id.attempt-$attempt  # where failing ranks say what has happened
+    local -x HPCTRAIN_REPORTS=$reports HPCTRAIN_FAILED_NODES=$reports.nodes HPCTRAIN_CODE=$code
+    status_before=$(cat "$(current)/status.json" 2>/dev/null)
+    build_launch "${active[@]}"
+    "${launch[@]}" "${train[@]}" "${walltime[@]}" "${arguments[@]}" &
+    launcher_pid=$!
+    [ -z "$terminated" ] || kill -KILL "$launcher_pid"  # SIGTERM came just before the launch
+    kill_hung_launcher &>/dev/null &
+    watchdog_pid=$!
+    while kill -0 "$launcher_pid" 2>/dev/null; do wait "$launcher_pid"; done  # a signal ends a wait
+    wait "$launcher_pid"
+    launcher_code=$? launcher_pid=''
+    kill "$watchdog_pid" 2>/dev/null
+    run_code=$(read_run_code)
+}
 
-# Prefer the exit code in status.json to the launcher's. Some launchers hide the code
-# (PALS, srun with pmi2) or crash after all ranks have exited (mpirun).
-if [ "$(status_field job_id)" = "$PBS_JOBID" ]; then
-    code=$(status_field exit_code)
-    if [ "$code" = null ]; then  # killed before it wrote an exit code
-        [ "$rc" -ne 0 ] || rc=1
-    elif [ "$code" = 70 ] && [ "$rc" -gt 128 ] && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]; then
-        echo "job $job: a rank was killed ($rc), and another one then failed with $code"
-    elif [ "$code" != "$rc" ]; then
-        echo "job $job: the launcher ended with $rc, the run with $code"
-        rc=$code
-    fi
+pause() { for ((s = 0; s < $1; s++)); do [ -n "$terminated$warned" ] || sleep 1; done; }
+ask() { # ask QUESTION NAME=VALUE...: set the variables that hpctrain replies with
+    for wait_s in 20 60 0; do  # the file system may be gone for a while, and hpctrain with it
+        read_job_state
+        patience_s=$((${#terminated} ? 5 : rc == 75 ? 20 : 300))
+        reply=$(timeout -k 1 "$patience_s" "${hpctrain[@]}" job-script "$@" job="$job" \
+            job_id="$job_id" state="$state" attempt="$attempt" interruption="$interruption" \
+            left_s="$left_s" min_time_s=300 allocated="${allocated[*]}" nodes="$nodes" \
+            min_nodes="$min_nodes" max_attempts="$max_attempts" max_failures="$max_failures" \
+            retry_errors="$retry_errors") && reply=$(grep '^action=' <<<"$reply") &&
+            eval "$reply" && return
+        ask_code=$?  # 2 is from an older hpctrain
+        [[ $ask_code =~ ^(2|65|73)$ || $rc =~ ^(0|75)$ || -n $interruption ]] && break
+        pause "$wait_s"
+    done
+    echo "job $job: hpctrain job-script $1 has failed with $ask_code"
+    return 1
+}
+decide() { # set action (exit, probe, restart or requeue), rc, pause_s and the chosen nodes
+    rc=${run_code:-$launcher_code} chosen=() pause_s=0
+    [ "$rc" != null ] || rc=$((launcher_code ? launcher_code : 1))
+    [[ -n $made_stop_file || ! -e $(current)/STOP ]] || user_stop=yes
+    ask decide out="$out" reports="$reports" active="${active[*]}" user_stop="$user_stop" "$@" \
+        launcher_code="$launcher_code" launcher_keeps_code=no run_code="$run_code" ||
+        requeue_within_limits
+}
+requeue_within_limits() { # without hpctrain, only the exit code counts
+    action='exit'
+    case $rc in 0 | 2 | 65 | 69 | 73 | 78) return ;; esac
+    if [[ $attempt = 1 || $rc = 75 ]]; then rm -f "$state.failures"; fi
+    [ "$rc" = 75 ] || echo "$attempt" >>"$state.failures"
+    [[ -n $user_stop || $attempt -ge $max_attempts ]] ||
+        [[ $(grep -cs '' "$state.failures") -gt $max_failures ]] || action=requeue
+}
+
+action=start rc='' user_stop='' chosen=()
+ask begin code="$code" || case $ask_code in
+    65 | 71 | 73) rc=$ask_code && requeue_within_limits ;;  # it does not know which code to run
+    *) [ -z "$code" ] || echo "job $job: the ranks run $code, unless their hpctrain is too old" ;;
+esac
+if [ "$action" = start ]; then
+    run_attempt
+    decide
+    echo "job $job: attempt $attempt ended with $rc, $(date)"
 fi
-echo "job $job: attempt $attempt ended with $rc, $(date)"
-
-[ -z "$cancelled" ] || echo "job $job: received SIGTERM"
-exit "$rc"  # 75: stopped early; submit it again to resume
+rm -rf "${temporary[@]}"
+exit "$rc"

@@ -6,6 +6,7 @@
 #     sbatch runs/train.job/job-001.sh
 # Show its progress: hpctrain status runs/train
 # Checkpoint and stop without a requeue: hpctrain stop runs/train
+# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
 #SBATCH --job-name=train
 #SBATCH --output=runs/train.job/slurm-%j.log
 #SBATCH --open-mode=append
@@ -20,237 +21,217 @@
 
 limit_s=86400  # the time limit above, in seconds
 ranks_per_node=4
-nodes=4  # nodes that train; the others are spares
-min_nodes=4  # fewest nodes to continue on after failures
-probe_s=10  # time for a node to answer after a failure; raise it if SLURM is busy
-max_probes=32  # nodes that are asked at a time
 max_attempts=20  # limit on attempts, the first included
 max_failures=2  # limit on retries without a new checkpoint
+retry_errors=yes  # retry exceptions too, and not only lost processes
+code=runs/train.job/code-001.zip  # the frozen code; if empty, the files as they are
+nodes=4  # nodes that train; the others are spares
+min_nodes=4  # fewest nodes to continue on
+probe_s=180  # time for a node to pass its probe after a failure
+max_probes=32  # nodes that are probed separately at a time
 out=runs/train  # the run folder
-failure_file=runs/train.job/job-001.failures  # counts consecutive failures
+state=runs/train.job/job-001  # prefix of the files that remember earlier attempts
 
-cancelled=  # set when the job receives SIGTERM
-launcher_pid=
+terminated='' warned='' made_stop_file='' launcher_pid=''  # for the signal traps
+temporary=()  # files to remove at the end
 SECONDS=0  # do not inherit the submitting shell's value
 # Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.
-trap '[ -z "$launcher_pid" ] || kill -USR1 "$launcher_pid" 2>/dev/null' USR1
-trap 'cancelled=yes; kill -USR1 $$' TERM
+trap 'warned=yes; [ -n "$launcher_pid" ] && kill -USR1 "$launcher_pid" 2>/dev/null' USR1
+trap 'terminated=yes warned=yes; kill -USR1 $$' TERM
 
 # Environment setup. No `set -u` yet: activation scripts often use unset variables.
 export PATH=/home/me/hpctrain/bin:"$PATH"  # the submitting hpctrain
-set -u
+[[ $BASH_VERSION = 4.[0-3].* ]] || set -u  # those take an empty array for unset
 
-job="$SLURM_JOB_ID"
+job=$SLURM_JOB_ID job_id=$SLURM_JOB_ID
 attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
-SECONDS=$((SECONDS + ${HPCTRAIN_SPENT_S:-0}))
-unset HPCTRAIN_ATTEMPT HPCTRAIN_SPENT_S
+mapfile -t allocated < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
 unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
-export HPCTRAIN_FAILED_NODES=$(realpath -m "$failure_file.nodes")  # the ranks list them here
-rm -f "$HPCTRAIN_FAILED_NODES"
-export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $(($(date +%s) - SECONDS))"  # to count node-hours
+unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass them on
+active=("${allocated[@]:0:nodes}")  # the nodes that train
+export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $(($(date +%s) - SECONDS))"  # to count node-hours
 export HPCTRAIN_CACHES="${TMPDIR:-/tmp}"  # keep compiler caches out of $HOME
 export OMP_NUM_THREADS="$SLURM_CPUS_PER_TASK"
 export PYTHONUNBUFFERED=1
 
 for program in srun hpctrain; do
-    if ! command -v "$program" >/dev/null; then
-        echo "job $job: no $program on PATH after the setup" >&2
-        exit 69
-    fi
+    command -v "$program" >/dev/null && continue
+    echo "job $job: no $program on PATH after the setup" >&2
+    exit 69
 done
-mapfile -t all_nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
-read -ra healthy <<<"${HPCTRAIN_WELL:-${all_nodes[*]}}"
-unset HPCTRAIN_WELL
-active=("${healthy[@]:0:nodes}")  # the nodes that train; the rest are spares
-ranks=$((${#active[@]} * ranks_per_node))
-# Runs one helper task, without memory and GPUs: before SLURM 22.05 steps do not share them.
-helper=(env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none)
-helper+=(--nodes=1 --ntasks=1 --ntasks-per-node=1)
-# If the batch node dies, SLURM drops it and the job idles. So a monitor on another node
-# requeues the job.
-monitor='while sleep 120; do
-    nodes=$(squeue -h -j "$0" -o %N)
-    [ -z "$nodes" ] || scontrol show hostnames "$nodes" | grep -qxF "$1" ||
-        scontrol requeue Incomplete "$0"
-done'
-"${helper[@]}" --nodelist="${healthy[-1]}" bash -c "$monitor" "$job" "$SLURMD_NODENAME" &>/dev/null &
-# Use a new step id for every attempt: a crashed node may still hold the old step's PMIx
-# socket, and a requeued job numbers its steps from 0 again.
+# Skip step ids after a requeue: a crashed node may still hold an old step's PMIx socket.
 for ((step = 0; step < "${SLURM_RESTART_COUNT:-0}"; step++)); do
     srun --mpi=none --nodes=1 --ntasks=1 --ntasks-per-node=1 true
 done
-launch=(srun --mpi=pmix --ntasks="$ranks" --ntasks-per-node="$ranks_per_node")
-launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK")
-# Do not kill the other ranks when the first exits: that would hide its exit code (75).
-# Ranks that are still running 30 s later are hung, and are killed.
-launch+=(--kill-on-bad-exit=0 --wait=30)
-launch+=(--overlap --nodes="${#active[@]}" --nodelist="$(IFS=,; echo "${active[*]}")")
-train=(hpctrain run)
+build_launch() { # for the nodes that are its arguments
+    ranks=$(($# * ranks_per_node))
+    launch=(srun --mpi=pmix --ntasks="$ranks" --ntasks-per-node="$ranks_per_node")
+    # Killing the other ranks when the first exits would hide its exit code. They get 30 s.
+    launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=30)
+    launch+=(--overlap --nodes=$# --nodelist="$(IFS=,; echo "$*")")
+}
+hpctrain=(hpctrain)
+train=("${hpctrain[@]}" run)
 train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun
 train+=(--out="$out")
-# hpctrain reads SLURM_JOB_END_TIME, which SLURM sets from 23.02 on.
-left_s=$((limit_s - SECONDS))  # negative if the limit was extended
-[ -n "${SLURM_JOB_END_TIME:-}" ] || [ "$left_s" -le 0 ] || train+=(--walltime="$left_s")
-train+=(-- train.py --lr 0.1)
+arguments=(-- train.py --lr 0.1)
 
-current() { # print the run folder, or the subfolder of a script's later training
-    echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"
+read_job_state() { # SIGTERM is a cancellation, unless the time limit has caused it
+    left_s=$((limit_s - SECONDS)) interruption=${warned:+time-limit}
+    [ -z "${SLURM_JOB_END_TIME-}" ] || left_s=$((SLURM_JOB_END_TIME - $(date +%s)))
+    if [ -n "$terminated" ]; then
+        [ "$(squeue -h -o %r -j "$job")" = TimeLimit ] || interruption=canceled
+    elif [[ ! $rc =~ ^(0|75)?$ && $(squeue -h -O PreemptTime -j "$job") = *[0-9]T[0-9]* ]]; then
+        interruption=preempted
+    fi
 }
-status_field() { # print a field of status.json, if this attempt has written the file
-    [ "$(cat "$(current)/status.json" 2>/dev/null)" = "$status_before" ] ||
-        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\1/p' "$(current)/status.json" 2>/dev/null
+
+current() { echo "$out/$(sed -n 2p "$out/trainings" 2>/dev/null)"; }  # a script's latest training
+read_run_code() { # print the exit code in status.json, if this attempt has written the file
+    status=$(cat "$(current)/status.json" 2>/dev/null)
+    [[ $status != "$status_before" && $status == *"\"job_id\": \"$job_id\""* ]] &&
+        sed -nE 's/.*"exit_code": *([^,}]*).*/\1/p' <<<"$status"
 }
-echo "job $job: attempt $attempt, $(date)"
-status_before=$(cat "$(current)/status.json" 2>/dev/null)
-"${launch[@]}" "${train[@]}" &
-launcher_pid=$!
-( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.
-  # Kill it 9 s after the run reports a lost process, or 90 s after it reports a stop
-  # (sooner near the time limit, to leave time for the requeue).
-    overdue=0
-    until [ "$overdue" -ge 30 ]; do
+kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner near the limit)
+    for ((overdue = 0; overdue < 30; )); do
         sleep 3
-        case "$(status_field exit_code)" in
+        case $(read_run_code) in
             71) overdue=$((overdue + 10)) ;;
             75) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;
         esac
     done
     kill -KILL "$launcher_pid"
-) &>/dev/null &
-watchdog_pid=$!
-while :; do
-    wait "$launcher_pid"  # returns early on a trapped signal
-    kill -0 "$launcher_pid" 2>/dev/null || break
-done
-wait "$launcher_pid"  # get its exit code even if a signal has just arrived
-rc=$?
-kill "$watchdog_pid" 2>/dev/null
-
-# Prefer the exit code in status.json to the launcher's. Some launchers hide the code
-# (PALS, srun with pmi2) or crash after all ranks have exited (mpirun).
-if [ "$(status_field job_id)" = "$SLURM_JOB_ID" ]; then
-    code=$(status_field exit_code)
-    if [ "$code" = null ]; then  # killed before it wrote an exit code
-        [ "$rc" -ne 0 ] || rc=1
-    elif [ "$code" = 70 ] && [ "$rc" -gt 128 ]; then
-        echo "job $job: a rank was killed ($rc), and another one then failed with $code"
-    elif [ "$code" != "$rc" ]; then
-        echo "job $job: the launcher ended with $rc, the run with $code"
-        rc=$code
-    fi
-fi
-echo "job $job: attempt $attempt ended with $rc, $(date)"
-
-# SIGTERM at the time limit is no cancellation: requeue even without a checkpoint.
-[ "${cancelled:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || cancelled=
-# Ranks preempted during startup die of SIGTERM, which does not count as a failure.
-[ "$rc" -eq 0 ] || [ "$rc" -eq 75 ] ||
-    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || rc=75
-if [ -n "$cancelled" ]; then
-    echo "job $job: received SIGTERM. Unless requeued (squeue -j $job),"
-    echo "job $job: submit the script again to resume"
-    exit "$rc"
-fi
-[ "$attempt" -gt 1 ] || rm -f "$failure_file"
-exit_if_superseded() { # if another running job holds the run's lock, as after a resubmit
-    local locks=("$(current)"/claims/????????) heartbeat
-    local lock="${locks[-1]}"
-    grep -qsF '"job_id": "'"$SLURM_JOB_ID"'"' "$lock/owner.json" && return
-    heartbeat=$(cat "$lock/heartbeat" 2>/dev/null) || return
-    sleep 12
-    [ "$(cat "$lock/heartbeat" 2>/dev/null)" != "$heartbeat" ] || return
-    echo "job $job: another job is training $out, so this one is not restarted"
-    exit "$rc"
 }
-case "$rc" in
-    0)
-        rm -f "$failure_file"
-        exit 0
-        ;;
-    75) # stopped early with a good checkpoint
-        rm -f "$failure_file"
-        if [ -e "$(current)/STOP" ]; then
-            echo "job $job: ended by hpctrain stop; submit the script again to resume"
-            exit "$rc"
-        fi
-        exit_if_superseded  # a newer job may have removed the STOP file
-        ;;
-    2 | 65 | 69 | 70 | 73 | 78 | 126 | 127)
-        # permanent errors, already reported: a retry would fail in the same way
-        exit "$rc"
-        ;;
-    *) # a rank, a node or the launcher was lost, or a wait timed out
-        exit_if_superseded
-        checkpoints=("$(current)"/checkpoints/step-????????)
-        if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then
-            rm -f "$failure_file"  # progress since the last failure
-        fi
-        failures=$(($(cat "$failure_file" 2>/dev/null || echo 0) + 1))
-        # Before the first checkpoint, retry only what hpctrain reports as transient.
-        [ -d "$out/checkpoints" ] || [ "$rc" = 71 ] || max_failures=0
-        if [ "$failures" -gt "$max_failures" ]; then
-            echo "job $job: not restarted after failure $failures ($rc)"
-            exit "$rc"
-        fi
-        echo "$failures" >"$failure_file"
-        restart_in_place=yes
-        ;;
-esac
-if [ "$attempt" -ge "$max_attempts" ]; then
-    echo "job $job: all $max_attempts attempts used; submit the script again to resume"
-    exit "$rc"
-fi
-if [ -n "${restart_in_place-}" ]; then
-    # Restart in this allocation if enough of its nodes respond.
-    steps=$(squeue -h -s -j "$job" -o %i | grep -E '\.[0-9]+$')
-    timeout 5 scancel --signal=KILL $steps 2>/dev/null  # leftover job steps
-    mapfile -t healthy < <({
-        for node in "${all_nodes[@]}"; do
-            [ "$(jobs -pr | wc -l)" -lt "$max_probes" ] || wait -n
-            timeout -k 1 "$probe_s" "${helper[@]}" --nodelist="$node" true 2>/dev/null &&
-                echo "$node" &
-        done
-        wait
-    } | sort -V)
-    echo "job $job: allocated nodes: ${all_nodes[*]}; responding: ${healthy[*]}"
-    mapfile -t others < <(printf '%s\n' "${healthy[@]}" |
-        grep -vxFf <(cat "$HPCTRAIN_FAILED_NODES" 2>/dev/null))
-    [ "${#others[@]}" -lt "$nodes" ] || healthy=("${others[@]}")  # a hung node may still respond
-    if [ "${#healthy[@]}" -ge "$min_nodes" ] && [ -z "$cancelled" ]; then
-        export HPCTRAIN_ATTEMPT=$((attempt + 1 - ${SLURM_RESTART_COUNT:-0}))
-        export HPCTRAIN_SPENT_S="$SECONDS" HPCTRAIN_WELL="${healthy[*]}"
-        exec bash "$0"
-    fi
-fi
-echo "job $job: queueing the next attempt"
-retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond
-    for _ in {1..30}; do
-        "$@" && return
-        sleep 10
-        [ -z "$cancelled" ] || break
+run_attempt() {
+    echo "job $job: attempt $attempt, $(date)"
+    walltime=()  # hpctrain reads SLURM_JOB_END_TIME (from 23.02 on); a limit may have been extended
+    [[ -n ${SLURM_JOB_END_TIME-} || $SECONDS -ge $limit_s ]] ||
+        walltime=(--walltime="$((limit_s - SECONDS))")
+    # If the batch node dies, SLURM drops it and the job idles, so another node requeues the job.
+    # That step has no memory and no GPUs: before SLURM 22.05 steps do not share them.
+    monitor='while sleep 120; do
+        nodes=$(squeue -h -j "$0" -o %N)
+        [ -z "$nodes" ] || scontrol show hostnames "$nodes" | grep -qxF "$1" ||
+            scontrol requeue Incomplete "$0"
+    done'
+    read -ra others <<<"${healthy:-${allocated[*]}}"
+    env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none --nodes=1 --ntasks=1 \
+        --ntasks-per-node=1 --nodelist="${others[-1]}" \
+        bash -c "$monitor" "$job" "$SLURMD_NODENAME" &>/dev/null &
+    reports=$PWD/$state.$job_id.attempt-$attempt  # where failing ranks say what has happened
+    local -x HPCTRAIN_REPORTS=$reports HPCTRAIN_FAILED_NODES=$reports.nodes HPCTRAIN_CODE=$code
+    status_before=$(cat "$(current)/status.json" 2>/dev/null)
+    build_launch "${active[@]}"
+    "${launch[@]}" "${train[@]}" "${walltime[@]}" "${arguments[@]}" &
+    launcher_pid=$!
+    [ -z "$terminated" ] || kill -KILL "$launcher_pid"  # SIGTERM came just before the launch
+    kill_hung_launcher &>/dev/null &
+    watchdog_pid=$!
+    while kill -0 "$launcher_pid" 2>/dev/null; do wait "$launcher_pid"; done  # a signal ends a wait
+    wait "$launcher_pid"
+    launcher_code=$? launcher_pid=''
+    kill "$watchdog_pid" 2>/dev/null
+    run_code=$(read_run_code)
+}
+
+pause() { for ((s = 0; s < $1; s++)); do [ -n "$terminated$warned" ] || sleep 1; done; }
+ask() { # ask QUESTION NAME=VALUE...: set the variables that hpctrain replies with
+    for wait_s in 20 60 0; do  # the file system may be gone for a while, and hpctrain with it
+        read_job_state
+        patience_s=$((${#terminated} ? 5 : rc == 75 ? 20 : 300))
+        reply=$(timeout -k 1 "$patience_s" "${hpctrain[@]}" job-script "$@" job="$job" \
+            job_id="$job_id" state="$state" attempt="$attempt" interruption="$interruption" \
+            left_s="$left_s" min_time_s=300 allocated="${allocated[*]}" nodes="$nodes" \
+            min_nodes="$min_nodes" max_attempts="$max_attempts" max_failures="$max_failures" \
+            retry_errors="$retry_errors") && reply=$(grep '^action=' <<<"$reply") &&
+            eval "$reply" && return
+        ask_code=$?  # 2 is from an older hpctrain
+        [[ $ask_code =~ ^(2|65|73)$ || $rc =~ ^(0|75)$ || -n $interruption ]] && break
+        pause "$wait_s"
     done
-    echo "job $job: not requeued, $1 failed: submit the script again to resume"
+    echo "job $job: hpctrain job-script $1 has failed with $ask_code"
+    return 1
 }
-# Avoid the nodes that made this attempt fail, if the job can run without them.
-excluded=$(squeue -h -j "$job" -o %x | grep -vxF '(null)')
-failed=$([ ! -s "$HPCTRAIN_FAILED_NODES" ] || scontrol show hostnames "$SLURM_JOB_NODELIST" |
-    grep -xFf "$HPCTRAIN_FAILED_NODES" | paste -sd,)
-if [ -n "$failed" ]; then
-    if reply=$(sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0" 2>&1); then
+decide() { # set action (exit, probe, restart or requeue), rc, pause_s and the chosen nodes
+    rc=${run_code:-$launcher_code} chosen=() pause_s=0
+    [ "$rc" != null ] || rc=$((launcher_code ? launcher_code : 1))
+    [[ -n $made_stop_file || ! -e $(current)/STOP ]] || user_stop=yes
+    ask decide out="$out" reports="$reports" active="${active[*]}" user_stop="$user_stop" "$@" \
+        launcher_code="$launcher_code" launcher_keeps_code=yes run_code="$run_code" ||
+        requeue_within_limits
+}
+requeue_within_limits() { # without hpctrain, only the exit code counts
+    action='exit'
+    case $rc in 0 | 2 | 65 | 69 | 73 | 78) return ;; esac
+    if [[ $attempt = 1 || $rc = 75 ]]; then rm -f "$state.failures"; fi
+    [ "$rc" = 75 ] || echo "$attempt" >>"$state.failures"
+    [[ -n $user_stop || $attempt -ge $max_attempts ]] ||
+        [[ $(grep -cs '' "$state.failures") -gt $max_failures ]] || action=requeue
+}
+
+probe_on() {
+    timeout -k 1 "$probe_s" srun --mpi=none --overlap --mem=0 --nodes=$# --ntasks=$# \
+        --ntasks-per-node=1 --nodelist="$(IFS=,; echo "$*")" "${probe[@]}"
+}
+kill_leftovers='while pids=$(grep -lsxzF "$0" /proc/[0-9]*/environ | cut -d/ -f3); [ -n "$pids" ]
+    do kill -KILL $pids 2>/dev/null; ((SECONDS < 15)) || exit 1; sleep 0.2; done; exec "$@"'
+print_healthy_nodes() { # those that end the attempt's processes, and then pass the probe
+    squeue -h -s -j "$job" -o %i | grep -E '\.[0-9]+$' | xargs -r timeout 5 scancel --signal=KILL >&2
+    probe=(bash -c "$kill_leftovers" "HPCTRAIN_REPORTS=$reports" "${hpctrain[@]}" job-script probe gpus=4)
+    ((${#allocated[@]} > max_probes)) && probe_on "${allocated[@]}" >&2 &&
+        echo "${allocated[*]}" && return
+    for node in "${allocated[@]}"; do
+        [ "$(jobs -pr | wc -l)" -lt "$max_probes" ] || wait -n
+        probe_on "$node" >&2 && echo "$node" &
+    done
+    wait
+}
+
+requeue() { # without the failed nodes, if the job can run without them
+    excluded=$(squeue -h -j "$job" -o %x | grep -vxF '(null)') failed=$(IFS=,; echo "${chosen[*]}")
+    if [ -n "$failed" ] && sbatch --test-only --exclude="${excluded:+$excluded,}$failed" "$0"; then
         excluded=${excluded:+$excluded,}$failed
         echo "job $job: the next attempt avoids $excluded"
-    else
-        echo "job $job: the next attempt cannot do without $failed: $reply"
-        failed=
+    elif [ -n "$failed" ]; then
+        echo "job $job: the next attempt cannot do without $failed"
+        failed=''
     fi
-fi
-requeue() { # SLURM then kills this script, and accepts excluded nodes only afterwards
-    (
+    (   # SLURM then kills this script, and accepts excluded nodes only afterwards.
         trap '' TERM
         scontrol requeue "$job" || exit
         [ -z "$failed" ] || scontrol update JobId="$job" ExcNodeList="$excluded" || :
     )
 }
-retry requeue
+
+action=start rc='' user_stop='' chosen=()
+ask begin code="$code" || case $ask_code in
+    65 | 71 | 73) rc=$ask_code && requeue_within_limits ;;  # it does not know which code to run
+    *) [ -z "$code" ] || echo "job $job: the ranks run $code, unless their hpctrain is too old" ;;
+esac
+while [[ $action = start || $action = restart ]]; do
+    run_attempt
+    decide
+    echo "job $job: attempt $attempt ended with $rc, $(date)"
+    [ "$action" = probe ] || break
+    pause "$pause_s"
+    healthy=${allocated[*]}  # a job that is about to end has no time for a probe
+    [ -n "$terminated$warned" ] || healthy=$(print_healthy_nodes | sort -V | paste -sd' ')
+    echo "job $job: allocated nodes: ${allocated[*]}; responding: $healthy"
+    decide healthy="$healthy"
+    [ "$action" = restart ] || break
+    active=("${chosen[@]}") attempt=$((attempt + 1))
+    export HPCTRAIN_SUCCEEDS=$job_id  # the next attempt may take over the run folder at once
+done
+rm -rf "${temporary[@]}"
+[ -z "$terminated" ] || read_job_state  # the job may have been canceled while hpctrain decided
+[[ $action = requeue && $interruption != canceled ]] || exit "$rc"
+echo "job $job: queueing the next attempt"
+terminated=''
+for _ in {1..30}; do  # for 5 minutes or until SIGTERM: a busy scheduler may not respond
+    requeue && exit "$rc"
+    sleep 10
+    [ -z "$terminated" ] || break
+done
+echo "job $job: not requeued, the scheduler has refused: submit the script again to resume"
 exit "$rc"

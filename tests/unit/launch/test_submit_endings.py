@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import json
 import signal
 import time
 from dataclasses import replace
@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Literal
 
 import pytest
-from job_fakes import FakePrograms
+from job_fakes import HPCTRAIN, JOB_SCRIPT, FakePrograms
 
 from hpctrain.launch.job_spec import BatchJob
+from hpctrain.launch.restart.history import History, read_history, write_history
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.lease import FolderLockTimeouts, acquire_folder_lock
@@ -69,8 +70,8 @@ def test_the_latest_training_of_a_script_decides(runs):
 
 
 def without_sleeps(script: str) -> str:
-    assert script.count("sleep 10\n") == script.count("sleep 12\n") == 1
-    return script.replace("sleep 10\n", "sleep 0.1\n").replace("sleep 12\n", "sleep 0.5\n")
+    assert script.count("sleep 10\n") == 1
+    return script.replace("sleep 10\n", "sleep 0.1\n")
 
 
 @pytest.mark.slow
@@ -134,8 +135,9 @@ def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs
     runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
     script = render_job_script(JOB, Site(scheduler="slurm", **site))
-    assert runs.run(without_sleeps(script), runs.work_dir)[0] == (71 if code == 71 else launcher)
-    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
+    last_code, output = runs.run(without_sleeps(script), runs.work_dir)
+    assert f"attempt 1 ended with {71 if code == 71 else launcher}," in output
+    assert (last_code, runs.n_launches, runs.recorded_argv("scontrol")) == (0, 2, [])
 
 
 def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
@@ -143,8 +145,9 @@ def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
     runs.prepare_status("other", "complete", 0, job="8")
     runs.plan("says:mine:75", "kill", "says:other:139")
     assert runs.run_script()[0] == 75
-    assert runs.run_script(SLURM_RESTART_COUNT=1)[0] == 137
-    assert runs.run_script(SLURM_RESTART_COUNT=2)[0] == 139
+    _, output = runs.run_script(SLURM_RESTART_COUNT=1)
+    assert "attempt 2 ended with 137" in output
+    assert "attempt 3 ended with 139" in output
 
 
 def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
@@ -152,8 +155,8 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     RunFolder(runs.folder).update_status(10, 320, 1.0)
     runs.plan("says:status.json:0")
-    assert runs.run_script()[0] == 1
-    assert runs.recorded_argv("scontrol") == ["requeue", "7"]
+    assert "attempt 1 ended with 1," in runs.run_script()[1]
+    assert runs.n_launches == 2
 
 
 @pytest.mark.slow
@@ -167,11 +170,16 @@ def test_duplicate_job_is_not_requeued(lives, job, again, runs):
     claim = acquire_folder_lock(
         runs.work_dir / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
     )
-    runs.plan("kill")
+    # On another node, only its heartbeat shows whether the owner lives.
+    owner = claim.run / "claims/00000001/owner.json"
+    owner.write_text(json.dumps(json.loads(owner.read_text()) | {"host": "elsewhere"}))
+    hurry = "import time; wait = time.sleep; time.sleep = lambda s: wait(s / 10)\nsys.exit("
+    runs.add("job-script", JOB_SCRIPT.replace("sys.exit(", hurry))
+    runs.plan("kill", 78)
     code, output = runs.run_script()
     claim.release()
-    assert code == 137
-    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * again
+    assert (code, runs.n_launches) == ((78, 2) if again else (137, 1))
+    assert runs.recorded_argv("scontrol") == []
     assert ("another job is training runs/run" in output) == (not again)
 
 
@@ -189,29 +197,20 @@ def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
 
 
 def test_new_checkpoint_resets_the_failure_count(runs):
-    runs.plan(*["kill"] * 6)
-    codes = []
-    for start in range(6):
-        if start in (1, 3):
-            step = runs.work_dir / f"runs/run/checkpoints/step-0000000{start}"
-            step.mkdir()
-            later = time.time() + 60 * start
-            os.utime(step, (later, later))
-        codes.append(runs.run_script(SLURM_RESTART_COUNT=start)[0])
-        failures = runs.work_dir / "runs/run.job/job-001.failures"
-        os.utime(failures, (time.time() + 60 * start + 30,) * 2)
-    assert codes == [137] * 6
+    save = 'kill) [[ $n != [24] ]] || mkdir "$out/checkpoints/step-0000000$n";'
+    runs.add("hpctrain", HPCTRAIN.replace("kill)", save))
+    runs.plan(*["kill"] * 7)
     # Counted as 1, 1 2, 1 2 3: the last one ends the run.
-    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 5
+    assert (runs.run_script()[0], runs.n_launches) == (137, 6)
 
 
 def test_jobs_of_the_same_name_count_failures_separately(runs):
     """For example --out a/run and --out b/run, whose scripts are in the same folder."""
-    counts = [runs.work_dir / f"runs/run.job/job-00{number}.failures" for number in (1, 2)]
-    counts[1].write_text("2\n")
-    runs.plan("kill")
-    assert runs.run_script()[0] == 137
-    assert [count.read_text() for count in counts] == ["1\n", "2\n"]
+    other = runs.work_dir / "runs/run.job/job-002.8.json"
+    write_history(other, History(attempt=2, failures=2))
+    runs.plan("kill", 0)
+    assert runs.run_script()[0] == 0
+    assert read_history(other) == History(attempt=2, failures=2)
 
 
 def test_a_requeued_job_gives_its_run_a_step_of_another_number(runs):
@@ -248,7 +247,7 @@ def test_a_scheduler_that_never_answers_is_reported(runs):
     code, output = runs.run_script()
     assert code == 75
     assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 30
-    assert "not requeued, requeue failed: submit the script again to resume" in output
+    assert "not requeued, the scheduler has refused: submit the script again to resume" in output
 
 
 def test_sigterm_ends_the_requeue_retries(runs):
@@ -269,5 +268,5 @@ def test_sigterm_ends_the_requeue_retries(runs):
 @pytest.mark.parametrize("ending", [71, "fresh:71"])
 def test_a_timeout_is_retried_up_to_max_failures_even_without_a_checkpoint(runs, ending):
     runs.plan(*[ending] * 3)
-    assert [runs.run_script(SLURM_RESTART_COUNT=start)[0] for start in range(3)] == [71] * 3
-    assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 2
+    assert (runs.run_script()[0], runs.n_launches) == (71, 3)
+    assert runs.recorded_argv("scontrol") == []

@@ -136,7 +136,7 @@ def test_killed_ranks_are_tried_again(pbs, fakes, submit):
     fakes.plan("kill", "kill", "kill", 0)
     submit()
     pbs.drain()
-    assert statuses(pbs) == [137, 137, 137]
+    assert (statuses(pbs), fakes.n_launches) == ([137], 3)
 
 
 @pytest.mark.slow
@@ -335,7 +335,7 @@ def test_timeouts_do_not_end_the_chain(pbs, fakes, submit):
     fakes.plan("fresh:71", 71, 0)
     assert submit()[0] == 0
     pbs.drain()
-    assert statuses(pbs) == [71, 71, 0]
+    assert (statuses(pbs), fakes.n_launches) == ([0], 3)
 
 
 def test_ranks_find_the_downloads_of_the_submitting_shell(pbs, fakes, submit, monkeypatch):

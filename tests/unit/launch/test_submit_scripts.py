@@ -108,13 +108,10 @@ def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
 
 def test_extended_job_restarts_after_its_original_time_limit(fakes, tmp_path):
     """Its own limit has passed; where SLURM says nothing of the new one, it still signals."""
-    for name in ("squeue", "scancel"):
-        fakes.add(name)
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
-    fakes.plan(0)
+    fakes.plan("kill", 0)
     script = render_job_script(replace(JOB, spare=1), SLURM)
-    fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", HPCTRAIN_SPENT_S=3700)
-    assert fakes.arguments()[-1] == "--resume=auto"
+    fakes.run(script.replace("SECONDS=0 ", "SECONDS=3700 "), tmp_path)
+    assert fakes.arguments(2)[-1] == "--resume=auto"
 
 
 def test_no_walltime_is_passed_if_slurm_sets_the_end_time(fakes, tmp_path):
@@ -166,26 +163,21 @@ def test_what_would_fail_again_is_not_tried_again(code, fakes, tmp_path):
 def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
     script = render_job_script(JOB, SLURM)
     fakes.plan("kill", "kill", "kill")
-    codes = [fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)[0] for n in range(3)]
-    assert codes == [137] * 3
-    assert fakes.recorded_argv("scontrol") == ["requeue", "7"] * 2
-    fakes.plan("kill", 75, "kill", "kill")
-    for n in range(4):
-        fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)
-    assert fakes.recorded_argv("scontrol") == ["requeue", "7"] * 6, (
-        "a clean stop begins the count anew"
-    )
+    assert (fakes.run(script, tmp_path)[0], fakes.n_launches) == (137, 3)
+    assert fakes.recorded_argv("scontrol") == [], "it keeps its allocation"
+    fakes.plan("kill", 75, "kill", "kill", 0)
+    assert fakes.run(script, tmp_path)[0] == 75
+    code, output = fakes.run(script, tmp_path, SLURM_RESTART_COUNT=1)
+    assert code == 0, "a clean stop begins the count anew"
+    assert "attempt 5 ended with 0" in output
 
 
 def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp_path):
-    for name in ("squeue", "scancel"):
-        fakes.add(name)
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn10\n")
     script = render_job_script(replace(JOB, nodes=2, spare=1), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
     code, output = fakes.run(
-        script, tmp_path, SLURM_JOB_NODELIST="n[1-2,10]", SLURM_RESTART_COUNT=1
+        script, tmp_path, SLURM_JOB_NODELIST="n1,n2,n10", SLURM_RESTART_COUNT=1
     )
     assert (code, fakes.n_launches) == (75, 2), output
     assert "attempt 2 ended with 137" in output
@@ -196,39 +188,36 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     assert "--ntasks=4" in argv
     assert argv[argv.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n2"]
     environment = fakes.environment(2)
-    assert not {"HPCTRAIN_ATTEMPT", "HPCTRAIN_WELL", "HPCTRAIN_SPENT_S"} & set(environment)
+    assert "HPCTRAIN_ATTEMPT" not in environment
+    assert environment["HPCTRAIN_SUCCEEDS"] == "7", "rank 0 may be on another node now"
 
 
 @pytest.mark.parametrize("has_other_nodes", [True, False])
 def test_a_requeued_job_avoids_the_failed_node_if_it_can(has_other_nodes, fakes, tmp_path):
     fakes.add("squeue", '#!/bin/bash\n[[ $* != *%x ]] || echo "old[1-2]"')
-    (fakes.folder / "scontrol-says").write_text("n1\nn10\n")
     (fakes.folder / "sbatch-code").write_text("0" if has_other_nodes else "1")
     script = render_job_script(JOB, SLURM)
-    fakes.plan("lost:n1", 75)
-    _, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1,10]")
+    fakes.plan("lost:n1", "lost:n1", 75)
+    _, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n1,n10")
     update = ["update", "JobId=7", "ExcNodeList=old[1-2],n1"] if has_other_nodes else []
-    assert fakes.recorded_argv("scontrol")[3:] == ["requeue", "7", *update], output
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7", *update], output
     assert ("cannot do without n1" in output) == (not has_other_nodes)
     fakes.run(script, tmp_path, SLURM_RESTART_COUNT=1)
-    assert fakes.recorded_argv("scontrol")[5 + len(update) :] == ["requeue", "7"]
+    assert fakes.recorded_argv("scontrol")[2 + len(update) :] == ["requeue", "7"]
 
 
 def test_a_chain_passes_on_the_excluded_nodes(fakes, tmp_path):
     fakes.add("squeue", "#!/bin/bash\n[[ $* != *%x ]] || echo old")
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
-    fakes.plan("lost:n2", 75)
+    fakes.plan("lost:n2", "lost:n2", 75)
     for excluded in ("old,n2", "old"):
-        fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]")
+        fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_JOB_NODELIST="n1,n2")
         assert fakes.recorded_argv("sbatch")[-2:] == [f"--exclude={excluded}", JOB.script]
 
 
 def test_a_spare_node_replaces_a_hung_node_that_still_responds(fakes, tmp_path):
-    fakes.add("scancel")
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
     fakes.plan("lost:n2", 0)
     script = render_job_script(replace(JOB, nodes=2, spare=1), SLURM)
-    assert fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")[0] == 0
+    assert fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n1,n2,n3")[0] == 0
     assert "--nodelist=n1,n3" in fakes.recorded_argv("launcher")
 
 
@@ -242,12 +231,10 @@ done
 
 def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
     fakes.add("squeue", OF_AN_ARRAY)
-    fakes.add("scancel")
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
     fakes.plan("kill", "wait")
     ids = {"SLURM_JOB_ID": 5, "SLURM_ARRAY_JOB_ID": 5, "SLURM_ARRAY_TASK_ID": 2}
     script = render_job_script(replace(JOB, seeds=(1, 2, 3), spare=1), SLURM)
-    process = fakes.start(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", **ids)
+    process = fakes.start(script, tmp_path, SLURM_JOB_NODELIST="n1,n2", **ids)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=30)
@@ -261,13 +248,12 @@ def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes
         LAUNCHER.replace("    hpctrain)", '    bash) exec timeout 20 "$@" ;;\n    hpctrain)'),
     )
     fakes.add("sleep", "#!/bin/bash\nexec /bin/sleep 0.02\n")
-    names = 'case "$3" in "n[1-2]") echo n1; echo n2 ;; n2) echo n2 ;; *) kill $PPID ;; esac\n'
-    fakes.add("scontrol", COMMAND.replace("cat ", names + "cat "))
-    (fakes.folder / "squeue-says").write_text("n[1-2]\n")
+    fakes.add("scontrol", COMMAND.replace("cat ", "kill $PPID\ncat ", 1))
+    (fakes.folder / "squeue-says").write_text("n1,n2\n")
     fakes.plan(0)
     assert (
         fakes.run(
-            render_job_script(replace(JOB, spare=1), SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]"
+            render_job_script(replace(JOB, spare=1), SLURM), tmp_path, SLURM_JOB_NODELIST="n1,n2"
         )[0]
         == 0
     )
@@ -282,15 +268,12 @@ def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes
 
 
 def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
-    for name in ("squeue", "scancel"):
-        fakes.add(name)
-    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
-    dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 true") exit 1 ;; esac\n'
+    dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 bash "*) exit 1 ;; esac\n'
     fakes.add("srun", LAUNCHER.replace("#!/bin/bash\n", dead))
     script = render_job_script(replace(JOB, nodes=3, min_nodes=2), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
-    code, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
+    code, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n1,n2,n3")
     assert (code, fakes.n_launches) == (75, 2), output
     assert "nodes: n1 n2 n3; responding: n1 n3" in output
     argv = fakes.recorded_argv("launcher")
@@ -304,8 +287,7 @@ def test_what_only_slurm_has_is_refused_elsewhere():
     for site, change in (
         (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
         (SLURM, {"spare": 1, "after_stop": "exit"}),
-        (Site(scheduler="pbs"), {"spare": 1}),
-        (Site(scheduler="pbs"), {"nodes": 3, "min_nodes": 2}),
+        (Site(scheduler="pbs"), {"spare": 1, "after_stop": "exit"}),
         (Site(scheduler="pbs"), {"qos": "high"}),
         (Site(scheduler="pbs"), {"constraint": "a100"}),
         (Site(scheduler="pbs"), {"memory": "0"}),
@@ -563,8 +545,8 @@ def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path)
 
 
 def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
-    fakes.plan("kill")
-    assert fakes.run(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)[0] == 137
+    fakes.plan("kill", 78)
+    assert fakes.run(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)[0] == 78
     assert left(fakes, tmp_path) == []
 
 

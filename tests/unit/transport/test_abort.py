@@ -9,7 +9,8 @@ import threading
 import pytest
 
 from hpctrain.errors import BackendError, DataError
-from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard, exit_code_for_exception
+from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 
 
 class Fake:

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from hpctrain.errors import RendezvousTimeoutError
 from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.runs.status import read_status
-from hpctrain.transport.failure_detection.abort import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 
 HorovodError = type(
     "HorovodInternalError", (RuntimeError,), {"__module__": "horovod.common.exceptions"}

@@ -1,7 +1,7 @@
-"""Makes a starting Python process use the job's frozen code, then runs any other sitecustomize.
+"""Prepares a Python process that a job starts, and then runs any other sitecustomize.
 
-Every Python that the job starts runs this file, also one without hpctrain. So it does not import
-the package, which would also install signal handlers.
+Every Python of the job runs this file to get the frozen code, also one without hpctrain. Only a
+rank's own program imports the package, which also installs signal handlers.
 """
 
 import importlib.util
@@ -41,6 +41,14 @@ def _use_frozen_code(path: str) -> None:
         os._exit(getattr(error, "exit_code", 71 if isinstance(error, OSError) else 70))
 
 
+def _report_early_failures() -> None:
+    """Tell the job script how the program fails, even in its first import."""
+    if importlib.util.find_spec("hpctrain"):
+        from hpctrain.transport.failure_detection.failure_reports import report_early_failures
+
+        report_early_failures()
+
+
 def _run_other_sitecustomize() -> None:
     """Import the module that this one hides, if there is one."""
     this_module = sys.modules.pop(__name__)
@@ -56,3 +64,6 @@ if __name__ == "sitecustomize":
     if os.environ.get("HPCTRAIN_CODE") and sys.version_info >= _OLDEST_PYTHON:
         _use_frozen_code(os.environ["HPCTRAIN_CODE"])
     _run_other_sitecustomize()
+    # Removed, because a failure of the program's own subprocesses is for the program to handle.
+    if os.environ.pop("HPCTRAIN_REPORT_START", "") and sys.version_info >= _OLDEST_PYTHON:
+        _report_early_failures()

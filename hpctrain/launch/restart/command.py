@@ -1,0 +1,190 @@
+"""Implements `hpctrain job-script`, the command through which a job script asks what to do.
+
+    begin NAME=VALUE ...     before a job's first attempt: its number, its nodes and its code
+    decide NAME=VALUE ...    after each attempt
+    probe gpus=N             on each node, after a failure
+
+The names are those of the script's variables, and the reply is one line of bash assignments. Queued
+scripts call a later release too, so a name that is added needs a default. The command may run in a
+container, and therefore calls no program of the scheduler.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hpctrain import errors
+from hpctrain.launch.frozen_code import select_code
+from hpctrain.launch.restart.decision import Attempt, Limits, choose_nodes, decide, find_cause
+from hpctrain.launch.restart.gpu_probe import probe_gpus
+from hpctrain.launch.restart.history import History, read_history, write_history
+from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS
+from hpctrain.runs.checkpoint.manifest import list_checkpoints
+from hpctrain.runs.last_failure import write_last_failure
+from hpctrain.runs.lock.lease import (
+    DEFAULT_TIMING,
+    LEASES_DIR,
+    find_lock_owner,
+    latest_lock_number,
+)
+from hpctrain.runs.lock.lock_owner import PREDECESSOR_ENV
+from hpctrain.runs.nested_runs import find_current_training
+from hpctrain.runs.run_folder import RunFolder
+from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_reports import read_reports
+
+_Variables = Mapping[str, Any]
+
+
+def answer_job_script(arguments: Sequence[str]) -> int:
+    """Run one of the commands in this module's docstring, and return its exit code. Local."""
+    commands = {"begin": _begin_job, "decide": _decide_after_attempt, "probe": _probe_node}
+    if len(arguments) < 2 or arguments[0] not in commands:
+        errors.warn_user("job-script is only for the scripts that `hpctrain submit` writes")
+        return errors.EXIT_USAGE
+    variables = dict(argument.split("=", 1) for argument in arguments[1:])
+    try:
+        commands[arguments[0]](variables)
+    except (errors.HpctrainError, OSError) as error:
+        errors.warn_user(f"{socket.gethostname()}: {error}")
+        return exit_code_for_exception(error)
+    return errors.EXIT_COMPLETE
+
+
+def _begin_job(variables: _Variables) -> None:
+    """Continue the history of a requeued or a follow-up job, or begin that of a submitted one."""
+    own_file = _history_file(variables, variables["job_id"])
+    predecessor_file = _history_file(variables, os.environ.get(PREDECESSOR_ENV, ""))
+    history = read_history(own_file) or read_history(predecessor_file) or History()
+    # The scheduler has not counted the restarts within a job, and PBS does not count its reruns.
+    attempt = max(int(variables["attempt"]), history.attempt + 1)
+    code = ""
+    if submitted := variables["code"]:
+        code = history.code or str(select_code(Path(submitted), Path(variables["state"]), attempt))
+    _save_history(variables, replace(history, attempt=attempt, code=code))
+    if predecessor_file != own_file:
+        predecessor_file.unlink(missing_ok=True)
+    allocated = variables["allocated"].split()
+    nodes = choose_nodes(allocated, _read_limits(variables), history.node_failures)
+    print(f"action=start attempt={attempt} code={shlex.quote(code)} active=({shlex.join(nodes)})")
+
+
+def _decide_after_attempt(variables: _Variables) -> None:
+    history_file = _history_file(variables, variables["job_id"])
+    history = read_history(history_file) or History()
+    attempt = _read_attempt(variables)
+    decision = decide(attempt, _read_limits(variables), history)
+    code = decision.exit_code
+    if code != attempt.launcher_code and attempt.healthy_nodes is None:
+        _log(variables, f"the launcher ended with {attempt.launcher_code}, the run with {code}")
+    if decision.reason:
+        _log(variables, decision.reason)
+
+    # After a probe the same attempt is decided again, so nothing may be counted before.
+    if decision.action != "probe":
+        # The scheduler may start a job again to which it has sent SIGTERM.
+        if decision.action == "exit" and not attempt.interruption:
+            history_file.unlink(missing_ok=True)
+        else:
+            latest = attempt.number + 1 if decision.action == "restart" else attempt.number
+            _save_history(variables, replace(decision.history, attempt=latest))
+        if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED) and not attempt.is_superseded:
+            cause = find_cause(attempt)
+            write_last_failure(Path(attempt.run), decision.reason, cause.traceback if cause else "")
+        shutil.rmtree(variables["reports"], ignore_errors=True)
+        with suppress(OSError):
+            _lost_hosts_file(variables).unlink()
+    nodes = shlex.join(decision.nodes)
+    print(f"action={decision.action} rc={code} pause_s={decision.pause_s} chosen=({nodes})")
+
+
+def _probe_node(variables: _Variables) -> None:
+    probe_gpus(int(variables["gpus"]))
+
+
+def _read_limits(variables: _Variables) -> Limits:
+    return Limits(
+        nodes=int(variables["nodes"]),
+        min_nodes=int(variables["min_nodes"]),
+        max_attempts=int(variables["max_attempts"]),
+        max_failures=int(variables["max_failures"]),
+        retry_errors=variables["retry_errors"] == "yes",
+        min_time_s=int(variables["min_time_s"]),
+    )
+
+
+def _read_attempt(variables: _Variables) -> Attempt:
+    """Combine what the script has seen with what the ranks have left on the disk."""
+    first_training = RunFolder(Path(variables["out"]))
+    folder = RunFolder(find_current_training(first_training.path))
+    checkpoints = list_checkpoints(folder.checkpoints)
+    lost_file = _lost_hosts_file(variables)
+    run_code = variables["run_code"]
+    return Attempt(
+        number=int(variables["attempt"]),
+        launcher_code=int(variables["launcher_code"]),
+        allocated_nodes=variables["allocated"].split(),
+        active_nodes=variables["active"].split(),
+        time_left_s=int(variables["left_s"]),
+        wrote_status=bool(run_code),
+        run_code=None if run_code in ("", "null") else int(run_code),
+        launcher_keeps_code=variables["launcher_keeps_code"] == "yes",
+        interruption=variables["interruption"],
+        reports=read_reports(Path(variables["reports"])),
+        lost_hosts=lost_file.read_text().split() if lost_file.exists() else (),
+        healthy_nodes=variables["healthy"].split() if "healthy" in variables else None,
+        run=str(folder.path),
+        has_trained=first_training.checkpoints.is_dir(),
+        checkpoint=str(checkpoints[0]) if checkpoints else "",
+        stopped_by_user=bool(variables["user_stop"]),
+        is_superseded=_is_held_by_another_job(folder.path, variables["job_id"]),
+    )
+
+
+def _is_held_by_another_job(run: Path, job_id: str) -> bool:
+    """Return True if a live job other than this one has locked the run, as after a resubmission."""
+    owner = find_lock_owner(run)
+    if owner is None or owner.job_id in (job_id, os.environ.get(PREDECESSOR_ENV, job_id)):
+        return False
+    if owner.is_alive():
+        return True
+    heartbeat = run / LEASES_DIR / f"{latest_lock_number(run):08d}" / "heartbeat"
+    try:
+        before = heartbeat.read_bytes()
+        time.sleep(2.4 * DEFAULT_TIMING.heartbeat_s)  # two heartbeats, even if they are late
+        return heartbeat.read_bytes() != before
+    except FileNotFoundError:
+        return False
+
+
+def _save_history(variables: _Variables, history: History) -> None:
+    try:
+        write_history(_history_file(variables, variables["job_id"]), history)
+    except OSError as error:
+        if error.errno not in DISK_FULL_ERRNOS:
+            raise
+        _log(variables, "the disk is full, so this attempt counts only toward --max-attempts")
+
+
+def _history_file(variables: _Variables, job_id: str) -> Path:
+    # One file for each job, so that a script that is submitted twice does not mix two histories.
+    return Path(f"{variables['state']}.{job_id}.json")
+
+
+def _lost_hosts_file(variables: _Variables) -> Path:
+    return Path(f"{variables['reports']}.nodes")
+
+
+def _log(variables: _Variables, text: str) -> None:
+    with suppress(OSError):  # the job's log is on a file system too
+        print(errors.escape_control_chars(f"job {variables['job']}: {text}"), file=sys.stderr)

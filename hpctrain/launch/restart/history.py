@@ -1,0 +1,50 @@
+"""Stores what a job must remember across its attempts, its requeues and its follow-up jobs."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from hpctrain.errors import check_format_version
+from hpctrain.runs.checkpoint.atomic_io import write_atomic
+
+_FORMAT = 1
+
+
+@dataclass(frozen=True)
+class History:
+    """The earlier attempts since a person submitted the job script."""
+
+    attempt: int = 0
+    """The number of the latest attempt that has begun."""
+    code: str = ""
+    """The archive of the frozen code that all attempts run, if any."""
+    failures: int = 0
+    """The number of failures since the last new checkpoint."""
+    checkpoint: str = ""
+    """The newest checkpoint at the latest failure."""
+    exceptions: list[str] = field(default_factory=list)
+    """The ordinary exceptions that were retried, each with its origin and its step."""
+    node_failures: dict[str, int] = field(default_factory=dict)
+    """How often each node has failed."""
+
+
+def read_history(path: Path) -> History | None:
+    """Read a job's history, or return None if it has none. Local.
+
+    Raises:
+        OSError: The file system has failed.
+    """
+    try:
+        content = json.loads(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    check_format_version(content.pop("format"), _FORMAT, path)
+    return History(**content)
+
+
+def write_history(path: Path, history: History) -> None:
+    """Write a job's history atomically. Local."""
+    content = {"format": _FORMAT, **asdict(history)}
+    write_atomic(path, json.dumps(content, indent=1).encode())

@@ -1,0 +1,104 @@
+"""Classifies an uncaught exception, which gives the exit code and tells whether a retry can help.
+
+The patterns need not be complete. An exception that none of them knows is an ordinary "error", and
+a job script retries it until it comes back at the same step (launch/restart/decision.py).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+from hpctrain import errors
+from hpctrain.transport.failure_detection.peer_failure_detection import is_peer_failure
+
+FailureKind = Literal["device", "io", "permanent", "error", "exit", "lost"]
+"""The kinds of failure. If the ranks report several, the earliest in this list is the cause.
+
+- device: This rank's own GPU has failed, is busy or is missing.
+- io: A file system or a connection has failed.
+- permanent: Wrong usage or configuration, divergence, too little memory, or `sys.exit` in training.
+- error: Any other exception.
+- exit: The program has ended by itself before it trained, with a code that Python does not tell.
+- lost: Another process has died, or a wait has timed out.
+"""
+
+_EXIT_INTERRUPTED = 130
+_GPU_ERROR = re.compile(
+    r"\b(CUDA|HIP|ROCm)( driver| runtime| unknown)? (error|failure)|Triton Error \[(CUDA|HIP)\]"
+    r"|(CUBLAS|CUDNN|HIPBLAS|ROCBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|HSA_STATUS_ERROR"
+    r"|No (CUDA|HIP) GPUs are available|no GPUs found|Found no NVIDIA driver|uncorrectable ECC"
+    r"|CUDA driver initialization failed|Unexpected error from (cuda|hip)GetDeviceCount",
+    re.IGNORECASE,
+)
+_GPU_MISUSE = re.compile(
+    # torch appends advice on "device-side assertions" to every CUDA error, hence "triggered".
+    r"device-side assert triggered|HSA_STATUS_ERROR_EXCEPTION|invalid (configuration )?argument"
+    r"|no kernel image|invalid device function|too many resources|stream is capturing"
+    r"|_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM)|driver version is insufficient"
+)
+"""GPU errors that the program or its installation causes, and that say nothing about the node."""
+_OUT_OF_MEMORY = re.compile(r"out of memory|DefaultCPUAllocator|_STATUS_ALLOC_FAILED")
+
+
+def classify_failure(error: BaseException) -> FailureKind:
+    """Return the kind of an uncaught exception. Local."""
+    if not isinstance(error, Exception):
+        return "permanent"  # SystemExit and KeyboardInterrupt
+    chain = list(errors.exception_chain(error))
+    if any(map(_is_own_device_error, chain)):
+        return "device"
+    if isinstance(error, errors.TransientIOError):
+        return "io"
+    # Before the I/O errors, because a lost peer often shows as a connection's error.
+    if _is_lost_process(error):
+        return "lost"
+    if errors.is_transient_io_error(error):
+        return "io"
+    if any(map(_is_out_of_memory, chain)):
+        return "permanent"
+    # A DataError also wraps whatever the user's dataset has raised, which may not happen again.
+    if isinstance(error, errors.HpctrainError) and not isinstance(error, errors.DataError):
+        return "permanent"
+    return "error"
+
+
+def exit_code_for_exception(error: BaseException) -> int:
+    """Return the process exit code that corresponds to an exception. Local."""
+    if isinstance(error, SystemExit):
+        if error.code is None or isinstance(error.code, int):
+            return error.code or 0
+        return 1
+    if isinstance(error, KeyboardInterrupt):
+        return _EXIT_INTERRUPTED
+    if classify_failure(error) in ("device", "io", "lost"):
+        return errors.EXIT_PROCESS_LOST
+    if isinstance(error, errors.HpctrainError):
+        return error.exit_code
+    return errors.EXIT_INTERNAL
+
+
+def _is_own_device_error(error: BaseException) -> bool:
+    if isinstance(error, errors.MissingGpuError):
+        return error.is_own
+    # hpctrain's errors may quote another rank's. This rank's own error is then their cause.
+    if isinstance(error, errors.HpctrainError) or _is_out_of_memory(error):
+        return False
+    text = errors.exception_text(error)
+    return bool(_GPU_ERROR.search(text)) and not _GPU_MISUSE.search(text)
+
+
+def _is_lost_process(error: BaseException) -> bool:
+    if isinstance(error, errors.HpctrainError):
+        return error.exit_code == errors.EXIT_PROCESS_LOST
+    # NCCL also passes on this rank's own assertion or lack of memory.
+    if _is_out_of_memory(error) or "device-side assert triggered" in errors.exception_text(error):
+        return False
+    return is_peer_failure(error)
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
+        return True
+    text = errors.exception_text(error)
+    return isinstance(error, RuntimeError) and bool(_OUT_OF_MEMORY.search(text))

@@ -1,0 +1,145 @@
+"""Lets a failing rank tell its job script what has happened, which an exit code cannot hold.
+
+Each failing rank writes one small file into a folder that the job script names for the attempt. A
+rank that has only lost a peer writes none. Imports no torch or MPI.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import socket
+import sys
+import threading
+import traceback
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from types import TracebackType
+
+from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
+from hpctrain.transport.failure_detection.failed_nodes import record_own_node
+from hpctrain.transport.failure_detection.failure_kinds import (
+    FailureKind,
+    classify_failure,
+    exit_code_for_exception,
+)
+
+REPORTS_ENV = "HPCTRAIN_REPORTS"
+"""Names the attempt's folder of reports. The name ends with "-" and the attempt's number."""
+_WRITE_TIMEOUT_S = 5.0
+_MAX_TRACEBACK_CHARS = 20_000
+
+
+@dataclass(frozen=True)
+class FailureReport:
+    """Describes the failure of one rank."""
+
+    kind: FailureKind
+    exit_code: int
+    host: str
+    step: int | None = None
+    """The number of completed steps, or None before the first step and after the last."""
+    origin: str = ""
+    """The exception's type, file and line. Its message may differ each time, as by an address."""
+    traceback: str = ""
+
+
+@dataclass
+class _Progress:
+    step: int | None = None
+    has_trained: bool = False
+    has_failed: bool = False
+
+
+_progress = _Progress()
+
+
+def note_step(step: int | None) -> None:
+    """Remember the number of completed steps for a report; None once training has ended. Local."""
+    _progress.step = step
+    _progress.has_trained = True
+
+
+def report_failure(error: BaseException) -> None:
+    """Tell the job script, if there is one, that an exception ends this rank. Local."""
+    _progress.has_failed = True
+    kind = classify_failure(error)
+    if kind == "lost":
+        return
+    # The file system may be what has failed, and the rank must end even if it hangs.
+    writer = threading.Thread(target=_report_exception, args=(error, kind), daemon=True)
+    try:
+        writer.start()
+    except RuntimeError:  # Python 3.12 starts no thread during its exit
+        _report_exception(error, kind)
+    else:
+        writer.join(_WRITE_TIMEOUT_S)
+
+
+def report_early_failures() -> None:
+    """Report how a script fails before it starts MPI, whose abort guard then takes over. Local."""
+    print_exception = sys.excepthook
+
+    def report_and_exit(
+        kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        # init_process_group buffers a hook's output until it returns, and this one may not.
+        sys.stderr = sys.__stderr__
+        print_exception(kind, error, trace)
+        report_failure(error)
+        if exit_code_for_exception(error) == EXIT_PROCESS_LOST:
+            raise SystemExit(EXIT_PROCESS_LOST)
+
+    sys.excepthook = report_and_exit
+    atexit.register(_report_exit_before_training)
+
+
+def read_reports(folder: Path) -> list[FailureReport]:
+    """Read the reports of an attempt. Local.
+
+    Raises:
+        OSError: The file system has failed.
+    """
+    try:
+        paths = sorted(path for path in folder.iterdir() if path.suffix == ".json")
+    except FileNotFoundError:
+        return []
+    reports = []
+    for path in paths:
+        with suppress(ValueError, TypeError):  # its rank was killed while it wrote
+            reports.append(FailureReport(**json.loads(path.read_bytes())))
+    return reports
+
+
+def _report_exception(error: BaseException, kind: FailureKind) -> None:
+    origin = type(error).__name__
+    if frames := list(traceback.walk_tb(error.__traceback__)):
+        frame, line = frames[-1]
+        # Without the folder, which is new in each attempt for compiled code.
+        origin += f" in {Path(frame.f_code.co_filename).name}:{line}"
+    text = "".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARS:]
+    code = exit_code_for_exception(error)
+    _write_report(FailureReport(kind, code, socket.gethostname(), _progress.step, origin, text))
+    if kind == "device":
+        record_own_node()  # job scripts of 0.4.0 read only this
+
+
+def _report_exit_before_training() -> None:
+    if not _progress.has_trained and not _progress.has_failed:
+        _write_report(FailureReport("exit", 0, socket.gethostname()))
+
+
+def _write_report(report: FailureReport) -> None:
+    folder = os.environ.get(REPORTS_ENV)
+    if not folder:
+        return
+    try:
+        os.makedirs(folder, exist_ok=True)
+        with open(Path(folder, f"{report.host}-{os.getpid()}.json"), "x") as file:
+            json.dump(asdict(report), file)
+    except FileExistsError:
+        pass  # the rank's first failure is the cause of any later one
+    except OSError as error:
+        warn_user(f"the job script learns only the exit code of this failure: {error}")

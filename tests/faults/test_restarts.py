@@ -1,0 +1,159 @@
+"""Job scripts restart in their allocation. The scheduler and the launcher are fakes."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+from job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
+
+from hpctrain.launch.site_profile import Site
+from hpctrain.launch.submit import render_job_script
+from hpctrain.runs.run_folder import RunFolder
+from hpctrain.runs.status import get_process_start_ticks
+from hpctrain.runs.status_text import format_status
+from tests.unit.launch.test_submit_endings import JOB, SLURM
+
+RUNS_PROBES = LAUNCHER.replace("    hpctrain)", '    bash) exec "$@" ;;\n    hpctrain)')
+TRAINING = """
+import torch, hpctrain
+model = torch.nn.Linear(2, 1)
+handle = hpctrain.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
+handle.track()
+for step in handle.steps(6):
+    if step == 3:
+        {}
+"""
+
+
+@pytest.fixture
+def fakes(tmp_path):
+    (tmp_path / "runs/run.job").mkdir(parents=True)
+    fakes = FakePrograms(tmp_path / "fakes")
+    fakes.add("sbatch")
+    return fakes
+
+
+def run_program(fakes, folder, text):
+    """Run a script with the real hpctrain on one rank; return the exit code, attempts and log."""
+    real = f'exec {shlex.quote(sys.executable)} -m hpctrain "$@"\n'
+    fakes.add("hpctrain", HPCTRAIN[: HPCTRAIN.index("n=$((")] + real)
+    (folder / "train.py").write_text(text)
+    script = render_job_script(replace(JOB, user_argv=("train.py",)), SLURM)
+    process = fakes.start(script, folder, HOME=folder, SLURM_JOB_NODELIST="n1")
+    log, _ = process.communicate()
+    return process.returncode, log.count(" ended with ") - log.count("launcher ended"), log
+
+
+def test_a_bug_costs_one_more_attempt_and_status_shows_its_traceback(fakes, tmp_path):
+    code, attempts, log = run_program(fakes, tmp_path, TRAINING.format("{}['label']"))
+    assert (code, attempts) == (70, 2), log
+    status = format_status(tmp_path / "runs/run")
+    assert "the same exception came back: KeyError in train.py:8 after step 3" in status
+    assert 'train.py", line 8, in <module>' in status
+    assert os.listdir(tmp_path / "runs/run.job") == []
+
+
+@pytest.mark.parametrize(
+    ("program", "expected"),
+    [
+        ("import no_such_module", (70, 1)),
+        ("def broken(:", (70, 1)),
+        ("raise SystemExit(3)", (3, 1)),
+        ("raise OSError(5, 'Input/output error')", (71, 3)),
+        ("raise RuntimeError('No CUDA GPUs are available')", (71, 3)),
+        ("import subprocess, sys; subprocess.run([sys.executable, '-c', '1 / 0'])", (0, 1)),
+        pytest.param(TRAINING.format("exit(71)"), (71, 1), id="exit in training"),
+        pytest.param(TRAINING.format("pass") + "1 / 0", (70, 1), id="after the last step"),
+    ],
+)
+def test_only_hardware_errors_are_retried_outside_training(program, expected, fakes, tmp_path):
+    RunFolder(tmp_path / "runs/run").write_startup_files(None, {})  # it has trained before
+    code, attempts, log = run_program(fakes, tmp_path, program)
+    assert (code, attempts) == expected, log
+
+
+@pytest.mark.parametrize("max_probes", [1, 32])
+def test_only_the_old_attempts_processes_are_killed(max_probes, fakes, tmp_path):
+    leave_child = 'kill) setsid sleep 600 &>/dev/null & echo $! >"$FAKE/child";'
+    fakes.add("hpctrain", HPCTRAIN.replace("kill)", leave_child))
+    fakes.add("srun", RUNS_PROBES)
+    fakes.plan("kill", 0)
+    script = render_job_script(JOB, SLURM).replace("max_probes=32", f"max_probes={max_probes}")
+    other_job = {"HPCTRAIN_REPORTS": f"{tmp_path}/runs/run.job/job-001.7.attempt-10"}
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=other_job) as other:
+        assert fakes.run(script, tmp_path)[0] == 0
+        assert other.poll() is None
+    assert get_process_start_ticks(int((fakes.folder / "child").read_text())) is None
+    n_probes = (fakes.folder / "launches").read_text().count("--overlap")
+    assert n_probes == (1 if max_probes == 1 else 2)
+
+
+def test_a_node_that_answers_but_fails_the_gpu_probe_is_excluded(fakes, tmp_path):
+    fakes.add("srun", RUNS_PROBES.replace("bash) exec", 'bash) FLAGS="${words[*]}" exec'))
+    probe = '[ "$1" != probe ] || { [[ $2 = gpus=1 && $FLAGS != *nodelist=n2* ]]; exit; }'
+    fakes.add("job-script", JOB_SCRIPT.replace("\n", f"\n{probe}\n", 1))
+    fakes.plan("kill")
+    _, log = fakes.run(render_job_script(replace(JOB, gpus_per_node=1), SLURM), tmp_path)
+    assert fakes.recorded_argv("scontrol")[-1] == "ExcNodeList=n2", log
+
+
+@pytest.mark.parametrize(
+    ("site", "hosts"),
+    [
+        ({}, "n1 slots=1\nn3 slots=1\n"),
+        ({"mpi": "mpich", "hosts": "scheduler"}, "n1:1\nn3:1\n"),
+        ({"mpi": "mpich", "launcher": "mpiexec"}, "n1\nn3\n"),
+    ],
+)
+def test_a_spare_replaces_a_failed_gpu_under_pbs(site, hosts, fakes, tmp_path):
+    (tmp_path / "nodes").write_text("n1\nn2\nn3\n")
+    job = replace(JOB, nodes=2, spare=1, after_stop="chain")
+    script = render_job_script(job, Site(scheduler="pbs", **site))
+    assert "-l select=3:" in script
+    fakes.plan("raises:device:n2:71", 0)
+    code, log = fakes.run(script, tmp_path, PBS_O_WORKDIR=".", PBS_NODEFILE="nodes", PBS_JOBID=7)
+    assert (code, (fakes.folder / "hosts").read_text()) == (0, hosts), log
+
+
+@pytest.mark.parametrize("broken", [2, 127])
+@pytest.mark.parametrize(
+    ("plan", "requeues"),
+    [(["kill"] * 3, 2), ([75] * 4, 3), (["stop:75"], 0), ([78], 0), ([0], 0)],
+)
+def test_without_the_decision_the_job_requeues_within_its_limits(
+    plan, requeues, broken, fakes, tmp_path
+):
+    fakes.add("job-script", f"#!/bin/bash\nexit {broken}")
+    fakes.plan(*plan)
+    script = render_job_script(replace(JOB, max_attempts=4), SLURM).replace("20 60 0", "0")
+    for restart in range(len(plan)):
+        _, log = fakes.run(script, tmp_path, SLURM_RESTART_COUNT=restart)
+        assert f"job-script decide has failed with {broken}" in log
+    assert fakes.recorded_argv("scontrol") == ["requeue", "7"] * requeues
+
+
+def test_the_job_keeps_its_allocation_while_its_file_system_is_gone(fakes, tmp_path):
+    outage = '[[ $1 = begin || $(cat "$FAKE/slept" | wc -l) -ge 60 ]] || exit 126'
+    fakes.add("job-script", JOB_SCRIPT.replace("\n", f"\n{outage}\n", 1))
+    fakes.plan(71, 0)
+    script = render_job_script(JOB, SLURM).replace("sleep 1;", 'echo >>"$FAKE/slept";')
+    code, log = fakes.run(script, tmp_path)
+    assert (code, fakes.n_launches, fakes.recorded_argv("scontrol")) == (0, 2, []), log
+
+
+def test_a_job_that_is_canceled_while_it_decides_is_not_requeued(fakes, tmp_path):
+    fakes.add("job-script", JOB_SCRIPT.replace("\n", '\n[ "$1" = begin ] || kill "$SCRIPT"\n', 1))
+    fakes.plan(75)
+    site = SLURM.model_copy(update={"setup": ["export SCRIPT=$$"]})
+    code, log = fakes.run(render_job_script(JOB, site), tmp_path)
+    assert (code, fakes.recorded_argv("scontrol")) == (75, []), log
+
+
+def test_a_job_that_cannot_read_its_frozen_code_starts_no_rank(fakes, tmp_path):
+    fakes.add("job-script", "#!/bin/bash\nexit 65")
+    assert (fakes.run(render_job_script(JOB, SLURM), tmp_path)[0], fakes.n_launches) == (65, 0)
