@@ -6,7 +6,7 @@
 #     qsub runs/fashion-cnn.job/job-001.sh
 # Show its progress: hpctrain status runs/fashion-cnn
 # Checkpoint and stop without a requeue: hpctrain stop runs/fashion-cnn
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #PBS -N fashion-cnn
 #PBS -o runs/fashion-cnn.job/
 #PBS -j oe

@@ -96,7 +96,7 @@ sys.exit(answer_job_script(sys.argv[1:]))' "$@" | sed 's/pause_s=[0-9]*/pause_s=
 """
 
 PRELUDES = {
-    "scontrol": """[ "$1" != show ] || { tr , '\\n' <<<"$3"; exit; }""",
+    "scontrol": """[ "$2" != hostnames ] || { tr , '\\n' <<<"$3"; exit; }""",
     "apptainer": """[[ " $* " != *" job-script "* ]] ||
         { while [ "$1" != job-script ]; do shift; done; exec "$@"; }""",
 }

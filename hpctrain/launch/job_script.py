@@ -113,7 +113,7 @@ def _render_header_comment(job: BatchJob, site: Site, snippets: SchedulerBashSni
         f"    {snippets.submit_command} {shell_quote(job.script)}",
         f"Show its progress: hpctrain status {folder}",
         f"Checkpoint and stop without a requeue: hpctrain stop {folder}",
-        "shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317",
+        "shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317",
     ]
     return [f"# {line}" for line in lines]
 

@@ -74,8 +74,8 @@ def _raise_if_nodes_differ(comm: Communicator, *, has_gpu: bool) -> None:
         return
     rank = have_gpu.index(False)
     error = MissingGpuError(
-        f"rank {rank} on {comm.topology.hosts[rank]} finds no GPU of its own, unlike the ranks of "
-        "other nodes. Check that node's GPUs, or run without the node"
+        f"rank {rank} on {comm.topology.hosts[rank]} needs a GPU and finds none, unlike the "
+        "ranks of other nodes. Check that node's GPUs, or run without the node"
     )
     error.is_own = not has_gpu
     raise error

@@ -5,10 +5,13 @@
 Mounts itself over FOLDER, whose files stay where they are. As an NFS client does, the kernel then
 believes for LATE_S seconds what it has seen of a name: its size, its times, that there is no such
 file. Creating, renaming and removing ask the server at once. Needs root, libfuse and mfusepy.
+
+While FOLDER holds a file called OUTAGE, every access fails with an I/O error.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import time
@@ -36,7 +39,12 @@ class LateFiles(Operations):
         self._below = f"/proc/self/fd/{os.open(folder, os.O_RDONLY)}"
         self._flush_s = flush_s
 
+    def _fail_during_outage(self) -> None:
+        if os.path.exists(f"{self._below}/OUTAGE"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
     def _at(self, path: str) -> str:
+        self._fail_during_outage()
         return self._below + path
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
@@ -59,9 +67,11 @@ class LateFiles(Operations):
         return os.open(self._at(path), flags | os.O_CREAT, mode)
 
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
+        self._fail_during_outage()
         return os.pread(fh, size, offset)
 
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
+        self._fail_during_outage()
         return os.pwrite(fh, data, offset)
 
     def truncate(self, path: str, length: int, fh: int | None = None) -> int:

@@ -12,7 +12,8 @@ import pytest
 
 from tests.cluster.cluster import Cluster
 from tests.cluster.conftest import refuse
-from tests.cluster.site import Site, last_step, status
+from tests.cluster.site import Site, last_step, reach, status
+from tests.cluster.slurm import Slurm
 from tests.recorded import losses
 
 LATE_S = 5.0
@@ -52,3 +53,29 @@ def test_a_successor_on_another_node_loses_no_step(cluster: Cluster, late: Path)
     assert second.wait(120) == 0
     assert status(late / "run")["attempt"] == 2
     assert losses(late / "run") == losses(late / "undisturbed")
+
+
+READS_A_FILE = """
+import time, torch, hpctrain
+model = torch.nn.Linear(2, 1)
+handle = hpctrain.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
+handle.track(every=1)
+for step in handle.steps(60):
+    with open("train.py") as shard:
+        handle.record(loss=len(shard.read()))
+    time.sleep(0.2)
+"""
+
+
+@pytest.mark.timeout(500)
+def test_a_job_outlasts_a_minute_without_its_file_system(slurm: Slurm, late: Path) -> None:
+    site, run = Site(late, slurm), late / "runs/train"
+    (late / "train.py").write_text(READS_A_FILE)
+    job = site.submit("--nodes=2", "--time=20m", "--", "train.py")
+    reach(slurm, job, run, 20)
+    (late / "OUTAGE").touch()
+    time.sleep(60)
+    (late / "OUTAGE").unlink()
+    table, log = slurm.wait(job), site.log("runs/train", job)
+    assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "0"), log
+    assert (status(run)["state"], status(run)["attempt"]) == ("complete", 2), log

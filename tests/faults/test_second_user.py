@@ -60,7 +60,7 @@ def net(spec):
     return nn.Linear(4, spec.n_outputs)
 """
 SBATCH = """#!/bin/bash
-export SLURM_JOB_ID=7 SLURM_JOB_NUM_NODES=1 SLURM_CPUS_PER_TASK=1 SLURMD_NODENAME=n1
+export SLURM_JOB_ID=7 SLURM_JOB_NODELIST=n1 SLURM_CPUS_PER_TASK=1 SLURMD_NODENAME=n1
 bash "$2" >job.log 2>&1 || exit
 echo 7
 """
@@ -90,6 +90,7 @@ def place() -> Iterator[Path]:
     (folder / "work/net.py").write_text(NET)
     (folder / "work/image.sif").touch()
     programs = {"sbatch": SBATCH, "apptainer": APPTAINER, "squeue": "#!/bin/sh\n"}
+    programs["scontrol"] = '#!/bin/sh\necho "$3"\n'
     for name, text in programs.items():
         (folder / "work/bin" / name).write_text(text)
         (folder / "work/bin" / name).chmod(0o755)

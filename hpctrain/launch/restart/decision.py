@@ -24,6 +24,8 @@ PERMANENT_EXIT_CODES = (
 """Exit codes that a retry would only repeat."""
 _CANNOT_START_CODES = (errors.EXIT_USAGE, 126, 127)
 """The codes of Python and of the shell for a program that they cannot find or read."""
+_LOST_CODES = (errors.EXIT_PROCESS_LOST, 14)
+"""Open MPI ends the other ranks with 14 when one has been killed."""
 _SIGNAL_BASE = 128
 _KILLED_BY_LAUNCHER_CODES = (137, 143)
 _MAX_NODE_FAILURES = 2
@@ -220,7 +222,7 @@ def _has_failed_outside_training(attempt: Attempt, code: int, history: History) 
     """Return True for an ordinary error before the first step or after the last."""
     if cause := find_cause(attempt):
         return cause.kind == "error" and not _list_exceptions(attempt)
-    is_lost = code == errors.EXIT_PROCESS_LOST or code > _SIGNAL_BASE
+    is_lost = code in _LOST_CODES or code > _SIGNAL_BASE
     return not (is_lost or attempt.has_trained or history.failures)
 
 

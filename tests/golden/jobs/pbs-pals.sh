@@ -6,7 +6,7 @@
 #     qsub runs/novels-gpt.job/job-001.sh
 # Show its progress: hpctrain status runs/novels-gpt
 # Checkpoint and stop without a requeue: hpctrain stop runs/novels-gpt
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #PBS -N novels-gpt
 #PBS -o runs/novels-gpt.job/
 #PBS -j oe

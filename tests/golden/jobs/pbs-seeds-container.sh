@@ -6,7 +6,7 @@
 #     qsub runs/a9a-logistic.job/job-001.sh
 # Show its progress: hpctrain status runs/a9a-logistic-seed-1
 # Checkpoint and stop without a requeue: hpctrain stop runs/a9a-logistic-seed-1
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #PBS -N a9a-logistic
 #PBS -o runs/a9a-logistic.job/
 #PBS -j oe

@@ -6,7 +6,7 @@
 #     sbatch runs/novels-gpt.job/job-001.sh
 # Show its progress: hpctrain status runs/novels-gpt
 # Checkpoint and stop without a requeue: hpctrain stop runs/novels-gpt
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #SBATCH --job-name=novels-gpt
 #SBATCH --output=runs/novels-gpt.job/slurm-%j.log
 #SBATCH --open-mode=append

@@ -6,7 +6,7 @@
 #     sbatch runs/a9a-logistic.job/job-001.sh
 # Show its progress: hpctrain status runs/a9a-logistic-seed-0
 # Checkpoint and stop without a requeue: hpctrain stop runs/a9a-logistic-seed-0
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #SBATCH --job-name=a9a-logistic
 #SBATCH --output=runs/a9a-logistic.job/slurm-%A_%a.log
 #SBATCH --open-mode=append

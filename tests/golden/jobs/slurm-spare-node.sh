@@ -6,7 +6,7 @@
 #     sbatch runs/fashion-cnn.job/job-001.sh
 # Show its progress: hpctrain status runs/fashion-cnn
 # Checkpoint and stop without a requeue: hpctrain stop runs/fashion-cnn
-# shellcheck disable=SC1091,SC2016,SC2034,SC2119,SC2120,SC2317
+# shellcheck disable=SC1091,SC2016,SC2034,SC2100,SC2119,SC2120,SC2317
 #SBATCH --job-name=fashion-cnn
 #SBATCH --output=runs/fashion-cnn.job/slurm-%j.log
 #SBATCH --open-mode=append

@@ -141,7 +141,7 @@ echo "ranks: $ranks, cores: $cores"
 """
 SBATCH = r"""#!/bin/bash
 grep -q "${NEEDS:+clusters=$NEEDS}" "$2" || { echo "sbatch: error: no cluster" >&2; exit 1; }
-export SLURM_JOB_ID=41 SLURM_JOB_NUM_NODES=2
+export SLURM_JOB_ID=41 SLURM_JOB_NODELIST=n1,n2
 export SLURM_CPUS_PER_TASK=$(sed -n 's/^#SBATCH --cpus-per-task=//p' "$2")
 bash "$2" &>"${2%/*}/slurm-41.log"
 echo "41${NEEDS:+;$NEEDS}"

@@ -88,7 +88,7 @@ def test_script_that_may_hold_a_password_is_owner_only(argv, mode, submit):
     before = os.umask(0o022)
     try:
         for _ in range(2):
-            submit(*SLURM, "--name", "job", *argv)
+            submit(*SLURM, "--no-freeze", "--name", "job", *argv)
             (script,) = Path("runs/job.job").glob("*.sh")
             assert script.stat().st_mode & 0o777 == mode
             script.chmod(0o644)  # as an earlier release left it
@@ -128,13 +128,14 @@ def test_time_limits_as_slurm_and_pbs_write_them(time_limit, written, submit):
 
 
 def test_an_edited_script_stays_as_it_is(submit):
-    submit(CONFIG, *SLURM)
+    argv = (CONFIG, *SLURM, "--no-freeze")  # frozen code makes every script a new one
+    submit(*argv)
     first = Path("runs/digits.job/job-001.sh")
-    submit(CONFIG, *SLURM)
+    submit(*argv)
     stored = "runs/digits.job/config-001.toml"
     assert files() == [stored, str(first)], "the same script is not written twice"
     first.write_text(edited := first.read_text() + "# mine\n")
-    submit(CONFIG, *SLURM)
+    submit(*argv)
     assert files() == [stored, str(first), "runs/digits.job/job-002.sh"]
     assert first.read_text() == edited
 
@@ -167,11 +168,11 @@ def test_a_run_that_is_continued_keeps_its_configuration(submit):
     assert submit(*SLURM, "--out", "runs/big", "--set", "model.widths=[4]")[0] == 0
     script = Path("runs/big.job/job-001.sh").read_text()
     assert "# Trains runs/big on 1 x 1 ranks" in script
-    assert "\ntrain=(hpctrain train)\ntrain+=(--set='model.widths=[4]')\n" in script
+    assert " train)\ntrain+=(--set='model.widths=[4]')\n" in script
 
 
 def test_the_run_folder_names_the_job(submit):
-    submit(CONFIG, *SLURM, "--out", "elsewhere/trial-7")
+    submit(CONFIG, *SLURM, "--no-freeze", "--out", "elsewhere/trial-7")
     assert files() == ["runs/trial-7.job/config-001.toml", "runs/trial-7.job/job-001.sh"]
     code, _, err = submit(CONFIG, *SLURM, "--out", "elsewhere/my trial")
     assert (code, err) == (0, "")
@@ -354,7 +355,7 @@ def test_profile_setup_provides_hpctrain(submit, tmp_path, monkeypatch):
     _, out, _ = submit(CONFIG, "--site", "mine", "--dry-run", "--directive=--mem=0")
     assert "export PATH=" not in out
     assert "module load 'gcc 12' mpi\n. /opt/train/bin/activate\n" in out
-    assert "export FI_PROVIDER='$HOME is not expanded'\nset -u\n" in out
+    assert "export FI_PROVIDER='$HOME is not expanded'\n" in out
     assert "#SBATCH --constraint=x\n#SBATCH --mem=0\n\n" in out
 
 
@@ -413,7 +414,7 @@ def test_a_container_on_a_cray_finds_the_host_s_mpi(name, submit):
     _, inside, _ = submit(CONFIG, "--site", name, "--container", "/x.sif", "--dry-run")
     setup = load_site_profile(name, {}).container_setup
     assert setup[0] not in without
-    assert "\n".join(setup) in inside[: inside.index("set -u\n")]
+    assert "\n".join(setup) in inside[: inside.index("|| set -u")]
     assert "LD_LIBRARY_PATH=" in setup[-1] or setup[-1].startswith("module load")
 
 
@@ -479,5 +480,5 @@ def test_remaining_budget_is_printed(submit):
     argv = (CONFIG, *SLURM, "--nodes", "4", "--spare", "1", "--set", "lr.schedule=wsd", "--set")
     _, script, err = submit("--dry-run", *argv, "train.budget=200 node-hours")
     assert "10 node-hours are used and 190 node-hours left, 38 h on 5 nodes" in err
-    assert 'export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $((' in script
+    assert 'export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $((' in script
     assert submit(*argv, "train.steps=3")[2] == ""

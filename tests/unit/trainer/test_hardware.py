@@ -11,6 +11,7 @@ import torch
 
 from hpctrain.config_base import Train
 from hpctrain.errors import BackendError
+from hpctrain.launch.restart.command import answer_job_script
 from hpctrain.state import Placed, State
 from hpctrain.trainer.device_setup import (
     apply_tf32_and_determinism,
@@ -22,6 +23,7 @@ from hpctrain.trainer.device_setup import (
 )
 from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport import gpu_assignment
+from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.threads import RankError, run_threads
 
 ALL = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
@@ -86,6 +88,49 @@ def test_each_rank_has_its_own_gpu(devices, seen, node_of, taken):
 def test_too_few_gpus_are_refused_and_not_replaced_by_the_cpu(devices, wanted, seen, node_of):
     with pytest.raises(RankError, match=f"rank {len(seen) - 1} on .* finds none"):
         devices(wanted, seen, node_of)
+
+
+@pytest.mark.parametrize(
+    ("n_gpus", "node_of", "kinds"),
+    [
+        ((2, 1), (0, 0, 1, 1), ["lost", "lost", "lost", "device"]),
+        ((1, 1), (0, 0, 1, 1), ["permanent"] * 4),
+        ((2, 2), (0, 1, 1, 1), ["permanent"] * 4),
+    ],
+)
+def test_a_gpu_that_only_one_node_lacks_is_its_fault(n_gpus, node_of, kinds, monkeypatch):
+    own = threading.local()
+    monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: own.gpus)
+
+    def rank_program(comm):
+        own.gpus = ALL[: n_gpus[node_of[comm.rank]]]
+        with pytest.raises(BackendError) as raised:
+            choose_device("auto", comm)
+        return classify_failure(raised.value)
+
+    assert run_threads(4, rank_program, node_of=node_of) == kinds
+
+
+@pytest.mark.parametrize(
+    ("count", "second_gpu", "message"),
+    [
+        (2, 1.0, ""),
+        (1, 1.0, "finds 1 GPUs, and the job needs 2"),
+        (2, 0.5, "GPU 1 computes wrong results"),
+        (2, None, "GPU 1 has failed: CUDA error"),
+    ],
+)
+def test_the_probe_after_a_failure_uses_every_gpu(count, second_gpu, message, monkeypatch, capsys):
+    def ones(*shape, device):
+        value = second_gpu if device.index else 1.0
+        if value is None:
+            raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+        return torch.full(shape, value)
+
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
+    monkeypatch.setattr(torch, "ones", ones)
+    assert bool(answer_job_script(["probe", "gpus=2"])) == bool(message)
+    assert message in capsys.readouterr().err
 
 
 def test_cuda_without_gpus_is_refused(devices):
