@@ -49,7 +49,6 @@ from tests.cluster.slurm import Slurm
 RESULTS_FILE = ROOT / "benchmarks/results/random_faults.jsonl"
 STEPS = 100
 """The steps of the README's script on 4 ranks."""
-FAULT_STEPS = range(30, 51)
 CHECKPOINT_S = 1
 STAGGER_S = 15
 """The least time between the starts of two trials, whose imports would slow each other down."""
@@ -83,7 +82,7 @@ def measure(name: str, fault: Fault, seed: int, reference: Future[list[float]]) 
     settings = {"seed": f"{seed} {name}", "checkpoint_s": CHECKPOINT_S}
     try:
         with runner.new_trial(folder, fault, **settings) as trial:
-            step = trial.rng.choice(FAULT_STEPS)
+            step = trial.rng.choice(fault.steps)
             result["at_step"] = step if fault.inject or fault.in_rank else None
             result |= runner.run_trial(trial, fault, step / STEPS)
             result |= _further_facts(name, trial)

@@ -100,7 +100,8 @@ KINDS = {
     "disk full": Fault(fill_disk, duration_s=130, interrupts=False),
     "node unreachable": Fault(cut_off_node, interrupts=False, may_requeue=True),
     "node lost": Fault(kill_node, may_requeue=True),
-    "stalled round": Fault(in_rank="stall", edits=readme_script.ROUNDS),
+    # Replicas agree on a checkpoint over several polls, so their first is complete only late.
+    "stalled round": Fault(in_rank="stall", steps=range(80, 93), edits=readme_script.ROUNDS),
     "controller down": Fault(stop_controller, duration_s=20, interrupts=False),
     "preempted": Fault(preempt, duration_s=30, may_requeue=True),
     "submitted twice": Fault(submit_twice, duration_s=60),

@@ -46,6 +46,8 @@ class Fault:
     """Causes the fault from outside the job."""
     in_rank: str = ""
     """The kind of fault that `probe.py` causes inside rank 1."""
+    steps: range = range(30, 51)
+    """The steps from which `random_faults` draws that of the fault."""
     duration_s: float = 8
     """The least time that the training takes without the fault."""
     minutes: int = 15
