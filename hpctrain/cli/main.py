@@ -37,6 +37,7 @@ from hpctrain.transport.failure_detection.failure_reports import (
     report_failure,
 )
 from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.transport.start_order import start_mpi_if_first
 
 _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of `hpctrain` itself, which belong to no command."""
@@ -112,6 +113,7 @@ def train(
 
     if walltime is not None:  # refused before torch is loaded, which takes seconds
         parse_duration_option("--walltime", walltime)
+    start_mpi_if_first()
     # Garbage collection during the imports would cost each rank 0.3 s and find nothing.
     gc.disable()
     from hpctrain.trainer.entrypoint import parse_start_options, train_and_get_exit_code

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
-from hpctrain.runs.frozen.changes import HPCTRAIN_FOLDER, LIBRARY_FOLDERS, make_file_stamp
+from hpctrain.runs.frozen.changes import LIBRARY_FOLDERS, PACKAGE_FOLDER, make_file_stamp
 
 MAX_FILES = 20_000
 MAX_FOLDERS = 10_000
@@ -63,7 +63,7 @@ class SourceSearch:
 
     def _search(self) -> None:
         queue = [(order, 0, 0, root) for order, root in enumerate(self._roots)]
-        visited = {HPCTRAIN_FOLDER}  # it is partly imported before the hooks are installed
+        visited = {PACKAGE_FOLDER}  # it is partly imported before the hooks are installed
         while queue:
             order, distance, depth, folder = heapq.heappop(queue)
             if folder in visited:

@@ -11,7 +11,7 @@ import os
 from hpctrain.errors import UsageError
 
 MPI_FIRST_ENV = "HPCTRAIN_MPI_FIRST"
-"""Environment variable; "1" makes hpctrain's commands initialize MPI before they import torch."""
+"""Environment variable; "1" makes `train` and `doctor` initialize MPI before they import torch."""
 
 
 def is_mpi_first() -> bool:

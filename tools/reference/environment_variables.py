@@ -32,6 +32,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "hpctrain aborts the run, such as `90` (seconds) or `30m`. The default is 90 seconds, and "
         "`0` disables the limit. Increase the limit if your code holds the GIL during one long "
         "call, or if you pause a rank in a debugger.",
+        "HPCTRAIN_MPI_FIRST": "With `1`, `hpctrain train` and `hpctrain doctor` initialize MPI "
+        "before they import PyTorch, which some Cray systems need.",
         "HPCTRAIN_NODE_TIMEOUT": "The time for which a node may not answer on the network before "
         "hpctrain aborts the run, such as `2m`. The default is 20 seconds.",
         "HPCTRAIN_RING": "Where Open MPI must use the ring for all-reduces of 1 MiB or more: "

@@ -47,4 +47,5 @@ def read_history(path: Path) -> History | None:
 def write_history(path: Path, history: History) -> None:
     """Write a job's history atomically. Local."""
     content = {"format": _FORMAT, **asdict(history)}
+    path.parent.mkdir(parents=True, exist_ok=True)  # --dry-run prints a script without a folder
     write_atomic(path, json.dumps(content, indent=1).encode())

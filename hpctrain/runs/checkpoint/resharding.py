@@ -7,7 +7,6 @@ files that belong to it, and an all-reduce adds the rest.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -28,8 +27,6 @@ from hpctrain.state import FlatVectorLayout, Placed, shard_bounds
 
 _Entries = dict[int, dict[str, Any]]
 """One tensor's metadata, by old rank."""
-_SUMMED_ELEMENTS = 1 << 22
-"""The most elements of a tensor that are held in float64 at a time."""
 
 
 @dataclass(frozen=True)
@@ -165,20 +162,18 @@ class Resharder:
         if len(sources) == 1 and not is_mean:
             return self.files.read(sources[0], key, first)
         wide = torch.float64 if dtype.is_floating_point else torch.int64
-        wide = torch.complex128 if dtype.is_complex else wide
-        length = math.prod(first["shape"])
-        result = torch.empty(first["shape"], dtype=dtype, device="cpu")
-        for start in range(0, length, _SUMMED_ELEMENTS):
-            where = slice(start, min(start + _SUMMED_ELEMENTS, length))
-            total = torch.zeros(where.stop - start, dtype=wide, device="cpu")
-            for old in sources:
-                for block, addend in iter_blocks(total, self.files.read(old, key, first, where)):
-                    block += addend  # by blocks, since torch makes a float64 copy of the values
-            if is_mean:
-                for (block,) in iter_blocks(self.shared.sum(total)):
-                    block.copy_(block / n_writers)
-            result.view(-1)[where] = total
-        return result
+        # The tensor is all-reduced whole, because MPI's order of additions depends on the length.
+        total = torch.zeros(
+            first["shape"], dtype=torch.complex128 if dtype.is_complex else wide, device="cpu"
+        )
+        for old in sources:
+            values = self.files.read(old, key, first).view(-1)
+            for block, addend in iter_blocks(total.view(-1), values):
+                block += addend  # by blocks, since torch makes a float64 copy of the values
+        if is_mean:
+            for (block,) in iter_blocks(self.shared.sum(total).view(-1)):
+                block.copy_(block / n_writers)
+        return total.to(dtype)
 
     def fits_as_saved(self, entry: dict[str, Any], target: Placed) -> bool:
         """Return True if this rank's own saved piece of a flat vector is what it needs. Local."""

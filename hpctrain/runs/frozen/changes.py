@@ -21,7 +21,7 @@ from hpctrain.runs.size_limited_read import read_with_size_limit
 log = logging.getLogger(__name__)
 
 LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages", "node_modules", "__pycache__"})
-HPCTRAIN_FOLDER = os.path.realpath(os.path.dirname(hpctrain.__file__))
+PACKAGE_FOLDER = os.path.realpath(os.path.dirname(hpctrain.__file__))
 _MAX_NAMES = 10
 _NOT_IN_USE = (
     "the script runs the present code, not the frozen code. Start Python without -E, -I and -S, "
@@ -132,7 +132,7 @@ def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
     """Name the project's imported modules that were added later, or that the search left out."""
     roots = [os.path.join(code.root, name, "") for name in code.manifest["script_folders"]]
     own = (os.path.join(code.root, ""), *roots)
-    libraries = (f"{HPCTRAIN_FOLDER}/", f"{code.resolve(os.path.dirname(os.__file__))}/")
+    libraries = (f"{PACKAGE_FOLDER}/", f"{code.resolve(os.path.dirname(os.__file__))}/")
     names = set()
     for module_name, module in list(sys.modules.items()):
         try:
