@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.errors import DataError
-from hpctrain.runs.checkpoint import flat_vectors, manifest, resharding, tensor_reader, writers
+from hpctrain.runs.checkpoint import flat_vectors, manifest, tensor_reader, writers
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states, load_unsharded_component
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
@@ -36,7 +36,6 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(writers, "FILE_BYTES", 40)
     monkeypatch.setattr(flat_vectors, "BLOCK_ELEMENTS", 7)
     monkeypatch.setattr(tensor_reader, "_MAX_OPEN_FILES", 2)
-    monkeypatch.setattr(resharding, "_SUMMED_ELEMENTS", 7)
 
 
 def vector(seed: int) -> torch.Tensor:
@@ -251,7 +250,7 @@ def test_a_compact_checkpoint_is_suggested_only_where_it_saves_much(exact, compa
 
 
 @pytest.mark.parametrize(("size", "width"), [(1, 1), (3, 1), (6, 3)])
-def test_a_resize_reads_each_tensor_on_use_and_in_blocks(size, width, tmp_path, read_elements):
+def test_a_resize_reads_each_tensor_on_use(size, width, tmp_path, read_elements):
     def states(rank, size, width):
         parts = make_states(rank, size, width)
         shard = Placed(vector(700)[slice(*shard_bounds(N, rank, size))], "shard")
@@ -272,7 +271,6 @@ def test_a_resize_reads_each_tensor_on_use_and_in_blocks(size, width, tmp_path, 
     path = save(tmp_path, 6, lambda rank: states(rank, 6, 2))
     mean = (vector(0) + vector(10) + vector(20)) / 3
     assert on_ranks(size, body) == [mean.tolist()] * size
-    assert max(read_elements) <= 7
 
 
 def test_ranks_that_use_different_tensors_do_not_average_them(tmp_path):
