@@ -130,7 +130,7 @@ class WriteError(HpctrainError):
 
 
 class WriteTimeoutError(WriteError):
-    """The file system of the run folder did not answer in time. Another attempt may succeed."""
+    """The file system of the run folder failed or did not answer. Another attempt may succeed."""
 
     exit_code = EXIT_PROCESS_LOST
 

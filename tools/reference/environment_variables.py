@@ -78,7 +78,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "TORCHINDUCTOR_CACHE_DIR": "The cache of `torch.compile`. If this variable is not set, "
         "hpctrain sets it to a folder in the private cache directory.",
         "TORCH_EXTENSIONS_DIR PYTORCH_KERNEL_CACHE_PATH TRITON_CACHE_DIR MIOPEN_USER_DB_PATH "
-        "MPLCONFIGDIR": "The caches of other "
+        "MIOPEN_CUSTOM_CACHE_DIR MPLCONFIGDIR": "The caches of other "
         "libraries. If `HPCTRAIN_CACHES` is set, hpctrain points each of these variables that is "
         "not already set into the private cache directory.",
     },

@@ -7,9 +7,11 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from stat import S_ISDIR
 
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.checkpoint.atomic_io import file_mode
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
@@ -64,7 +66,8 @@ def select_run_folder(
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
         return SelectedRunFolder(RunFolder(new), False, f"new run {new}{hint}")
     try:
-        occupied = out.exists() and (not out.is_dir() or any(map(_is_user_file, os.listdir(out))))
+        mode = file_mode(out)
+        occupied = mode and (not S_ISDIR(mode) or any(map(_is_user_file, os.listdir(out))))
     except OSError as error:
         raise make_write_error(out, error) from None
     if occupied and not _is_run_folder(out):
@@ -96,13 +99,13 @@ def _is_user_file(name: str) -> bool:
 def has_checkpoint(path: Path) -> bool:
     """Return True if the run folder holds a complete checkpoint, without verifying it. Local."""
     folders = manifest.list_checkpoints(path / "checkpoints")
-    return any((folder / manifest.MANIFEST_FILE).exists() for folder in folders)
+    return any(file_mode(folder / manifest.MANIFEST_FILE) for folder in folders)
 
 
 def _ever_wrote_checkpoint(path: Path) -> bool:
     """Return True if the run once wrote a checkpoint. A completed run may have written none."""
     metrics_path = RunFolder(path).metrics
-    if metrics_path.exists():
+    if file_mode(metrics_path):
         lines = read_lines_reversed(metrics_path, b'"checkpoint"')
         return any(b'"ok": true' in line for _, line in lines)
     status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
@@ -163,7 +166,7 @@ def _is_running_without_lock(status: RunStatus) -> bool:
 def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
     """Return the number and path of every `base/name-NNN` folder, highest number first."""
     pattern = re.compile(re.escape(name) + r"-(\d{3,})")
-    paths = base.iterdir() if base.is_dir() else ()
+    paths = base.iterdir() if S_ISDIR(file_mode(base)) else ()
     matches = [(pattern.fullmatch(path.name), path) for path in paths]
     return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 

@@ -48,7 +48,7 @@ def classify_failure(error: BaseException) -> FailureKind:
     chain = list(errors.exception_chain(error))
     if any(map(_is_own_device_error, chain)):
         return "device"
-    if isinstance(error, errors.TransientIOError):
+    if isinstance(error, errors.TransientIOError | errors.WriteTimeoutError):
         return "io"
     # Before the I/O errors, because a lost peer often shows as a connection's error.
     if _is_lost_process(error):
