@@ -33,10 +33,17 @@ def hand_to_user(site: Site) -> None:
     wrapper.write_text(
         f"#!/bin/sh\ncd {shlex.quote(str(site.folder))}\n"
         f"chown -R {user.pw_uid}:{user.pw_gid} {shlex.quote(str(site.folder))}\n"
-        f'exec {become} env HOME={user.pw_dir} USER={user.pw_name} {shutil.which("sbatch")} "$@"\n'
+        f"exec {become} env HOME={user.pw_dir} USER={user.pw_name} "
+        f'{shutil.which("sbatch")} --hold "$@"\n'
     )
     wrapper.chmod(0o755)
-    site.prefix = ["sh", "-c", f'PATH={shlex.quote(str(wrapper.parent))}:$PATH "$@"', "sh"]
+    # `submit` writes a private file after sbatch, so the job is held until the user owns that too.
+    commands = (
+        f'PATH={shlex.quote(str(wrapper.parent))}:$PATH "$@"',
+        f"chown -R {user.pw_uid}:{user.pw_gid} {shlex.quote(str(site.folder))}",
+        f"squeue -h -t PENDING -u {user.pw_name} -o %i | xargs -r scontrol release",
+    )
+    site.prefix = ["sh", "-c", " && ".join(commands), "sh"]
     # Images are unpacked in memory: all virtual nodes share one slow disk.
     site.environment = {"PYTHONPATH": str(site.folder), "TMPDIR": "/dev/shm"}
 
