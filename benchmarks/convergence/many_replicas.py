@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.faults.harness.runner import describe_checkout
 from hpctrain.compress.int4 import NumbaInt4Codec
 from hpctrain.config.loader import load_config
 from hpctrain.data.sources import text
@@ -159,7 +160,7 @@ def main() -> None:
     arguments = vars(parser.parse_args())
     if arguments.pop("command") == "run":
         torch.set_flush_denormal(True)
-        line = json.dumps(arguments | train(**arguments))
+        line = json.dumps(arguments | describe_checkout() | train(**arguments))
         rounded = json.loads(line, parse_float=lambda x: round(float(x), 4))
         with LOG.open("a") as log:
             print(json.dumps(rounded), file=log)

@@ -1,52 +1,60 @@
 """Train configs/gpt-many-nodes.toml as a DDP script with several methods, on 4 virtual nodes.
 
-    python -m benchmarks.convergence.slow_links run dense ortholoco powersgd:4:10 diloco:8:0.7:0.5
-    python -m benchmarks.convergence.slow_links run --rate 27mbit --until 1.85 ortholoco
-    python -m benchmarks.convergence.slow_links table --until 1.85
+    python -m benchmarks.convergence.slow_links train --lr 0.004 --seed 0 dense powersgd:8:10
+    python -m benchmarks.convergence.slow_links time alone dense ortholoco
 
-The methods are `dense` (DDP), `alone` (100 steps without any exchange), `int4`, `ortholoco`,
-`sparseloco`, `powersgd:RANK:WARMUP` (DDP's hook) and `diloco:PERIOD:OUTER_LR:MOMENTUM`; `+muon`
-trains the hidden matrices with Muon. Each run is a line of results/slow_links.jsonl. Its seconds
-and the bytes on rank 0's link leave out the validations. It needs root, and a quiet machine if a
-rate is given.
+The methods are `dense` (DDP), `alone` (no exchange), `float16` and `powersgd:RANK:WARMUP` (DDP's
+hooks), `int4`, `ortholoco`, and `slowmo` and `diloco:PERIOD:OUTER_LR:MOMENTUM` in 4 bits. `+muon`
+trains the hidden matrices with Muon.
+
+`train` records a whole run's losses, and the bytes on the nodes' links without the validations.
+`time` times steps and rounds at 27 Mbit/s, with the methods taking turns, and needs a quiet
+machine. Both need root. `slow_links_report` combines their results.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import sys
 import tempfile
 import time
-from collections.abc import Iterable
-from contextlib import ExitStack, nullcontext
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 from torch.nn import functional
 
 import hpctrain
 from benchmarks.convergence.virtual_cluster import start_cluster
+from benchmarks.faults.harness.results_file import append_result
+from benchmarks.faults.harness.runner import describe_checkout
 from benchmarks.speed.ddp_gpt import RESULTS, ROOT, GptTask, GptTraining, ddp_command, run_on_nodes
 from hpctrain.exchange import Dense
 from hpctrain.optimiser.muon import apply_muon_update
-from hpctrain.sync import DiLoCo, Nesterov, OrthoLoCo, SparseLoCo
+from hpctrain.sync import Average, DiLoCo, Nesterov, OrthoLoCo, SlowMo
+from hpctrain.sync.rule import PeriodicRule
+from hpctrain.sync.rule_chain import NamedSyncRule
 from tests.cluster.links import counters
 
 CONFIG = ROOT / "configs/gpt-many-nodes.toml"
-LOG = RESULTS / "slow_links.jsonl"
-NODES, VALIDATE_EVERY, VALIDATE_FROM, STEPS_ALONE = 4, 40, 160, 100
+NODES = 4
+VALIDATE_FROM, VALIDATE_EVERY = 270, 45
 OURS: dict[str, dict[str, Any]] = {
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "ortholoco": {"sync": [OrthoLoCo()]},
-    "sparseloco": {"sync": [SparseLoCo()]},
+    # The rule of configs/shakespeare-slow-links.toml.
+    "slowmo": {"sync": [Average(every=32, wire_dtype="int4", outer=SlowMo(momentum=0.6))]},
 }
 
 
@@ -79,12 +87,15 @@ def build(task: GptTask, method: str) -> tuple[GptTraining, dict[str, Any]]:
         groups = [*(decayed | {"params": part} for part in parts), plain]
         training.optimizer = Muon(groups)
         training.scheduler = torch.optim.lr_scheduler.LambdaLR(training.optimizer, task.lr_factor)
+    model: Any = training.model
+    if name == "float16":
+        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     if name == "powersgd":
         state = powersgd.PowerSGDState(None, *map(int, values))
-        training.model.register_comm_hook(state, powersgd.powerSGD_hook)  # type: ignore[operator]
+        model.register_comm_hook(state, powersgd.powerSGD_hook)
     if name == "diloco":
         outer = Nesterov(lr=float(values[1]), momentum=float(values[2]))
-        return training, {"sync": [DiLoCo(every=int(values[0]), outer=outer)]}
+        return training, {"sync": [DiLoCo(every=int(values[0]), outer=outer, wire_dtype="int4")]}
     return training, OURS.get(name, {})
 
 
@@ -99,87 +110,134 @@ def validate(task: GptTask, net: torch.nn.Module) -> float:
     return float(loss) / dist.get_world_size()
 
 
-def read_meters() -> np.ndarray:
-    """Return the time and the bytes that this node has sent, once all ranks are here."""
-    dist.barrier()
-    return np.array([time.monotonic(), counters(Path("/proc/net/dev").read_text())[0]])
+@dataclass
+class Script:
+    """A training script that is ready for its first step."""
+
+    training: GptTraining
+    track: Any
+    """The result of `hpctrain.track`, or None for PyTorch's own methods."""
+    has_rounds: bool
+    run_round: Mock
+    """Counts the rounds."""
 
 
-def train(task: GptTask, method: str, until: float) -> dict[str, Any]:
-    """Train until the end or a validation loss; return the curve of (step, seconds, loss)."""
+@contextmanager
+def start_script(task: GptTask, method: str) -> Iterator[Script]:
+    """Set up a method's training. Collective."""
     training, arguments = build(task, method)
-    curve, used = [], np.zeros(2)
-    last = STEPS_ALONE if method == "alone" else len(training.loader)
-    with ExitStack() as stack:
-        track = None
-        if arguments:
-            out = [tempfile.mkdtemp(dir=Path.cwd())]
-            dist.broadcast_object_list(out)
-            objects = training.objects | arguments | {"out": out[0]}
-            track = stack.enter_context(
-                hpctrain.track(training.model, training.optimizer, **objects)
-            )
-        began = read_meters()
+    tracking: Any = nullcontext()
+    if arguments:
+        out = [tempfile.mkdtemp(dir=Path.cwd())]
+        dist.broadcast_object_list(out)
+        objects = training.objects | arguments | {"out": out[0]}
+        tracking = hpctrain.track(training.model, training.optimizer, **objects)
+    original = NamedSyncRule.run_round
+    counting = patch.object(NamedSyncRule, "run_round", autospec=True, side_effect=original)
+    with tracking as track, counting as run_round:
+        yield Script(training, track, "sync" in arguments, run_round)
+
+
+def read_bytes_sent() -> int:
+    """Return the bytes that this node has sent, once all ranks are here."""
+    dist.barrier()
+    return counters(Path("/proc/net/dev").read_text())[0]
+
+
+def train(task: GptTask, method: str) -> dict[str, Any]:
+    """Return a run's bytes per node, parameter and step, and its curve of (step, rounds, loss)."""
+    curve = []
+    sent = torch.zeros((), dtype=torch.int64)
+    with start_script(task, method) as script:
+        training = script.training
+        before = read_bytes_sent()
         for step, batch in enumerate(training.loader, 1):
             training.step(*batch)
-            if step == last or (step >= VALIDATE_FROM and step % VALIDATE_EVERY == 0):
-                used += read_meters() - began
-                with track.average() if track else nullcontext():
-                    curve.append([step, round(used[0], 1), round(validate(task, training.net), 4)])
-                if step == last or curve[-1][2] <= until:
-                    break
-                began = read_meters()
+            if step < VALIDATE_FROM or step % VALIDATE_EVERY:
+                continue
+            sent += read_bytes_sent() - before
+            with script.track.average() if script.track else nullcontext():
+                loss = validate(task, training.net)
+            curve.append([step, script.run_round.call_count, round(loss, 4)])
+            before = read_bytes_sent()
+    dist.all_reduce(sent)
     n_params = sum(parameter.numel() for parameter in training.net.parameters())
-    return {"method": method, "bytes": round(used[1] / n_params / step, 3), "curve": curve}
+    return {"bytes": round(int(sent) / NODES / n_params / step, 3), "curve": curve}
 
 
-def reach(curve: list[list[float]], loss: float) -> tuple[float, float] | None:
-    """Return the interpolated step and seconds at which a curve first reaches a loss."""
-    for before, after in pairwise(curve):
-        if after[2] <= loss < before[2]:
-            share = (before[2] - loss) / (before[2] - after[2])
-            step, seconds = (
-                a + share * (b - a) for a, b in zip(before[:2], after[:2], strict=True)
-            )
-            return step, seconds
-    return None
+def time_method(task: GptTask, method: str) -> dict[str, float]:
+    """Return the seconds of a method's step, and those that one of its rounds adds."""
+    with start_script(task, method) as script:
+        batches = iter(script.training.loader)
+
+        def time_steps(count: int) -> float:
+            dist.barrier()
+            began = time.monotonic()
+            for batch in islice(batches, count):
+                script.training.step(*batch)
+            dist.barrier()
+            return time.monotonic() - began
+
+        # PowerSGD's uncompressed steps are not timed here: the report counts them as dense steps.
+        time_steps(2 + (int(method.split(":")[2]) if method.startswith("powersgd") else 0))
+        if not script.has_rounds:
+            steps = 4 if method.startswith(("dense", "float16")) else 32
+            return {"step_s": time_steps(steps) / steps, "round_s": 0.0}
+        while not script.run_round.call_count:
+            time_steps(1)
+        with_rounds_s = time_steps(32)
+        rounds = script.run_round.call_count - 1
+        with patch.object(PeriodicRule, "due", lambda rule, at: False):
+            without_s = time_steps(32)
+        return {"step_s": without_s / 32, "round_s": (with_rounds_s - without_s) / rounds}
 
 
-def format_table(runs: Iterable[dict[str, Any]], loss: float) -> str:
-    """Return each run's steps and seconds to a loss, its last loss, and its bytes."""
-    rows = []
-    for run in runs:
-        reached, (steps, seconds, last) = reach(run["curve"], loss), run["curve"][-1]
-        target = "{:4.0f} steps {:4.0f} s".format(*reached) if reached else "not reached"
-        rows.append(
-            f"{run['rate']:8}{run['method']:24}{target:18} {last:.3f} after {steps} steps and "
-            f"{seconds:.0f} s, {run['bytes']} bytes"
-        )
-    return "\n".join(rows)
+def time_in_turns(task: GptTask, methods: Sequence[str], turns: int) -> dict[str, Any]:
+    """Return each method's times in every turn."""
+    times: dict[str, dict[str, list[float]]] = {method: {} for method in methods}
+    for _ in range(turns):
+        for method in methods:
+            for name, seconds in time_method(task, method).items():
+                times[method].setdefault(name, []).append(round(seconds, 4))
+    return times
+
+
+def run_rank(args: argparse.Namespace) -> None:
+    """Train or time on one node, and let rank 0 store the results."""
+    dist.init_process_group("gloo")
+    torch.set_flush_denormal(True)
+    task = GptTask(CONFIG, [f"lr.base={args.lr}", f"seed={args.seed}"])
+    checkout = describe_checkout()
+
+    def store(name: str, result: dict[str, Any]) -> None:
+        if dist.get_rank() == 0:
+            append_result(RESULTS / name, result | checkout)
+
+    if args.command == "time":
+        store("slow_links_times.jsonl", {"times": time_in_turns(task, args.methods, args.turns)})
+    else:
+        for method in args.methods:
+            settings = {"method": method, "lr": args.lr, "seed": args.seed}
+            store("slow_links.jsonl", settings | train(task, method))
+    dist.destroy_process_group()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("command", choices=["run", "table", "rank"])
-    parser.add_argument("methods", nargs="*")
-    parser.add_argument("--rate", default="none")
-    parser.add_argument("--until", type=float, default=0.0, help="the target loss")
+    parser.add_argument("command", choices=["train", "time"])
+    parser.add_argument("methods", nargs="+")
+    parser.add_argument("--lr", type=float, default=0.008)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--is-rank", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_intermixed_args()
-    if args.command == "rank":
-        dist.init_process_group("gloo")
-        torch.set_flush_denormal(True)
-        task = GptTask(CONFIG)
-        for method in args.methods:
-            line = json.dumps({"rate": args.rate} | train(task, method, args.until))
-            with LOG.open("a") as log:
-                log.write(f"{line}\n" * (dist.get_rank() == 0))
-        dist.destroy_process_group()
+    if args.is_rank:
+        run_rank(args)
         return
-    if args.command == "run":
-        with start_cluster(NODES, rate=args.rate, measure=args.rate != "none") as (cluster, folder):
-            command = ddp_command(__spec__.name, "rank", *sys.argv[2:])
-            run_on_nodes(cluster, ["env", "-C", str(folder), *command], NODES, 7200)
-    print(format_table(map(json.loads, LOG.read_text().splitlines()), args.until))
+    rate = "27mbit" if args.command == "time" else "none"
+    with start_cluster(NODES, rate=rate, measure=rate != "none") as (cluster, folder):
+        command = ddp_command(__spec__.name, "--is-rank", *sys.argv[1:])
+        print(run_on_nodes(cluster, ["env", "-C", str(folder), *command], NODES, 7200))
 
 
 if __name__ == "__main__":
