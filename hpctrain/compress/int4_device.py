@@ -51,37 +51,37 @@ class _TorchCodec(ABC):
     ) -> Tensor:
         torch.add(residual_PN, gradient_PN, alpha=factor, out=error_PN)
         unrounded_N = error_PN[own].clone()
-        messages_PB = self._quantize(error_PN)
+        messages_PB = self.quantize(error_PN)
         error_PN[own] = unrounded_N
         return messages_PB
 
     def encode_sum(self, received_PB: Tensor, own: int, error_N: Tensor) -> Tensor:
-        summands_PN = self._dequantize(received_PB)
+        summands_PN = self.dequantize(received_PB)
         summands_PN[own] = error_N
         torch.sum(summands_PN, 0, out=error_N)
-        return self._quantize(error_N[None])
+        return self.quantize(error_N[None])
 
     def decode(self, messages_MB: Tensor, out_L: Tensor) -> None:
-        out_L.copy_(self._dequantize(messages_MB).view(-1)[: len(out_L)])
+        out_L.copy_(self.dequantize(messages_MB).view(-1)[: len(out_L)])
 
     @abstractmethod
-    def _quantize(self, x_PN: Tensor) -> Tensor:
+    def quantize(self, x_PN: Tensor) -> Tensor:
         """Return the (P, B) messages, and leave the rounding error in `x_PN`."""
 
     @abstractmethod
-    def _dequantize(self, messages_PB: Tensor) -> Tensor:
+    def dequantize(self, messages_PB: Tensor) -> Tensor:
         """Return the (P, N) float32 values of messages."""
 
 
 class Bfloat16DeviceCodec(_TorchCodec):
     """Rounds each element to bfloat16."""
 
-    def _quantize(self, x_PN: Tensor) -> Tensor:
+    def quantize(self, x_PN: Tensor) -> Tensor:
         half_PN = x_PN.bfloat16()
         x_PN.sub_(half_PN)
         return half_PN.view(torch.uint8)
 
-    def _dequantize(self, messages_PB: Tensor) -> Tensor:
+    def dequantize(self, messages_PB: Tensor) -> Tensor:
         return messages_PB.view(torch.bfloat16).float()
 
 
@@ -91,12 +91,12 @@ class Int4DeviceCodec(_TorchCodec):
     def __init__(self, device: torch.device) -> None:
         self._thresholds_T = THRESHOLDS_T.to(device)
 
-    def _quantize(self, x_PN: Tensor) -> Tensor:
+    def quantize(self, x_PN: Tensor) -> Tensor:
         scales_C, codes_CB = quantize_chunks(x_PN.view(-1, CHUNK), self._thresholds_T)
         scales = scales_C.contiguous().view(torch.uint8).view(len(x_PN), -1)
         return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
 
-    def _dequantize(self, messages_PB: Tensor) -> Tensor:
+    def dequantize(self, messages_PB: Tensor) -> Tensor:
         n_chunks = messages_PB.shape[1] // (SCALE_BYTES + CODE_BYTES)
         scales, codes = messages_PB.split([SCALE_BYTES * n_chunks, CODE_BYTES * n_chunks], 1)
         scales_C = scales.contiguous().view(torch.bfloat16).view(-1)
