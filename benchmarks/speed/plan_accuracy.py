@@ -98,7 +98,7 @@ def time_virtual_nodes(nodes: int, rate: str) -> dict[str, Any]:
 
 def virtual_errors(nodes: int, rate: str, parameters: int, seconds: Any) -> dict[str, float]:
     """Return the relative error of the forecast for each method that was timed."""
-    work = Workload(parameters, seconds["alone"], 1, optimizer="sgd", overlap=0.0)
+    work = Workload(parameters, seconds["alone"], 1000, optimizer="sgd", overlap=0.0)
     network = Network(parse_network_link(rate))
     planned = {method.name: forecast(work, network, method, nodes, 0).step_s for method in TIMED}
     return {name: step_s / seconds[name] - 1 for name, step_s in planned.items()}

@@ -43,6 +43,7 @@ def estimate_bytes_per_parameter(
     exact = sum(count * copies for count, copies in vectors)
     itemsize = 8 if run.train.dtype == "float64" else 4
     dropped = sum(isinstance(getattr(rule, "outer", None), Orthogonal) for rule in run.sync)
+    dropped += sum(isinstance(rule, rules.Average) and rule.is_scheduled for rule in run.sync)
     return CheckpointSize(exact, sum(count for count, _ in vectors) - dropped).times(itemsize)
 
 
@@ -75,6 +76,8 @@ def _rule_vectors(rule: rules.RuleTable, n_replicas: int, n_groups: int) -> _Vec
     """Return the vectors that a synchronization rule saves."""
     if isinstance(rule, rules.Qsparse):
         return [(1, n_groups), (1, n_replicas)]
+    if isinstance(rule, rules.Average) and rule.is_scheduled:
+        return [(3, n_groups)]
     if isinstance(rule, rules.Average):
         keeps_start = rule.adapt == "diversity" or rule.wire_dtype == "int4"
         return [(2 if rule.outer else int(keeps_start), n_groups)]

@@ -18,7 +18,8 @@ def confirm_methods(
     if model and model.exchange_config:
         parts.append(f"exchange {_as_call(model.exchange_config)}")
     if model and model.synchronizer:
-        parts.append(f"sync {', '.join(rule.describe() for rule in model.rule_configs)}")
+        rules = model.synchronizer.rules.resolve(model.rule_configs)
+        parts.append(f"sync {', '.join(rule.describe() for rule in rules)}")
     if model and model.replicas:
         parts.append(f"{model.replicas.n_replicas} replica(s)")
     if batch := measurement.get("batch"):

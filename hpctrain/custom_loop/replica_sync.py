@@ -86,7 +86,12 @@ class ReplicaSynchronizer:
         by_name = {strip_wrapper_prefixes(name): p for name, p in model.named_parameters()}
         self._positions: dict[torch.Tensor, int] = {by_name[n]: i for i, n in enumerate(flat.names)}
         self._rates = ReplicaLearningRates(optimizer, self._positions)
-        context = partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=self._rates.base)
+        context = partial(
+            RuleContext,
+            gradient_norm=self._gradient_norm,
+            lr_base=self._rates.base,
+            optimizer_groups=lambda: optimizer.param_groups,
+        )
         self.collectives = pool = CollectivesPool(comm, flat.device, allows_nccl=allows_nccl)
         with warn_on_numba_fallback(comm):
             self.rules = build_sync_rules(

@@ -20,6 +20,7 @@ from hpctrain.sync.outer_optimiser import (
     orthogonal_lr,
     orthogonal_period,
 )
+from hpctrain.sync.outer_schedule import LONGEST_PERIOD, PERIOD_AT_PEAK, SHORTEST_PERIOD
 from hpctrain.sync.sync_schedule import Unit
 
 if TYPE_CHECKING:
@@ -183,7 +184,7 @@ class Average(RuleTable):
     """Average the replicas' parameters periodically (local SGD)."""
     every: Annotated[int, Field(ge=1)] | Literal["auto"] = 16  # type: ignore[assignment]
     """Period between two synchronization rounds, in the unit given by `unit`. With an orthogonal
-    outer step, "auto" chooses it from the number of replicas.
+    outer step, "auto" leaves it to `rule`.
     """
     pull: float = Field(default=1.0, gt=0.0, le=1.0)
     """Fraction of the distance that each replica moves toward the average. With 1, the average
@@ -201,6 +202,12 @@ class Average(RuleTable):
     """Format sent between nodes: the parameters in their own dtype, or each replica's change since
     the last round, quantized to 4 bits per element.
     """
+    rule: Literal["scheduled", "fixed"] | None = None
+    """How an orthogonal outer step is made. With "scheduled", the period follows the learning rate,
+    and the outer learning rate follows the replicas' diversity. With "fixed", both follow from the
+    number of replicas. If unset, a resumed run keeps its rule, and a new one is "scheduled". But a
+    numeric `every` or `outer.lr`, a `schedule` or `adapt` then means "fixed".
+    """
 
     @model_validator(mode="after")
     def _check_outer_optimizer(self) -> Average:
@@ -215,21 +222,50 @@ class Average(RuleTable):
             raise ValueError(
                 'every = "auto" needs an orthogonal outer step and unit = "steps"; give a number'
             )
+        if self.rule and not is_orthogonal:
+            raise ValueError(
+                'rule needs an orthogonal outer step; drop it, or set kind = "ortholoco"'
+            )
+        if self.rule == "scheduled" and self.every == "auto" and self.adapt != "off":
+            raise ValueError('rule = "scheduled" chooses the period; drop adapt, or give every')
         return self
 
+    @property
+    def is_scheduled(self) -> bool:
+        """True if a new run makes orthogonal outer steps by the rule "scheduled". Local."""
+        if self.rule or not isinstance(self.outer, Orthogonal):
+            return self.rule == "scheduled"
+        has_own_period = self.every != "auto" or self.schedule or self.adapt != "off"
+        return not has_own_period and self.outer.lr is None
+
     def for_replicas(self, count: int) -> Average:
-        """Return this section with a period and an outer learning rate for `count` replicas."""
-        if not isinstance(self.outer, Orthogonal):
+        """Return this section with what the rule "fixed" chooses for `count` replicas. Local."""
+        if not isinstance(self.outer, Orthogonal) or self.is_scheduled:
             return self
         every = orthogonal_period(count) if self.every == "auto" else self.every
         outer = self.outer.model_copy(update={"lr": self.outer.lr or orthogonal_lr(count)})
         return self.model_copy(update={"every": every, "outer": outer})
 
+    @property
+    def has_scheduled_period(self) -> bool:
+        """True if the period follows the learning rate. Local."""
+        return self.is_scheduled and self.every == "auto" and not self.schedule
+
+    def period(self, epoch: float) -> int:
+        """Return the period at an epoch, or a scheduled one at the peak learning rate. Local."""
+        return PERIOD_AT_PEAK if self.has_scheduled_period else super().period(epoch)
+
     def describe(self) -> str:
         """Return a one-line description for the startup banner. Local."""
+        text = super().describe()
+        if self.has_scheduled_period:
+            periods = f"{SHORTEST_PERIOD} to {LONGEST_PERIOD}"
+            text = f"{self.kind} over {self.scope} every {periods} steps"
+        if self.is_scheduled:
+            return f"{text} (orthogonal outer step, scheduled)"
         if isinstance(self.outer, Orthogonal) and self.outer.lr:
-            return f"{super().describe()} (orthogonal outer step, lr {self.outer.lr:.3g})"
-        return super().describe()
+            return f"{text} (orthogonal outer step, lr {self.outer.lr:.3g})"
+        return text
 
     @property
     def sums_inside_groups(self) -> bool:
@@ -265,8 +301,9 @@ class Average(RuleTable):
         from hpctrain.sync.average import LocalSgdRule
         from hpctrain.sync.orthogonal import OrthogonalOuterRule
 
-        rule = OrthogonalOuterRule if isinstance(self.outer, Orthogonal) else LocalSgdRule
-        return rule(self.for_replicas(context.members.size), context)
+        if isinstance(self.outer, Orthogonal):
+            return OrthogonalOuterRule(self, context)
+        return LocalSgdRule(self.for_replicas(context.members.size), context)
 
 
 class Leader(RuleTable):

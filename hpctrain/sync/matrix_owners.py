@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hpctrain.sync.parameter_payload import MatrixRange
+from hpctrain.sync.hidden_matrices import MatrixRange
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.half_allreduce import tensor_as_uint8

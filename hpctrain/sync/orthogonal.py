@@ -2,15 +2,21 @@
 
     delta = mean over the replicas of Q(x_i - x_start)
     u <- momentum * u + (1 - momentum) * delta
-    d = lr * (momentum * u + (1 - momentum) * delta)
-    d <- orthogonal(d) * |d| / |orthogonal(d)|       for each hidden matrix
+    m = momentum * u + (1 - momentum) * delta
+    O = orthogonal(m) * |m| / |orthogonal(m)|        for each hidden matrix
+    d = lr * O / max(cos(m, O), 0.1) + drift * m     for these, with rule = "scheduled"
+    d = lr * O                                       for these, with rule = "fixed"
+    d = lr * m                                       for the other parameters
     x <- x_start + Q(d)                              on all replicas
+
+Orthogonalizing shrinks the few directions in which fine-tuning makes steady progress. The division
+and the drift restore them. `outer_schedule.py` gives that rule's lr, drift and period.
 
 Q rounds to 4 bits, without error feedback, and `orthogonal` is Muon's. No work is repeated: after
 the reduce-scatter, each rank has the sum of an equal slice, and keeps the momentum of that slice.
 Each matrix is orthogonalized by one rank (`matrix_owners.py`) before the all-gather. Besides
-x_start, the state is one vector for all replicas together. A resume on other replicas, or from a
-compact checkpoint, begins with zero momentum.
+x_start, the state is u and, for the drift, the previous delta. Each exists once for all replicas
+together, and is zero after a resume on other replicas or from a compact checkpoint.
 
 Source: IsoLoCo, arXiv 2607.03011, orthogonalizes the mean change and then applies the momentum.
 Here the order is that of Muon; both ended at the same loss in a simulation of 32 replicas.
@@ -18,8 +24,12 @@ Here the order is that of Muon; both ended at the same loss in a simulation of 3
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,6 +37,7 @@ from hpctrain.compress import quantised_allreduce as quantized
 from hpctrain.models import vector_ops
 from hpctrain.optimiser.muon import apply_muon_update
 from hpctrain.state import Placed, State, shard_bounds
+from hpctrain.sync import outer_schedule
 from hpctrain.sync.average import LocalSgdRule
 from hpctrain.sync.matrix_owners import MatrixOwners
 from hpctrain.sync.outer_optimiser import Orthogonal
@@ -34,6 +45,8 @@ from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Average
+
+_MIN_ALIGNMENT = 0.1
 
 
 class OrthogonalOuterRule(LocalSgdRule):
@@ -44,12 +57,41 @@ class OrthogonalOuterRule(LocalSgdRule):
         members, first = self.members, self.params.where.start
         self._hops = members.plan_hops()
         bounds = [shard_bounds(self.params.size, r, members.size) for r in range(members.size)]
-        slices = [slice(first + start, first + stop) for start, stop in bounds]
-        self._where = slices[members.rank]
+        self._slices = [slice(first + start, first + stop) for start, stop in bounds]
+        self._where = self._slices[members.rank]
         """The range of the payload whose sum this rank receives."""
-        self._owners = MatrixOwners(self._payload.hidden_matrices(), slices, members)
         length = self._where.stop - self._where.start
         self._momentum_L = torch.zeros(length, dtype=torch.float32, device=self._payload.device)
+        self._next_period = outer_schedule.SHORTEST_PERIOD
+        self._previous_steps = 0.0
+        self._lr_peak = 0.0
+        """The largest learning rate of any replica up to the last round."""
+        self._own_lr_peak = np.zeros(1)
+        self._apply_settings(config)
+
+    def _apply_settings(self, config: Average) -> None:
+        """Set up what depends on the rule, "scheduled" or "fixed". Collective over the replica."""
+        self._config = config.for_replicas(self.members.size)
+        scheduled = self._config.is_scheduled
+        matrices = self._payload.hidden_matrices(scheduled=scheduled)
+        self._owners = MatrixOwners(matrices, self._slices, self.members)
+        self._previous_L = torch.zeros_like(self._momentum_L) if scheduled else None
+        """This rank's slice of the previous round's mean change; None under the rule "fixed"."""
+
+    @property
+    def settings(self) -> Average:
+        """The section with the rule and the automatic settings that are in effect."""
+        return self._config
+
+    def observe(self, at: TrainingStepInfo) -> None:
+        """Note this step's learning rates. Local."""
+        super().observe(at)
+        self._own_lr_peak[0] = max(self._own_lr_peak[0], _largest_lr(at))
+
+    def _adaptive_sync_period(self, epoch: float) -> int:
+        if self._config.has_scheduled_period:
+            return self._next_period
+        return super()._adaptive_sync_period(epoch)
 
     def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Sum the replicas' changes, and apply the outer step to all. Collective over the group."""
@@ -66,12 +108,7 @@ class OrthogonalOuterRule(LocalSgdRule):
             for handle in quantized.reduce_scatter(across, self._codec, slices, self._hops):
                 handle.wait()
         mean_L = slices[self.members.rank].div_(self.members.size)
-        squares_M2, lr = self._gather_squares(
-            torch.stack([local_norm, vector_ops.norm(mean_L)]) ** 2
-        )
-        local_sq, mean_sq = float(squares_M2[:, 0].mean()), float(squares_M2[:, 1].sum())
-        metrics = self._make_metrics(lr, abs(local_sq - mean_sq), local_sq, mean_sq)
-        self._turn_into_update(mean_L, lr)
+        metrics = self._measure_and_step(at, mean_L, local_norm)
         self._lr_sums.zero_()
         if across and communicates:
             quantized.all_gather(across, self._codec, slices, self._hops)
@@ -79,23 +116,60 @@ class OrthogonalOuterRule(LocalSgdRule):
         self._average_extras(1.0)
         self.record_sync_round(at, metrics)
 
-    def _turn_into_update(self, mean_L: Tensor, lr: float) -> None:
+    def _measure_and_step(
+        self, at: TrainingStepInfo, mean_L: Tensor, local_norm: Tensor
+    ) -> dict[str, float]:
         """Overwrite this rank's slice of the mean change with the outer update. Collective.
 
-        Parameters whose learning rate was 0 keep the mean change.
+        `local_norm` is the norm of this rank's own change. Returns the round's metrics.
         """
-        outer = self._config.outer
+        outer, previous_L = self._config.outer, self._previous_L
         assert isinstance(outer, Orthogonal)
-        assert outer.lr is not None
+        products = [local_norm**2, vector_ops.norm(mean_L) ** 2]
+        if previous_L is not None:
+            products += [vector_ops.norm(previous_L) ** 2, vector_ops.dot(mean_L, previous_L)]
+        products_MS, lr = self._gather_squares(torch.stack(products))
+        local_sq = float(products_MS[:, 0].mean())
+        mean_sq = float(products_MS[:, 1].sum())
+        metrics = self._make_metrics(lr, abs(local_sq - mean_sq), local_sq, mean_sq)
+        outer_lr = outer.lr or outer_schedule.outer_lr(metrics["replica_diversity"])
+        transform: Callable[[Tensor], None] = orthogonalize
+        if previous_L is not None:
+            previous_sq, inner = products_MS[:, 2:].sum(0).tolist()
+            norms = math.sqrt(mean_sq * previous_sq)
+            drift = self._advance_schedule(at, inner / norms if norms else 0.0)
+            previous_L.copy_(mean_L)
+            # The matrices reach their owners already multiplied by the outer learning rate.
+            transform = partial(orthogonalize_with_drift, drift=drift / outer_lr)
+            metrics |= {"period": self._previous_steps, "outer_lr": outer_lr, "drift": drift}
         rates = self._take_rates_by_parameter()
         for where, rate in self._payload.split_by_value(rates, lr):
             own = self._locate(where)
-            if rate:
+            if rate:  # parameters whose learning rate was 0 keep the mean change
                 momentum = self._momentum_L[own].lerp_(mean_L[own], 1.0 - outer.momentum)
-                mean_L[own].lerp_(momentum, outer.momentum).mul_(outer.lr)
+                mean_L[own].lerp_(momentum, outer.momentum).mul_(outer_lr)
         self._owners.transform(
-            mean_L, orthogonalize, lambda position: bool(rates[position] if rates else lr)
+            mean_L, transform, lambda position: bool(rates[position] if rates else lr)
         )
+        return metrics
+
+    def _advance_schedule(self, at: TrainingStepInfo, cosine: float) -> float:
+        """Choose the next period, and return this round's drift. Collective over the group.
+
+        `cosine` is that between this round's mean change and the previous one's.
+        """
+        beta = outer_schedule.largest_momentum(self._context.optimizer_groups())
+        if self._config.momentum == "reset":
+            beta = 0.0  # no inner momentum outlasts a round
+        # A scheduler can lag on one replica, and ranks with different periods would hang.
+        steps = float(self._lr_sums[1])
+        numbers = np.array([at.step, steps, _largest_lr(at), self._own_lr_peak[0], beta])
+        self.members.max(numbers)
+        step, steps, lr, lr_peak, beta = numbers.tolist()
+        self._lr_peak = max(self._lr_peak, lr_peak)
+        self._next_period = outer_schedule.next_period(step, lr, self._lr_peak)
+        previous_steps, self._previous_steps = self._previous_steps, steps
+        return outer_schedule.drift(cosine, beta, steps, previous_steps) if previous_steps else 0.0
 
     def _locate(self, where: slice) -> slice:
         """Return the range of this rank's slice that a range of the payload covers."""
@@ -106,13 +180,49 @@ class OrthogonalOuterRule(LocalSgdRule):
         """Take `vector_N[where]` as the round's start, and zero its outer momentum. Local."""
         super().restart_parameters(vector_N, where)
         first = self.params.where.start
-        self._momentum_L[self._locate(slice(first + where.start, first + where.stop))] = 0.0
+        own = self._locate(slice(first + where.start, first + where.stop))
+        self._momentum_L[own] = 0.0
+        if self._previous_L is not None:
+            self._previous_L[own] = 0.0
 
     def state(self) -> State:
-        """Return the state of local SGD, and this rank's slice of the momentum. Local."""
+        """Return the state of local SGD, the schedule, and this rank's slices of vectors. Local."""
         state = super().state()
         state.tensors["momentum"] = Placed(self._momentum_L, "per_rank", "reset")
+        if self._previous_L is not None:
+            own_lr_peak = torch.from_numpy(self._own_lr_peak)
+            state.tensors["previous"] = Placed(self._previous_L, "per_rank", "reset")
+            state.tensors["own_lr_peak"] = Placed(own_lr_peak, "per_rank", "reset")
+            state.counters["next_period"] = self._next_period
+            state.counters["previous_steps"] = self._previous_steps
+            state.counters["lr_peak"] = self._lr_peak
         return state
+
+    def load_state(self, state: State) -> None:
+        """Restore the state, and the run's rule unless one is given. Collective."""
+        counters = state.counters
+        was_fixed = bool(counters) and "next_period" not in counters
+        if was_fixed and self._config.is_scheduled and self._config.rule is None:
+            self._apply_settings(self._config.model_copy(update={"rule": "fixed"}))
+        super().load_state(state)
+        self._next_period = int(counters.get("next_period") or outer_schedule.SHORTEST_PERIOD)
+        self._previous_steps = float(counters.get("previous_steps") or 0.0)
+        self._lr_peak = float(counters.get("lr_peak") or 0.0)
+
+
+def _largest_lr(at: TrainingStepInfo) -> float:
+    """Return the learning rate of the parameters whose rate has fallen least from its peak."""
+    return max(at.lr_by_parameter or [at.lr])
+
+
+def orthogonalize_with_drift(matrix: Tensor, drift: float) -> None:
+    """Overwrite a matrix m with O / max(cos(m, O), 0.1) + drift * m, without a host sync."""
+    even = matrix.clone()
+    orthogonalize(even)
+    squared_norm = vector_ops.norm(matrix.view(-1)) ** 2
+    inner = vector_ops.dot(matrix.view(-1), even.view(-1))
+    alignment = inner / squared_norm.clamp_min(torch.finfo(squared_norm.dtype).tiny)
+    matrix.mul_(drift).add_(even.div_(alignment.clamp_min(_MIN_ALIGNMENT)))
 
 
 def orthogonalize(matrix: Tensor) -> None:

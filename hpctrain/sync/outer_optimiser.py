@@ -84,14 +84,14 @@ class Orthogonal(Table):
     kind: Literal["orthogonal"] = "orthogonal"
     """Orthogonalize the outer update of each weight matrix, as Muon does, and keep its norm."""
     lr: float | None = Field(default=None, gt=0.0)
-    """Learning rate of the outer optimizer. By default it follows from the number of replicas."""
+    """Learning rate of the outer optimizer. By default, the key `rule` of [[sync]] chooses it."""
     momentum: float = Field(default=0.5, ge=0.0, lt=1.0)
     """Momentum coefficient of the outer optimizer. It does not change the length of a steady step.
     """
 
 
 def orthogonal_period(replicas: int) -> int:
-    """Return the steps per round that suit an orthogonal outer step on so many replicas.
+    """Return the steps per round of the rule "fixed" on so many replicas.
 
     More replicas share the same batch, so each drifts faster. This and `orthogonal_lr` are fitted
     to a small GPT with AdamW (docs/methods/local-sgd-and-diloco.md).
@@ -100,7 +100,7 @@ def orthogonal_period(replicas: int) -> int:
 
 
 def orthogonal_lr(replicas: int) -> float:
-    """Return the outer learning rate that suits an orthogonal outer step on so many replicas."""
+    """Return the outer learning rate of the rule "fixed" on so many replicas."""
     return 1.5 * math.pow(min(replicas, 64), 0.2)
 
 

@@ -13,7 +13,7 @@ DDP was told to ignore.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import compress
 from typing import TYPE_CHECKING
 
@@ -27,26 +27,14 @@ from hpctrain.models import vector_ops
 from hpctrain.models.complex_tensors import view_as_real_if_complex
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.fsdp_shards import FsdpShards
-from hpctrain.optimiser.muon import embedding_weights
 from hpctrain.state import State
+from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
 from hpctrain.transport.tensor_collectives import TensorCollectives
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import BufferPolicy
-
-
-@dataclass(frozen=True)
-class MatrixRange:
-    """A weight matrix within the payload, stored row by row."""
-
-    position: int
-    """The index of its parameter."""
-    where: slice
-    """Its range in the payload; under FSDP, that of this rank's rows."""
-    rows: int
-    """The number of rows of the whole matrix."""
 
 
 class FlatParameterPacker:
@@ -129,27 +117,9 @@ class FlatParameterPacker:
                 ranges.append((where, value))
         return ranges
 
-    def hidden_matrices(self) -> list[MatrixRange]:
-        """Return the real parameters with several rows and columns, other than embeddings. Local.
-
-        A convolution's weight is a matrix with one row for each output channel.
-
-        Raises:
-            ConfigError: FSDP shards one of them by another dimension than its rows.
-        """
-        flat, embeddings = self._flat, embedding_weights(self._flat.module)
-        matrices = []
-        for position, weight in enumerate(flat.parameters):
-            is_matrix = weight.ndim > 1 and 1 < weight.shape[0] < weight.numel()
-            if not is_matrix or weight.is_complex() or weight in embeddings:
-                continue
-            if any(getattr(placement, "dim", 0) for placement in getattr(weight, "placements", ())):
-                raise ConfigError(
-                    f'an orthogonal outer step needs matrices that are sharded by rows, and "'
-                    f'{flat.names[position]}" is not. Leave out shard_placement_fn'
-                )
-            matrices.append(MatrixRange(position, flat.slices[position], weight.shape[0]))
-        return matrices
+    def hidden_matrices(self, *, scheduled: bool = False) -> list[MatrixRange]:
+        """Return the matrices that the rule "fixed" or "scheduled" orthogonalizes. Local."""
+        return find_hidden_matrices(self._flat, scheduled=scheduled)
 
     def drop_resized_buffers(self, comm: Communicator) -> None:
         """Leave out the buffers whose shape has changed on any rank of `comm`. Collective."""

@@ -23,9 +23,9 @@ for buffers = "own" and what DDP ignores (`custom_loop/replica_average.py`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import torch
 from torch import Tensor
@@ -95,6 +95,8 @@ class RuleContext:
     lr_base: float = 1.0
     """Peak learning rate of the run."""
     seed: int = 0
+    optimizer_groups: Callable[[], Sequence[Mapping[str, Any]]] = tuple
+    """Returns the present settings of the optimizer's parameter groups, such as "betas". Local."""
 
 
 Ground = RuleContext

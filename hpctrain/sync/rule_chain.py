@@ -11,6 +11,7 @@ from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.optimizer_guard import OptimizerGuard
+from hpctrain.sync.orthogonal import OrthogonalOuterRule
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard, WholePayload
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -125,8 +126,13 @@ class RuleChain:
 
     def resolve(self, configs: Sequence[RuleTable]) -> list[RuleTable]:
         """Return the rules' sections with the automatic settings that they use here. Local."""
-        pairs = zip(configs, self._rules, strict=True)
-        return [config.for_replicas(named.rule.members.size) for config, named in pairs]
+        resolved: list[RuleTable] = []
+        for config, named in zip(configs, self._rules, strict=True):
+            if isinstance(named.rule, OrthogonalOuterRule):  # a checkpoint may have chosen its rule
+                resolved.append(named.rule.settings)
+            else:
+                resolved.append(config.for_replicas(named.rule.members.size))
+        return resolved
 
     def is_due(self, phase: Phase, at: TrainingStepInfo) -> bool:
         """Return True if a rule has a synchronization round in this phase of the step. Local."""

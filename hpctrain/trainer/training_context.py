@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -100,7 +101,11 @@ class TrainingContext:
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
             rule_context = partial(
-                RuleContext, gradient_norm=self._grad_norm, lr_base=config.lr.base, seed=config.seed
+                RuleContext,
+                gradient_norm=self._grad_norm,
+                lr_base=config.lr.base,
+                seed=config.seed,
+                optimizer_groups=self._optimizer_groups,
             )
             inside = self.replicas.replica_comm
             make_probe = (
@@ -261,6 +266,14 @@ class TrainingContext:
             stored = load_checkpoint_scalars(checkpoint.path)
             return sizing.resumed_from(stored.get("exchange", State()))
         return sizing
+
+    def _optimizer_groups(self) -> list[dict[str, Any]]:
+        """Return the settings of all parameter groups, of built-in and of torch's optimizers."""
+        section = self.config.optimiser.model_dump()
+        groups = [section, *section.get("group", [])]
+        for optimizer in self.optimizer.list_torch_optimizers():
+            groups += optimizer.param_groups
+        return groups
 
     def _grad_norm(self) -> float:
         norm = self.optimizer.norm

@@ -552,12 +552,13 @@ def test_rules_follow_a_sharded_model_that_is_set_and_resized(comm, mesh, tmp_pa
     assert torch.equal(*job(comm, 18, 0.0, sets_at=13))
 
 
-def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch):
+@pytest.mark.parametrize("rule", ["fixed", "scheduled"])
+def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch, rule):
     monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
 
     def train(model, rows, **arguments):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        sync = reconcile(model, optimizer, OrthoLoCo(every=2), **arguments)
+        sync = reconcile(model, optimizer, OrthoLoCo(every=2, rule=rule), **arguments)
         for step in range(4):
             inputs, targets = batch(step, rows, torch.float32)
             optimizer.zero_grad()
@@ -570,3 +571,33 @@ def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch
     expected = train(build(None, torch.float32), slice(first, first + 6), comm=pairs)
     sharded = train(build(mesh, torch.float32), slice(3 * comm.rank, 3 * comm.rank + 3))
     torch.testing.assert_close([p.full_tensor() for p in sharded], expected, rtol=0, atol=2e-3)
+
+
+def test_stacked_experts_are_orthogonalized_by_the_shard_that_holds_them(comm, mesh, monkeypatch):
+    from torch.distributed.fsdp import fully_shard
+
+    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+
+    class Experts(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.weight = torch.nn.Parameter(torch.zeros(3, 4, 6))  # uneven shards
+
+        def forward(self, direction):
+            return (self.weight * direction).sum()
+
+    def train(model, **arguments):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        sync = reconcile(model, optimizer, OrthoLoCo(), **arguments)
+        generator = torch.Generator().manual_seed(comm.rank // 2)
+        for _ in range(6):
+            optimizer.zero_grad()
+            model(torch.randn(3, 4, 6, generator=generator)).backward()
+            optimizer.step()
+        sync.join()
+        return model.weight
+
+    expected = train(Experts(), comm=comm.split_by([0, 1, 0, 1]))
+    sharded = Experts()
+    fully_shard(sharded, mesh=mesh)
+    torch.testing.assert_close(train(sharded).full_tensor(), expected, rtol=0, atol=2e-2)

@@ -41,6 +41,7 @@ RULES: dict[str, list[dict[str, Any]]] = {
     "slowmo": [{"kind": "average", "every": 4, "outer": {"kind": "slowmo", "momentum": 0.3}}],
     "diloco": [{"kind": "average", "every": 8, "outer": {"kind": "nesterov", "lr": 0.5}}],
     "ortholoco": [{"kind": "ortholoco", "every": 4}],
+    "ortholoco, scheduled": [{"kind": "ortholoco"}],
     "post-local": [{"kind": "average", "schedule": [[0, 1], [0.5, 4]]}],
     "total steps": [{"kind": "average", "every": 4, "unit": "total_steps"}],
     "diversity": [{"kind": "average", "every": 3, "adapt": "diversity"}],
@@ -359,8 +360,9 @@ def test_groups_are_checked(groups, message, tmp_path):
 
 
 @pytest.mark.parametrize("compact", [False, True], ids=["exact", "compact"])
-def test_ortholoco_resumes_on_other_numbers_of_replicas(compact, tmp_path):
-    tree = BASE | {"sync": RULES["ortholoco"], "exchange": {"scope": "node"}}
+@pytest.mark.parametrize("name", ["ortholoco", "ortholoco, scheduled"])
+def test_ortholoco_resumes_on_other_numbers_of_replicas(name, compact, tmp_path):
+    tree = BASE | {"sync": RULES[name], "exchange": {"scope": "node"}}
     tree |= {"optimiser": {"kind": "adamw"}, "lr": {"base": 0.003, "schedule": "constant"}}
     losses = []
     for job, node_of in enumerate(([0, 0, 1, 1], [0, 1, 2], [0], [0, 1]), 1):

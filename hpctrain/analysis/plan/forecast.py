@@ -15,6 +15,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from statistics import harmonic_mean
 from typing import Literal
 
 from hpctrain.analysis.plan.memory import training_state_bytes, usable_bytes
@@ -23,6 +24,8 @@ from hpctrain.analysis.plan.network import Network
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
 from hpctrain.config.run_config import Run
+from hpctrain.sync.config import Average
+from hpctrain.sync.outer_schedule import next_period
 
 MODEL_ERROR = 0.25
 """The error of a forecast step time; a smaller gain is no reason to prefer a method."""
@@ -53,6 +56,8 @@ class Workload:
     """The gradient diversity B_S: at that batch size, a run needs twice the minimum of samples."""
     gpu_bytes: int = 0
     """The memory of a GPU. If it is 0, as for CPU ranks, every job counts as fitting."""
+    lr_decay: tuple[float, ...] = (1.0,)
+    """The learning rate over its peak in equal parts of the run. OrthoLoCo's period follows it."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +141,7 @@ def forecast(
     step_s, sent = compute_s, 0.0
     if nodes > 1:
         assert network is not None
-        period = run.sync[0].for_replicas(nodes).period(0.0) if run.sync else 1
+        period = _mean_period(run, work.lr_decay, steps)
         sent, transfer_s = _transfer(work, network, method, nodes)
         if not run.sync and not sharded:
             transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
@@ -194,6 +199,18 @@ def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
     """Return a configuration with a method, which knows its period and what it checkpoints."""
     table = '{kind="sgd", momentum=0.9}' if optimizer == "sgd" else '{kind="adamw"}'
     return load_config(None, [f"optimizer={table}", *settings]).run
+
+
+def _mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
+    """Return the steps of a run over its exchanges between nodes."""
+    if not run.sync:
+        return 1.0
+    rule = run.sync[0]
+    if not (isinstance(rule, Average) and rule.has_scheduled_period):
+        return rule.period(0.0)
+    part_steps = steps / len(lr_decay)
+    periods = [next_period((part + 0.5) * part_steps, lr, 1.0) for part, lr in enumerate(lr_decay)]
+    return harmonic_mean(periods)
 
 
 def _extra_bytes(work: Workload, method: Method) -> int:

@@ -40,12 +40,14 @@ def describe_inputs(
     """Yield a line for each input of the forecast, with where it came from. Local, pure."""
     ranks = f"{work.ranks_per_node} {'GPU' if work.has_gpus else 'CPU rank'}(s)"
     batch = f"at a global batch of {work.batch:,}" if work.batch else "and on every further node"
+    trend = "falls" if min(work.lr_decay) < 1.0 else "is constant"
     rows = {
         "parameters": ("model", f"{work.parameters:,} parameters"),
         "optimizer": ("optimizer", work.optimizer),
         "ranks_per_node": ("node", ranks),
         "step_s": ("step", f"{format_duration(work.step_s)} on one node {batch}"),
         "steps": ("length", f"{work.steps:,.0f} steps on one node"),
+        "lr_decay": ("schedule", f"the learning rate {trend}"),
         "overlap": ("overlap", f"gradients are sent during {work.overlap:.0%} of a step"),
     }
     if work.gpu_bytes:

@@ -55,7 +55,7 @@ def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[st
         inputs.offer("assumed; change it with --gpu-memory", gpu_bytes=ASSUMED_GPU_BYTES)
     elif "gpu_bytes" in inputs.values:
         raise UsageError("--gpu-memory is for a job on GPUs: give --gpus-per-node too")
-    inputs.offer("assumed", **_ASSUMED)
+    inputs.offer("assumed", lr_decay=(1.0,), **_ASSUMED)
     return Workload(**inputs.values)
 
 
@@ -65,12 +65,22 @@ def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> 
     batch, length = run.batch.batch_global, run.train
     steps = length.steps or (length.samples and length.samples / batch)
     inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
+    inputs.offer(origin, lr_decay=_sample_lr_decay(run))
     is_in_epochs = not steps and not length.budget
     if inputs.values.keys() >= {"parameters", "step_s", *["steps"] * is_in_epochs}:
         return
     from hpctrain.analysis.plan.model_probe import probe_model
 
     probe_model(inputs, loaded, counts_epochs=is_in_epochs)
+
+
+def _sample_lr_decay(run: Run) -> tuple[float, ...] | None:
+    """Return the schedule's factors in equal parts of the run; None if they depend on the data."""
+    if run.lr.schedule not in ("constant", "cosine", "onecycle", "wsd"):
+        return None
+    # The run's length may be unknown, and with it the share of the warm-up.
+    lr = run.lr.model_copy(update={"warmup_samples": 0, "warmup_epochs": 0.0})
+    return tuple(round(lr.decay_at(middle, 40, 40), 3) for middle in range(1, 40, 2))
 
 
 def _optimizer_family(run: Run) -> str:
@@ -86,7 +96,8 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
         raise UsageError(f"{folder} is not a run folder; give one, or a configuration file")
     origin = "from the run"
     if (folder / "config.toml").is_file():
-        inputs.offer(origin, optimizer=_optimizer_family(load_config(folder / "config.toml").run))
+        run = load_config(folder / "config.toml").run
+        inputs.offer(origin, optimizer=_optimizer_family(run), lr_decay=_sample_lr_decay(run))
     try:
         setup = json.loads(read_with_size_limit(folder / "env.json"))
         nodes, has_gpus = int(setup["nodes"]), str(setup.get("device")).startswith("cuda")

@@ -61,8 +61,16 @@ def test_the_bytes_are_those_that_the_real_methods_send(method):
             return comm.ledger.bytes_sent_inter - before, trainer.ctx.flat.n_params
 
     sent, sizes = zip(*run_threads(4, count, node_of=[0, 1, 2, 3], only_waits=True), strict=True)
-    planned = forecast(Workload(sizes[0], 1.0, 1), GIGABIT, method, 4, 0).node_bytes
+    planned = forecast(Workload(sizes[0], 1.0, 1000), GIGABIT, method, 4, 0).node_bytes
     assert planned == pytest.approx(sum(sent) / 4 / steps, rel=0.15)
+
+
+@pytest.mark.parametrize(("schedule", "period"), [("constant", 4.0), ("cosine", 7.9)])
+def test_the_traffic_of_ortholoco_follows_the_learning_rate(schedule, period):
+    settings = f"--set 'lr={{base=0.1, schedule=\"{schedule}\"}}' --set 'train={{steps=100000}}'"
+    report = plan(f"{settings} --parameters 1e6 --step-time 1s --nodes 4 --link 1gbit --json")
+    sent = {row["method"]: row["node_bytes"] for row in json.loads(report)["forecasts"]}
+    assert sent["int4"] / sent["ortholoco"] == pytest.approx(period, rel=0.03)
 
 
 @pytest.mark.parametrize("machine", PIER)

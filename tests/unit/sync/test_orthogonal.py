@@ -168,8 +168,8 @@ def test_the_norm_is_kept_at_any_scale(scale):
 @pytest.mark.parametrize(
     ("replicas", "every", "lr"), [(1, 32, 1.5), (4, 20, 1.98), (32, 4, 3.0), (1024, 3, 3.45)]
 )
-def test_the_preset_follows_the_number_of_replicas(replicas, every, lr, tmp_path):
-    run = load_config(None, ['sync=[{kind="ortholoco"}]']).run
+def test_the_fixed_rule_follows_the_number_of_replicas(replicas, every, lr, tmp_path):
+    run = load_config(None, ['sync=[{kind="ortholoco", rule="fixed"}]']).run
     (tmp_path / "saved.toml").write_text(config_to_toml(run))
     assert load_config(tmp_path / "saved.toml").run == run
     rule = run.sync[0].for_replicas(replicas)
@@ -183,6 +183,8 @@ def test_the_preset_follows_the_number_of_replicas(replicas, every, lr, tmp_path
         ('kind="average", every="auto"', "needs an orthogonal outer step"),
         ('kind="ortholoco", unit="seconds"', "give a number"),
         ('kind="ortholoco", every=0', "every"),
+        ('kind="diloco", rule="fixed"', "rule needs an orthogonal outer step"),
+        ('kind="ortholoco", rule="scheduled", adapt="diversity"', "drop adapt"),
         ('kind="diloco", outer={kind="orthogonal"}', 'set wire_dtype = "int4"'),
     ],
 )

@@ -1,0 +1,103 @@
+"""Finds the weight matrices whose outer update is orthogonalized."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from hpctrain.errors import ConfigError
+from hpctrain.models.dtensor import is_dtensor, shard_for_checkpoint
+from hpctrain.models.flat import FlatModel
+from hpctrain.models.fsdp_shards import FsdpShards
+from hpctrain.optimiser.muon import embedding_weights
+
+
+@dataclass(frozen=True)
+class MatrixRange:
+    """A weight matrix within the payload, stored row by row."""
+
+    position: int
+    """The index of its parameter."""
+    where: slice
+    """Its range in the payload; under FSDP, that of this rank's rows."""
+    rows: int
+    """The number of rows of the whole matrix."""
+
+
+def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> list[MatrixRange]:
+    """Return the real parameters with several rows and columns, other than embeddings. Local.
+
+    A convolution's weight is a matrix with one row for each output channel.
+
+    Args:
+        flat: The model.
+        scheduled: True for the rule "scheduled", which leaves out an untied output layer, and takes
+            a parameter of shape (experts, rows, columns) as one matrix for each expert.
+
+    Raises:
+        ConfigError: FSDP shards one of them by another dimension than its first.
+    """
+    excluded = embedding_weights(flat.module)
+    stacks: set[Tensor] = set()
+    if scheduled:
+        excluded |= _find_output_layers(flat.module)
+        stacks = _find_stacked_experts(flat.module)
+    matrices = []
+    for position, weight in enumerate(flat.parameters):
+        is_matrix = weight.ndim > 1 and 1 < weight.shape[0] < weight.numel()
+        if not is_matrix or weight.is_complex() or weight in excluded:
+            continue
+        if any(getattr(placement, "dim", 0) for placement in getattr(weight, "placements", ())):
+            raise ConfigError(
+                f'an orthogonal outer step needs matrices that are sharded by rows, and "'
+                f'{flat.names[position]}" is not. Leave out shard_placement_fn'
+            )
+        where = flat.slices[position]
+        if weight in stacks:
+            experts = _split_into_experts(weight, where)
+            matrices += [MatrixRange(position, expert, weight.shape[1]) for expert in experts]
+        else:
+            matrices.append(MatrixRange(position, where, weight.shape[0]))
+    return matrices
+
+
+def _find_output_layers(module: nn.Module) -> set[Tensor]:
+    """Return the weights of untied output layers, which have the shape of an embedding."""
+    embeddings = embedding_weights(module)
+    linear_layers = [layer for layer in module.modules() if isinstance(layer, nn.Linear)]
+    if any(embeddings.intersection(layer.parameters()) for layer in linear_layers):
+        return set()  # the output layer is tied
+    matrices = [p for p in module.parameters() if p.ndim == 2 and p not in embeddings]
+    found: set[Tensor] = set()
+    for shape in {embedding.shape for embedding in embeddings}:
+        alike = [matrix for matrix in matrices if matrix.shape == shape]
+        # Hidden matrices can have that shape too, such as 1,024 x 1,024 beside 1,024 positions.
+        # They recur in every block, and an output layer comes after them.
+        if len(alike) == 1 or (alike and alike[-1] is matrices[-1]):
+            found.add(alike[-1])
+    return found
+
+
+def _find_stacked_experts(module: nn.Module) -> set[Tensor]:
+    """Return the parameters of three dimensions that do not belong to a convolution."""
+    stacks: set[Tensor] = {p for p in module.parameters() if p.ndim == 3 and min(p.shape) > 1}
+    for layer in module.modules():
+        if isinstance(layer, nn.Conv1d | nn.ConvTranspose1d):
+            stacks.difference_update(layer.parameters())
+    return stacks
+
+
+def _split_into_experts(weight: Tensor, where: slice) -> list[slice]:
+    """Return each expert's range within `where`. It is empty if another FSDP shard holds it."""
+    start = where.start
+    shard = shard_for_checkpoint(weight).pieces if is_dtensor(weight) else None
+    if shard and shard.spans:
+        start -= shard.spans[0].start
+    size = weight.shape[1:].numel()
+    ranges = []
+    for expert in range(weight.shape[0]):
+        first = start + expert * size
+        is_here = where.start <= first < where.stop
+        ranges.append(slice(first, first + size) if is_here else slice(where.start, where.start))
+    return ranges

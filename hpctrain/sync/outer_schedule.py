@@ -1,0 +1,71 @@
+"""The numbers of OrthoLoCo's rule "scheduled": its period, outer learning rate and drift.
+
+M replicas report the changes d_i with the mean d at step t, after a round of h steps. The round
+before had d' and h'. beta is the inner optimizer's momentum coefficient.
+
+    D = mean of |d_i|^2 / |d|^2                                 the diversity
+    outer learning rate = 1 + sqrt(D) / 2
+    v(h) = h (1 - beta^2) - 2 beta (1 - beta^h)
+    n = beta (1 - beta^h) (1 - beta^h') / sqrt(v(h) v(h'))      the cosine that momentum causes
+    drift = max(0, (cos(d, d') - n) / (1 - n))                  0 in the first round
+    next period = min(4 lr_peak / lr, t / 10), from 3 to 64     the first is 3
+
+lr_peak is the largest inner learning rate so far. The rule is ours, and its constants were chosen
+in simulations of small GPTs. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+SHORTEST_PERIOD = 3
+PERIOD_AT_PEAK = 4
+LONGEST_PERIOD = 64
+_MAX_MOMENTUM = 0.9999
+"""v(h) is 0 at a coefficient of 1."""
+
+
+def next_period(step: float, lr: float, lr_peak: float) -> int:
+    """Return the number of steps of the round that follows `step`. Local, pure."""
+    # A learning rate of 0 can only rise, so it must not start a long round.
+    fall = lr_peak / lr if lr > 0.0 else 1.0
+    period = min(PERIOD_AT_PEAK * fall, step / 10, LONGEST_PERIOD)
+    return max(round(period), SHORTEST_PERIOD)
+
+
+def outer_lr(diversity: float) -> float:
+    """Return the outer learning rate for the diversity of a round's changes. Local, pure."""
+    return 1.0 + math.sqrt(diversity) / 2
+
+
+def drift(cosine: float, beta: float, steps: float, previous_steps: float) -> float:
+    """Return the part of the cosine between two rounds that momentum does not explain. Local, pure.
+
+    Args:
+        cosine: The cosine between the mean changes of this round and the previous one.
+        beta: The inner optimizer's momentum coefficient.
+        steps: The length of this round, at least 1.
+        previous_steps: The length of the previous round, at least 1.
+    """
+    beta = min(beta, _MAX_MOMENTUM)
+    of_momentum = beta
+    for length in (steps, previous_steps):
+        renewed = 1.0 - math.pow(beta, length)
+        variance = length * (1.0 - beta * beta) - 2.0 * beta * renewed
+        of_momentum *= renewed / math.sqrt(variance)
+    return max(0.0, (cosine - of_momentum) / (1.0 - of_momentum))
+
+
+def largest_momentum(groups: Iterable[Mapping[str, Any]]) -> float:
+    """Return the largest momentum coefficient in the settings of parameter groups, or 0. Local.
+
+    With a smaller one, the other groups' momentum would count as drift and enlarge the step.
+    """
+    largest = 0.0
+    for group in groups:
+        betas = group.get("betas") or [group.get("beta1")]
+        for coefficient in (betas[0], group.get("momentum")):
+            largest = max(largest, float(coefficient or 0.0))
+    return largest
