@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from hpctrain.analysis.plan.forecast import Workload, forecast
+from hpctrain.analysis.plan.forecast import Workload, forecast, mean_period
 from hpctrain.analysis.plan.methods import METHODS
 from hpctrain.analysis.plan.network import Network, NetworkLink, parse_network_link
 
@@ -67,7 +67,7 @@ def time_methods(world: Any) -> None:
     comm, seconds = world.comm, {}
     for name, settings in {"alone": alone, **{m.name: m.settings for m in TIMED}}.items():
         loaded = load_config(None, [*TASK, *settings])
-        period = loaded.run.sync[0].for_replicas(comm.size).period(0.0) if loaded.run.sync else 1
+        period = round(mean_period(loaded.run, [1.0], steps=1))
         count = 32 if name == "alone" else period * -(-8 // period)
         with build_or_resume_trainer(loaded, world, TrainCommandOptions(dry_run=True)) as trainer:
             for steps in (period if 1 < period < 1000 else 3, count):
@@ -98,7 +98,7 @@ def time_virtual_nodes(nodes: int, rate: str) -> dict[str, Any]:
 
 def virtual_errors(nodes: int, rate: str, parameters: int, seconds: Any) -> dict[str, float]:
     """Return the relative error of the forecast for each method that was timed."""
-    work = Workload(parameters, seconds["alone"], 1000, optimizer="sgd", overlap=0.0)
+    work = Workload(parameters, seconds["alone"], 1, optimizer="sgd", overlap=0.0)
     network = Network(parse_network_link(rate))
     planned = {method.name: forecast(work, network, method, nodes, 0).step_s for method in TIMED}
     return {name: step_s / seconds[name] - 1 for name, step_s in planned.items()}

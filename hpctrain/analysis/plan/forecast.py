@@ -141,7 +141,7 @@ def forecast(
     step_s, sent = compute_s, 0.0
     if nodes > 1:
         assert network is not None
-        period = _mean_period(run, work.lr_decay, steps)
+        period = mean_period(run, work.lr_decay, steps)
         sent, transfer_s = _transfer(work, network, method, nodes)
         if not run.sync and not sharded:
             transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
@@ -201,7 +201,7 @@ def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
     return load_config(None, [f"optimizer={table}", *settings]).run
 
 
-def _mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
+def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
     """Return the steps of a run over its exchanges between nodes."""
     if not run.sync:
         return 1.0
