@@ -16,6 +16,8 @@ from tests.recorded import lines, losses
 # The image is built where the cache has none of this state of the project: minutes.
 pytestmark = pytest.mark.timeout(1500)
 EPOCHS = ("--set", "train.epochs=2", "--set", "record.every_steps=1")
+NEVER_PREEMPTED = "--queue=urgent"
+"""Elsewhere each node first unpacks the image, which test_preemption.py tests as a user."""
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +48,7 @@ def test_a_job_with_a_container(launcher: str, slurm: Slurm, site: Site, built: 
     (site.folder / config).write_text(slurm.call("hpctrain", "config"))
     job = site.submit(
         config, "--launcher", launcher, "--nodes", "2", "--ranks-per-node", "2", "--time", "5m",
-        "--container", str(built.path), "--name", "boxed", *EPOCHS,
+        "--container", str(built.path), "--name", "boxed", NEVER_PREEMPTED, *EPOCHS,
     )  # fmt: skip
     table = slurm.wait(job)
     log = site.log("runs/boxed", job)
@@ -71,7 +73,7 @@ def test_run_with_all_methods_resumes_on_half_the_ranks(
         "sync=[{kind = 'leader', scope = 'world', every = 8, pull = 0.5}]",
         "topology.groups=switch",
     )  # fmt: skip
-    options = ["--nodes", "4", "--time", "10m", "--container", str(built.path)]
+    options = ["--nodes", "4", "--time", "10m", "--container", str(built.path), NEVER_PREEMPTED]
     options += ["--after-stop", "exit", *(f"--set={text}" for text in settings)]
     job = site.submit("flagship.toml", *options, "--ranks-per-node", "2")
     reach(slurm, job, run, 48, limit_s=180)
