@@ -11,6 +11,8 @@ the current stream wait for it.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -19,6 +21,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
 from hpctrain.compress.quantised_allreduce import CombinedRequest
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -196,12 +199,14 @@ class FakeDistributed:
             handle = group.comm.ialltoall(sent, result)
         else:
             handles = []
+            assert send.is_contiguous()
+            assert (sum(input_split_sizes), sum(output_split_sizes)) == (len(send), len(recv))
             for start, array, sizes in (
                 (group.comm.irecv, result, output_split_sizes),
                 (group.comm.isend, sent, input_split_sizes),
             ):
-                parts = np.split(array.reshape(sum(sizes), -1), np.cumsum(sizes)[:-1])
-                handles += [start(part.reshape(-1), r) for r, part in enumerate(parts) if part.size]
+                parts = np.split(array, np.cumsum(sizes)[:-1] * send.shape[1:].numel())
+                handles += [start(part, r) for r, part in enumerate(parts) if part.size]
             handle = CombinedRequest(handles)
         work = Work(handle, recv, result)
         return self._begin(work, group.stream.launch("all-to-all", send, recv), async_op)
@@ -230,6 +235,16 @@ class StandaloneGroup(Group):
     def broadcast(self, tensor: Tensor, root: int) -> Work | None:
         return FakeDistributed().broadcast(tensor, root, self, async_op=True)
 
+    def alltoall_base(
+        self, recv: Tensor, send: Tensor, receive_counts: list[int], send_counts: list[int]
+    ) -> Work | None:
+        """Check that all ranks call it with matching counts, without which NCCL would hang."""
+        counts = self.comm.allgather_json(send_counts)
+        assert [row[self.comm.rank] for row in counts] == receive_counts
+        return FakeDistributed().all_to_all_single(
+            recv, send, receive_counts, send_counts, group=self, async_op=True
+        )
+
 
 def with_nccl(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
     """Make thread ranks use `NcclReducer` on the simulation, and replace `dist` in `modules`."""
@@ -242,3 +257,19 @@ def with_nccl(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
     monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)
     monkeypatch.setattr(tensor_collectives, "_create_process_group", StandaloneGroup)
     monkeypatch.setattr(tensor_collectives, "_find_nccl_obstacle", lambda *_: "")
+
+
+@contextmanager
+def watch_rounds() -> Iterator[list[Communicator]]:
+    """Keep 4-bit messages and matrices off the host, and list the ranks of each new NCCL group."""
+    created = []
+
+    def create(comm: Communicator) -> StandaloneGroup:
+        created.append(comm)
+        return StandaloneGroup(comm)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tensor_collectives, "_create_process_group", create)
+        patch.setattr(tensor_collectives.TensorCollectives, "exchange_rows", None)
+        patch.setattr(GpuInt4Codec, "encode", None)
+        yield created

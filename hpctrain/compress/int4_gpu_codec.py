@@ -1,4 +1,4 @@
-"""The 4-bit codec for vectors on a GPU whose messages travel through host memory."""
+"""The 4-bit codec for vectors on a GPU without NCCL, whose messages travel through the host."""
 
 from __future__ import annotations
 

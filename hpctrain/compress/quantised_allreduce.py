@@ -71,6 +71,30 @@ def all_gather(
         codec.decode_and_add(message, part, overwrite=True)
 
 
+class QuantizedCollectives:
+    """Runs the quantized all-reduce, or one of its halves, with messages on the host."""
+
+    def __init__(self, comm: Communicator, codec: Codec, hops: Sequence[Hop]) -> None:
+        self._comm = comm
+        self._codec = codec
+        self._hops = hops
+
+    def allreduce(self, vector_K: Tensor) -> None:
+        """Sum a float32 vector in place, with the same bits on all ranks. Collective."""
+        quantized_allreduce(self._comm, self._codec, vector_K, self._hops)
+
+    def reduce_scatter(self, vector_K: Tensor) -> None:
+        """Overwrite this rank's slice with its sum; the others become undefined. Collective."""
+        slices = split_into_rank_slices(vector_K, self._comm.size)
+        for handle in reduce_scatter(self._comm, self._codec, slices, self._hops):
+            handle.wait()
+
+    def all_gather(self, vector_K: Tensor) -> None:
+        """Overwrite every slice of a vector with its owner's quantized values. Collective."""
+        slices = split_into_rank_slices(vector_K, self._comm.size)
+        all_gather(self._comm, self._codec, slices, self._hops)
+
+
 class BucketMessages:
     """The message buffers for the quantized all-reduce of one vector, allocated once. Local.
 

@@ -17,6 +17,7 @@ from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.sync import RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
 def add_rules_without_ddp(
@@ -44,8 +45,9 @@ def add_rules_without_ddp(
         broadcast_optimizer_state(comm, record.optimizer)
     replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
     scopes = make_scope_resolver(peers, groups)
+    pool = CollectivesPool(comm, flat.device, replica_group=layout.process_group)
     synchronizer = ReplicaSynchronizer(
-        rules, model, record.optimizer, flat, peers, replicas, scopes, shard_comm
+        rules, model, record.optimizer, flat, peers, replicas, scopes, shard_comm, pool=pool
     )
     if isinstance(flat, FsdpShards):
         record.add_rules(synchronizer, None, layout.shard_comm.rank)

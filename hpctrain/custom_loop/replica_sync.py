@@ -61,7 +61,7 @@ class ReplicaSynchronizer:
         replicas: The replicas among them.
         scopes: Maps a scope to the group of each rank of `comm`.
         shard_comm: The ranks over which the model is sharded.
-        allows_nccl: False if the script has chosen MPI.
+        pool: Provides NCCL for `comm` and `shard_comm`; by default a new one for `comm`.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class ReplicaSynchronizer:
         scopes: ScopeResolver,
         shard_comm: Communicator | None = None,
         *,
-        allows_nccl: bool = True,
+        pool: CollectivesPool | None = None,
     ) -> None:
         self._optimizer, self._shard_comm = optimizer, shard_comm
         self.parameters = {p for p in model.parameters() if p.requires_grad}
@@ -92,7 +92,7 @@ class ReplicaSynchronizer:
             lr_base=self._rates.base,
             optimizer_groups=lambda: optimizer.param_groups,
         )
-        self.collectives = pool = CollectivesPool(comm, flat.device, allows_nccl=allows_nccl)
+        self.collectives = pool = pool or CollectivesPool(comm, flat.device)
         with warn_on_numba_fallback(comm):
             self.rules = build_sync_rules(
                 rules,

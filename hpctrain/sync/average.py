@@ -39,9 +39,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import Int4Codec, make_int4_codec
+from hpctrain.compress.int4 import make_int4_codec
 from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
-from hpctrain.compress.quantised_allreduce import quantized_allreduce
+from hpctrain.compress.quantised_allreduce import QuantizedCollectives
+from hpctrain.compress.quantised_allreduce_gpu import GpuQuantizedCollectives
 from hpctrain.errors import NonFinite
 from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
@@ -50,6 +51,7 @@ from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
 from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.tensor_collectives import NcclCollectives
 
 _GRADIENT_NORM_DECAY = 0.9**8
 _MAX_PERIOD_FACTOR = 4
@@ -60,6 +62,9 @@ class LocalSgdRule(ShardedRule):
 
     An outer optimizer (SlowMo, DiLoCo) can treat the averaged parameter change as a gradient.
     """
+
+    _sums_within_nodes = True
+    """True if the replicas of a node are summed exactly, before anything is quantized."""
 
     def __init__(self, config: Average, context: RuleContext) -> None:
         super().__init__(config, context, self._adaptive_sync_period)
@@ -76,17 +81,28 @@ class LocalSgdRule(ShardedRule):
         """That sum for each parameter, if an outer optimizer runs in a script."""
         self._grad_norm = torch.zeros(1, dtype=torch.float64, device="cpu")
         """Moving average over rounds of this replica's gradient norm; 0 before the first round."""
-        self._codec: Int4Codec | None = None
-        if config.wire_dtype == "int4":
+        is_int4 = config.wire_dtype == "int4"
+        if is_int4:
             check_param_dtype(config, self._payload.dtype)
-            n = self._payload.n_params if self.members.size > 1 else 0
-            on_cpu = self._payload.device.type == "cpu"
-            self._codec = make_int4_codec(n) if on_cpu else GpuInt4Codec()
-            self._hops = self.members.plan_hops(from_nodes=True)
-        self.keeps_weights = bool(config.outer or config.adapt == "diversity" or self._codec)
+        self._int4 = self._connect_int4() if is_int4 else None
+        self.keeps_weights = bool(config.outer or config.adapt == "diversity" or is_int4)
         self._start_K = self.params.read().clone() if self.keeps_weights else None
         has_momentum = isinstance(config.outer, SlowMo | Nesterov)
         self._outer_momentum_K = self.params.new_zeros() if has_momentum else None
+
+    def _connect_int4(self) -> QuantizedCollectives | GpuQuantizedCollectives | None:
+        """Return the 4-bit collectives, or None if this rank sends nothing. Collective."""
+        members, device = self.members, self._payload.device
+        comm = members.between_nodes if self._sums_within_nodes else members.across
+        if comm is None or comm.size == 1:
+            return None
+        hops = members.plan_hops(from_nodes=self._sums_within_nodes)
+        if device.type == "cpu":
+            return QuantizedCollectives(comm, make_int4_codec(self._payload.n_params), hops)
+        links = members.connect(comm)
+        if isinstance(links, NcclCollectives):
+            return GpuQuantizedCollectives(links, hops, device)
+        return QuantizedCollectives(comm, GpuInt4Codec(), hops)
 
     def observe(self, at: TrainingStepInfo) -> None:
         """Add this step's learning rate to a running sum. Local.
@@ -106,7 +122,7 @@ class LocalSgdRule(ShardedRule):
         Logs the consensus distance, sqrt(mean of |x_i - mean|^2). Collective over the group.
         """
         weight = self._replica_averaging_weight()
-        is_quantized = self._codec is not None and self.members.size > 1
+        is_quantized = self._config.wire_dtype == "int4" and self.members.size > 1
         shard = self.params if is_quantized else self.shard
         local_K = shard.read()
         if self._start_K is not None and self._config.pull == 1.0:
@@ -212,9 +228,9 @@ class LocalSgdRule(ShardedRule):
         self.members.mean_shard(mean_K, self._allreduce_int4)
         return mean_K.add_(start_K)
 
-    def _allreduce_int4(self, comm: Communicator, part_K: Tensor) -> None:
-        assert self._codec is not None
-        quantized_allreduce(comm, self._codec, part_K, self._hops)
+    def _allreduce_int4(self, _between_nodes: Communicator, part_K: Tensor) -> None:
+        assert self._int4 is not None
+        self._int4.allreduce(part_K)
 
     def restart_round_from(self, params_P: Tensor) -> None:
         """Take the shard that an outer rule has set as the round's start. Local."""

@@ -3,11 +3,12 @@
 A matrix may lie in the slices of several replicas, and in the shards of several of their ranks. It
 is gathered first between the replicas, and then within the owner's replica. Its owner is the rank
 that holds its middle, so the owners get equal shares as far as whole matrices allow, and a matrix
-within one slice does not travel. The others travel through host memory in bfloat16.
+within one slice does not travel. The others travel in bfloat16, over NCCL where it can run.
 """
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -16,8 +17,10 @@ from torch import Tensor
 
 from hpctrain.sync.hidden_matrices import MatrixRange
 from hpctrain.sync.replica_group import ReplicaGroup
-from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.half_allreduce import tensor_as_uint8
+from hpctrain.transport.tensor_collectives import TensorCollectives
+
+_BATCH_ELEMENTS = 1 << 25
+"""An owner takes no further matrix from its replica's ranks once it holds so many elements."""
 
 
 @dataclass(frozen=True)
@@ -27,6 +30,11 @@ class _Route:
     root: int
     lengths: dict[int, int]
     """The length of each rank's piece, in the vector's order. Empty pieces are left out."""
+
+    @property
+    def travels(self) -> bool:
+        """True if a piece lies on another rank than the root."""
+        return not self.lengths.keys() <= {self.root}
 
     def locate_foreign(self, whole_N: Tensor) -> dict[int, Tensor]:
         """Return the views of the joined vector that come from other ranks than the root."""
@@ -45,7 +53,7 @@ class _Matrix:
 
 
 class MatrixOwners:
-    """Assigns each matrix to one rank. Construction is collective over the replica.
+    """Assigns each matrix to one rank. Construction is collective over the group.
 
     Args:
         matrices: The matrices of the payload.
@@ -56,7 +64,9 @@ class MatrixOwners:
     def __init__(
         self, matrices: Sequence[MatrixRange], slices: Sequence[slice], members: ReplicaGroup
     ) -> None:
-        self._members = members
+        self._replica = members.rank
+        self._across = members.connect(members.across) if members.across else None
+        self._shards = members.connect(members.shards)
         pieces = [_count_overlaps(matrix.where, slices) for matrix in matrices]
         summary = [(sum(lengths.values()), _find_middle(lengths)) for lengths in pieces]
         by_shard = members.shards.allgather_json(summary)
@@ -83,18 +93,45 @@ class MatrixOwners:
             apply: Changes an (m, n) matrix in place.
             is_chosen: Says, equally on all ranks, whether a parameter of this index is included.
         """
-        across, shards = self._members.across, self._members.shards
-        if across is None:
-            return
         matrices = [matrix for matrix in self._matrices if is_chosen(matrix.position)]
         outer = [(matrix.between_replicas, slice_L[matrix.own]) for matrix in matrices]
-        parts = _gather(across, outer)
-        inner = [(matrices[index].within_replica, part) for index, part in parts.items()]
-        wholes, rows = _gather(shards, inner), [matrices[index].rows for index in parts]
+        if self._across is None:  # a surplus rank has no pieces, but NCCL needs all ranks' calls
+            parts = {
+                i: slice_L for i, (route, _) in enumerate(outer) if route.root == self._replica
+            }
+        else:
+            parts = _gather(self._across, outer)
+        for batch in _divide_into_batches({i: matrices[i].within_replica for i in parts}):
+            self._transform_within_replica([(matrices[i], parts[i]) for i in batch], apply)
+        if self._across is not None:
+            _scatter(self._across, outer, parts)
+
+    def _transform_within_replica(
+        self, parts: Sequence[tuple[_Matrix, Tensor]], apply: Callable[[Tensor], None]
+    ) -> None:
+        """Have matrices changed, given this shard's parts of them. Collective over the shards."""
+        inner = [(matrix.within_replica, part) for matrix, part in parts]
+        wholes = _gather(self._shards, inner)
         for index, whole_N in wholes.items():
-            apply(whole_N.view(rows[index], -1))
-        _scatter(shards, inner, wholes)
-        _scatter(across, outer, parts)
+            apply(whole_N.view(parts[index][0].rows, -1))
+        _scatter(self._shards, inner, wholes)
+
+
+def _divide_into_batches(routes: dict[int, _Route]) -> list[list[int]]:
+    """Return the routes' keys in batches of bounded size, in which the roots work side by side."""
+    batches: dict[int, list[int]] = defaultdict(list)
+    batch_of_root: Counter[int] = Counter()
+    elements_of_root: Counter[int] = Counter()
+    for key, route in routes.items():
+        if not route.travels:  # it needs no memory
+            batches[0].append(key)
+            continue
+        batches[batch_of_root[route.root]].append(key)
+        elements_of_root[route.root] += sum(route.lengths.values())
+        if elements_of_root[route.root] >= _BATCH_ELEMENTS:
+            batch_of_root[route.root] += 1
+            elements_of_root[route.root] = 0
+    return list(batches.values())
 
 
 def _count_overlaps(where: slice, slices: Sequence[slice]) -> dict[int, int]:
@@ -112,37 +149,39 @@ def _find_middle(lengths: dict[int, int]) -> int:
     return 0
 
 
-def _gather(comm: Communicator, pieces: Sequence[tuple[_Route, Tensor]]) -> dict[int, Tensor]:
+def _gather(links: TensorCollectives, pieces: Sequence[tuple[_Route, Tensor]]) -> dict[int, Tensor]:
     """Return, by index, the joined vectors whose root is this rank. Collective."""
     wholes: dict[int, Tensor] = {}
     sends: list[tuple[int, Tensor]] = []
     receives: list[tuple[int, Tensor]] = []
     for index, (route, piece) in enumerate(pieces):
-        if route.root != comm.rank:
+        if route.root != links.comm.rank:
             sends += [(route.root, piece)] if len(piece) else []
-        elif route.lengths.keys() <= {comm.rank}:
+        elif not route.travels:
             wholes[index] = piece
         else:
             wholes[index] = whole_N = piece.new_empty(sum(route.lengths.values()))
             _own_part(route, whole_N, len(piece)).copy_(piece)
             receives += route.locate_foreign(whole_N).items()
-    _transfer(comm, sends, receives)
+    if any(route.travels for route, _ in pieces):
+        _transfer(links, sends, receives, pieces[0][1].device)
     return wholes
 
 
 def _scatter(
-    comm: Communicator, pieces: Sequence[tuple[_Route, Tensor]], wholes: dict[int, Tensor]
+    links: TensorCollectives, pieces: Sequence[tuple[_Route, Tensor]], wholes: dict[int, Tensor]
 ) -> None:
     """Copy the results of `_gather` back into the pieces. Collective."""
     sends: list[tuple[int, Tensor]] = []
     receives: list[tuple[int, Tensor]] = []
     for index, (route, piece) in enumerate(pieces):
-        if route.root != comm.rank:
+        if route.root != links.comm.rank:
             receives += [(route.root, piece)] if len(piece) else []
         elif wholes[index] is not piece:
             piece.copy_(_own_part(route, wholes[index], len(piece)))
             sends += route.locate_foreign(wholes[index]).items()
-    _transfer(comm, sends, receives)
+    if any(route.travels for route, _ in pieces):
+        _transfer(links, sends, receives, pieces[0][1].device)
 
 
 def _own_part(route: _Route, whole_N: Tensor, length: int) -> Tensor:
@@ -151,14 +190,25 @@ def _own_part(route: _Route, whole_N: Tensor, length: int) -> Tensor:
 
 
 def _transfer(
-    comm: Communicator, sends: Sequence[tuple[int, Tensor]], receives: Sequence[tuple[int, Tensor]]
+    links: TensorCollectives,
+    sends: Sequence[tuple[int, Tensor]],
+    receives: Sequence[tuple[int, Tensor]],
+    device: torch.device,
 ) -> None:
-    """Send and receive (rank, vector) pairs in bfloat16. Collective."""
-    outgoing = [(rank, vector.bfloat16().cpu()) for rank, vector in sends]
-    incoming = [(r, torch.empty(len(v), dtype=torch.bfloat16, device="cpu")) for r, v in receives]
-    handles = [comm.irecv(tensor_as_uint8(half), rank) for rank, half in incoming]
-    handles += [comm.isend(tensor_as_uint8(half), rank) for rank, half in outgoing]
-    for handle in handles:
-        handle.wait()
-    for (_, vector), (_, half) in zip(receives, incoming, strict=True):
-        vector.copy_(half.to(vector.device))
+    """Send and receive (rank, vector) pairs in bfloat16, as one all-to-all. Collective."""
+    sources, send_counts = _sort_by_rank(sends, links.comm.size)
+    targets, receive_counts = _sort_by_rank(receives, links.comm.size)
+    outgoing = torch.empty(sum(send_counts), dtype=torch.bfloat16, device=device)
+    for half, source in zip(outgoing.split(list(map(len, sources))), sources, strict=True):
+        half.copy_(source)
+    incoming = links.exchange_rows(outgoing, send_counts, receive_counts)
+    for half, target in zip(incoming.split(list(map(len, targets))), targets, strict=True):
+        target.copy_(half)
+
+
+def _sort_by_rank(pairs: Sequence[tuple[int, Tensor]], size: int) -> tuple[list[Tensor], list[int]]:
+    """Return the vectors of (rank, vector) pairs by rank, and each rank's number of elements."""
+    counts = [0] * size
+    for rank, vector in pairs:
+        counts[rank] += len(vector)
+    return [vector for _, vector in sorted(pairs, key=lambda pair: pair[0])], counts

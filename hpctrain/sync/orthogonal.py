@@ -33,7 +33,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress import quantised_allreduce as quantized
 from hpctrain.models import vector_ops
 from hpctrain.optimiser.muon import apply_muon_update
 from hpctrain.state import Placed, State, shard_bounds
@@ -52,10 +51,11 @@ _MIN_ALIGNMENT = 0.1
 class OrthogonalOuterRule(LocalSgdRule):
     """Local SGD whose outer update is orthogonalized. Construction is collective."""
 
+    _sums_within_nodes = False
+
     def __init__(self, config: Average, context: RuleContext) -> None:
         super().__init__(config, context)
         members, first = self.members, self.params.where.start
-        self._hops = members.plan_hops()
         bounds = [shard_bounds(self.params.size, r, members.size) for r in range(members.size)]
         self._slices = [slice(first + start, first + stop) for start, stop in bounds]
         self._where = self._slices[members.rank]
@@ -70,7 +70,7 @@ class OrthogonalOuterRule(LocalSgdRule):
         self._apply_settings(config)
 
     def _apply_settings(self, config: Average) -> None:
-        """Set up what depends on the rule, "scheduled" or "fixed". Collective over the replica."""
+        """Set up what depends on the rule, "scheduled" or "fixed". Collective over the group."""
         self._config = config.for_replicas(self.members.size)
         scheduled = self._config.is_scheduled
         matrices = self._payload.hidden_matrices(scheduled=scheduled)
@@ -96,22 +96,19 @@ class OrthogonalOuterRule(LocalSgdRule):
     def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Sum the replicas' changes, and apply the outer step to all. Collective over the group."""
         assert self._start_K is not None
-        assert self._codec is not None
-        across, local_K = self.members.across, self.params.read()
-        communicates = self.members.size > 1 and self.params.size > 0
+        local_K = self.params.read()
+        int4 = self._int4 if self.params.size else None
         self._payload.undo_rounding(self.params.where, local_K, self._start_K)
         change_K = vector_ops.empty_vector(len(local_K), local_K.dtype, local_K.device)
         torch.sub(local_K, self._start_K, out=change_K)
         local_norm = vector_ops.norm(change_K)
-        slices = quantized.split_into_rank_slices(change_K, self.members.size)
-        if across and communicates:
-            for handle in quantized.reduce_scatter(across, self._codec, slices, self._hops):
-                handle.wait()
-        mean_L = slices[self.members.rank].div_(self.members.size)
+        if int4:
+            int4.reduce_scatter(change_K)
+        mean_L = change_K[self.params.locate(self._where)].div_(self.members.size)
         metrics = self._measure_and_step(at, mean_L, local_norm)
         self._lr_sums.zero_()
-        if across and communicates:
-            quantized.all_gather(across, self._codec, slices, self._hops)
+        if int4:
+            int4.all_gather(change_K)
         self.params.write(self._start_K.add_(change_K))
         self._average_extras(1.0)
         self.record_sync_round(at, metrics)

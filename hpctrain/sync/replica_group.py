@@ -113,6 +113,7 @@ class ReplicaGroup:
         part: The slice of a vector that this rank communicates; empty on a surplus rank.
         parts: The slices of all ranks of a replica, other than surplus ones.
         shards: The ranks whose shards make up this replica's model.
+        connect: Returns a communicator's collectives for tensors. Collective over its ranks.
         group_of: The group index of each rank.
         layout: Every rank's replica and group as a string, stored in checkpoints.
     """
@@ -150,15 +151,23 @@ class ReplicaGroup:
         firsts = [group_ranks[replicas.index(replica)] for replica in range(self.size)]
         self._network_groups = [network_groups[r] if network_groups else 0 for r in firsts]
         self.shards = shards or self.inside
-        self._connect = pool.connect if pool else TensorCollectives
-        self.inside_collectives = self._connect(self.inside)
-        self._across_collectives = self._connect(self.across) if self.across else None
+        self.connect = pool.connect if pool else TensorCollectives
+        self.inside_collectives = self.connect(self.inside)
+        self._across_collectives = self.connect(self.across) if self.across else None
+
+    @property
+    def between_nodes(self) -> Communicator | None:
+        """The communicator that `mean_shard` passes to its `by`; None if this rank has none."""
+        if self.across is None or self._node_allreduce is None:
+            return self.across
+        nodes = self.across.topology.ranks_by_node
+        has_slice = self.across.node().rank < min(map(len, nodes))
+        return self.across.cross() if has_slice and len(nodes) > 1 else None
 
     def plan_hops(self, *, from_nodes: bool = False) -> list[Hop]:
         """Return this rank's routes for a quantized all-reduce over `across`. Local.
 
-        With `from_nodes`, they are for the communicator that `mean_shard` passes to its `by`, after
-        it has summed within each node.
+        With `from_nodes`, they are for `between_nodes`.
         """
         if self.across is None:
             return []
@@ -265,7 +274,7 @@ class ReplicaGroup:
         if self._node_allreduce is None:
             by(self.across, shard_K)
             return
-        node = self._connect(self.across.node())
+        node = self.connect(self.across.node())
         node.allreduce(shard_K)
         if self.across.topology.n_nodes > 1:
             slices = self._node_allreduce.slices(len(shard_K))

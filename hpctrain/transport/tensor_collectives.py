@@ -1,7 +1,9 @@
 """Blocking collectives on tensors of any device: over NCCL where it can run, and else over MPI.
 
-The NCCL groups stand alone, as those of torchft do. They cannot be subgroups of torch's default
-group, which holds only one replica in a configured run, and only one node after `node_mesh`.
+A communicator takes GPU memory, so a process group that has the right ranks, such as DDP's, is
+borrowed. The other NCCL groups stand alone, as those of torchft do. They cannot be subgroups of
+torch's default group, which holds only one replica in a configured run, and only one node after
+`node_mesh`.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -45,7 +48,7 @@ def stage_on_host(vector_N: Tensor) -> Iterator[Tensor]:
 
 
 class TensorCollectives:
-    """Sums and broadcasts contiguous 1-D tensors over MPI, with GPU tensors staged on the host."""
+    """Communicates contiguous tensors over MPI, with GPU tensors staged on the host."""
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
@@ -79,22 +82,48 @@ class TensorCollectives:
         for handle in handles:
             handle.wait()
 
+    def exchange_rows(
+        self, rows: Tensor, send_counts: list[int], receive_counts: list[int]
+    ) -> Tensor:
+        """Send each rank its number of rows, and return those received, by rank. Collective."""
+        shape = sum(receive_counts), *rows.shape[1:]
+        received = torch.empty(shape, dtype=rows.dtype, device="cpu")
+        incoming = enumerate(received.split(receive_counts))
+        outgoing = list(enumerate(rows.cpu().split(send_counts)))
+        handles = [
+            start(tensor_as_uint8(part.view(-1)), peer)
+            for start, parts in ((self.comm.irecv, incoming), (self.comm.isend, outgoing))
+            for peer, part in parts
+            if len(part)
+        ]
+        for handle in handles:
+            handle.wait()
+        return received.to(rows.device)
+
 
 class NcclCollectives(TensorCollectives):
-    """Sums and broadcasts GPU tensors over NCCL, in the order of the current stream.
+    """Communicates GPU tensors over NCCL, in the order of the current stream.
 
     Construction is collective, and opens the connections.
+
+    Args:
+        comm: The ranks.
+        device: The GPU of the tensors.
+        borrowed: A process group of these ranks, to use in place of a new one.
     """
 
-    def __init__(self, comm: Communicator, device: torch.device) -> None:
+    def __init__(
+        self, comm: Communicator, device: torch.device, borrowed: dist.ProcessGroup | None = None
+    ) -> None:
         super().__init__(comm)
         self._device = device
+        self._is_borrowed = borrowed is not None
         with torch.cuda.device(device):
-            self._group = _create_process_group(comm)
+            self._group: Any = borrowed if self._is_borrowed else _create_process_group(comm)
             self._group.allreduce([torch.zeros(1, device=device)]).wait()
 
     def allreduce(self, vector_N: Tensor) -> None:
-        if vector_N.is_cpu or self._group is None:
+        if vector_N.is_cpu or not self._agree_on_group():
             super().allreduce(vector_N)
         elif len(vector_N):
             self._group.allreduce([vector_N]).wait()
@@ -102,7 +131,7 @@ class NcclCollectives(TensorCollectives):
             self._count(self.comm.topology.ring_allreduce_bytes(self.comm.rank, vector_N.nbytes))
 
     def broadcast(self, vector_N: Tensor, root: int) -> None:
-        if vector_N.is_cpu or self._group is None:
+        if vector_N.is_cpu or not self._agree_on_group():
             super().broadcast(vector_N, root)
         elif len(vector_N):
             self._group.broadcast(vector_N, root).wait()
@@ -111,15 +140,44 @@ class NcclCollectives(TensorCollectives):
             for dest in topology.broadcast_chain_neighbors(self.comm.rank, root)[1]:
                 self._count(topology.intra_inter_node_bytes(self.comm.rank, dest, vector_N.nbytes))
 
+    def exchange_rows(
+        self, rows: Tensor, send_counts: list[int], receive_counts: list[int]
+    ) -> Tensor:
+        if rows.is_cpu or not self._agree_on_group():
+            return super().exchange_rows(rows, send_counts, receive_counts)
+        received = rows.new_empty(sum(receive_counts), *rows.shape[1:])
+        # This is one batch of sends and receives. torch's `send` would add a communicator per pair.
+        self._group.alltoall_base(received, rows, receive_counts, send_counts).wait()
+        mark_gpu_wait(self._device)
+        row_bytes = rows.shape[1:].numel() * rows.element_size()
+        topology = self.comm.topology
+        for dest, count in enumerate(send_counts):
+            self._count(topology.intra_inter_node_bytes(self.comm.rank, dest, count * row_bytes))
+        return received
+
     def close(self) -> None:
-        """Destroy the NCCL communicator; later calls use MPI. Collective."""
+        """Destroy the NCCL communicator, unless borrowed; later calls use MPI. Collective."""
         with torch.cuda.device(self._device):
             torch.cuda.synchronize(self._device)
             self.comm.barrier()
-            if hasattr(self._group, "shutdown"):  # before torch 2.7, the destructor does it
+            # Before torch 2.7, the destructor shuts it down.
+            if not self._is_borrowed and hasattr(self._group, "shutdown"):
                 self._group.shutdown()
             self.comm.barrier()  # the first rank serves the store
             self._group = None
+
+    def _agree_on_group(self) -> bool:
+        """Return True if all ranks still have the process group. Collective if it is borrowed.
+
+        A script may destroy its groups before hpctrain's final average. This also makes ranks wait
+        for a late one in MPI, where the watchdog names it before the group's timeout can abort.
+        """
+        if self._is_borrowed and self._group is not None:
+            n_destroyed = np.array([not _list_members(self._group)], np.int64)
+            self.comm.allreduce(n_destroyed)
+            if n_destroyed[0]:
+                self._group = None
+        return self._group is not None
 
     def _count(self, sent: tuple[int, int]) -> None:
         self.comm.ledger.add(intra=sent[0], inter=sent[1], source="formula")
@@ -134,14 +192,21 @@ class CollectivesPool:
         comm: All ranks.
         device: The device of this rank's tensors.
         allows_nccl: False if the user has chosen MPI.
+        replica_group: The process group of DDP or FSDP. It may be borrowed, like the default group.
 
     Raises:
         UsageError: HPCTRAIN_SYNC_BACKEND has an unknown value.
     """
 
     def __init__(
-        self, comm: Communicator, device: torch.device, *, allows_nccl: bool = True
+        self,
+        comm: Communicator,
+        device: torch.device,
+        *,
+        allows_nccl: bool = True,
+        replica_group: dist.ProcessGroup | None = None,
     ) -> None:
+        self._replica_group = replica_group
         self.device = device
         self._rank = comm.rank
         self._groups: dict[tuple[int, ...], NcclCollectives] = {}
@@ -161,13 +226,34 @@ class CollectivesPool:
             return TensorCollectives(comm)
         ranks = tuple(comm.allgather_json(self._rank))
         if ranks not in self._groups:
-            self._groups[ranks] = NcclCollectives(comm, self.device)
+            candidates = self._replica_group, dist.group.WORLD
+            borrowed = next((group for group in candidates if _connects(group, comm)), None)
+            self._groups[ranks] = NcclCollectives(comm, self.device, borrowed)
         return self._groups[ranks]
 
     def close(self) -> None:
         """Destroy the NCCL groups. Collective."""
         while self._groups:
             self._groups.popitem()[1].close()
+
+
+def _list_members(group: dist.ProcessGroup) -> list[int]:
+    """Return a group's ranks in torch.distributed, or none if it has been destroyed. Local."""
+    try:
+        return dist.get_process_group_ranks(group)
+    except KeyError:
+        return []
+
+
+def _connects(group: dist.ProcessGroup | None, comm: Communicator) -> bool:
+    """Return True if a process group has NCCL and the ranks of `comm`, in order. Collective."""
+    members = []
+    if group is not None and group.rank() == comm.rank:
+        members = _list_members(group)
+    fits = len(members) == comm.size and "nccl" in dist.get_backend_config(group)
+    # Groups of one kind are disjoint, so the first member tells them apart.
+    firsts = set(comm.allgather_json(members[0] if fits else None))
+    return fits and len(firsts) == 1
 
 
 def _wants_mpi(comm: Communicator) -> bool:

@@ -24,12 +24,14 @@ from hpctrain.custom_loop.ddp.setup import list_nccl_groups
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantise, Topk
-from hpctrain.sync import Average, Leader, Nesterov, Qsparse
+from hpctrain.sync import Average, Leader, Nesterov, OrthoLoCo, Qsparse
 from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
+from hpctrain.transport.tensor_collectives import CollectivesPool
 from hpctrain.transport.topology import Topology
 from tests.fake_gpu import GPU
 from tests.fake_gpu_ddp import one_gpu_with_ddp
+from tests.fake_gpu_nccl import watch_rounds
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, dataset, step_lines, vector
 
@@ -211,17 +213,44 @@ def test_the_torch_reducer_runs_beside_the_scripts_process_group(world, training
     assert bucket.tolist() == [12.0] * 4
 
 
-def test_top_k_on_gpus_sums_within_each_node_as_on_cpus(world, folder):
-    def two_nodes():
-        comm = world.duplicate()
-        comm.topology = Topology.from_node_labels([0, 0, 1, 1])
-        return comm
+def two_nodes(world):
+    comm = world.duplicate()
+    comm.topology = Topology.from_node_labels([0, 0, 1, 1])
+    return comm
 
+
+@pytest.mark.parametrize(("methods", "new_groups"), [({}, [2]), ({"exchange": NoExchange()}, [])])
+def test_4_bit_rounds_on_gpus_borrow_the_groups_of_ddp(world, folder, methods, new_groups):
+    """With a node as a replica, only the group between the nodes is new."""
+    script = Script(methods={"sync": OrthoLoCo(every=2), **methods}, epochs=1, batch=24, sgd=True)
+    expected = vector(script.run(two_nodes(world), folder / "cpu"))
+    with one_gpu_with_ddp(), watch_rounds() as created:
+        found = vector(replace(script, device=GPU).run(two_nodes(world), folder / "gpu")).cpu()
+    assert [comm.topology.n_nodes for comm in created] == new_groups
+    assert (found - expected).norm() < 0.3 * (expected - vector(Net())).norm()  # bfloat16, 4 bits
+
+
+def test_all_ranks_give_up_a_borrowed_group_that_one_has_destroyed(world):
+    group = dist.new_group()
+    with one_gpu_with_ddp():
+        pool = CollectivesPool(world, GPU, replica_group=group)
+        links = pool.connect(world)
+        if world.rank == 0:
+            dist.destroy_process_group(group)
+        total = torch.ones(1, device=GPU)
+        links.allreduce(total)
+        assert (total.item(), links._group) == (world.size, None)
+        pool.close()
+    if world.rank > 0:
+        dist.destroy_process_group(group)
+
+
+def test_top_k_on_gpus_sums_within_each_node_as_on_cpus(world, folder):
     exchange = Topk(density=0.1, dense_below=100, algorithm="owner")
     script = Script(methods={"exchange": exchange}, epochs=1, sgd=True)
-    expected = script.run(two_nodes(), folder / "cpu")
+    expected = script.run(two_nodes(world), folder / "cpu")
     with one_gpu_with_ddp():
-        found = vector(replace(script, device=GPU).run(two_nodes(), folder / "gpu")).cpu()
+        found = vector(replace(script, device=GPU).run(two_nodes(world), folder / "gpu")).cpu()
     assert step_lines(world, folder / "gpu")[-1]["density"] < 0.2
     torch.testing.assert_close(found, vector(expected))
 

@@ -20,6 +20,8 @@ from hpctrain.sync import Average, DiLoCo, Leader, OrthoLoCo, Qsparse, SparseLoC
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.contract.rules import Lossless
 from tests.fake_gpu import one_gpu
+from tests.fake_gpu_ddp import one_gpu_with_ddp
+from tests.fake_gpu_nccl import watch_rounds
 
 pytestmark = [
     pytest.mark.ranks(4),
@@ -370,6 +372,8 @@ def make_handle(kind, model, optimizer, comm, out):
         return track(model, optimizer, comm=comm, out=out, every=1000)
     if kind == "average":
         handle = reconcile(model, optimizer, Average(every=3), comm=comm)
+    elif kind == "ortholoco":
+        handle = reconcile(model, optimizer, OrthoLoCo(every=3), comm=comm)
     else:
         handle = attach(model, optimizer, EXCHANGES[kind], comm)
     handle.track(out=out, every=1000)
@@ -505,6 +509,21 @@ def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
         steps_run, actual = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
     assert steps_run == [6, 7, 8]
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")
+def test_matrices_on_a_gpu_travel_over_the_group_of_fsdp(comm, mesh, tmp_path_factory, monkeypatch):
+    from tests.fake_gpu_dtensor import with_dtensors
+
+    folder = comm.broadcast_json(str(tmp_path_factory.mktemp("matrices")))
+    with one_gpu_with_ddp() as gpu:
+        with_dtensors(gpu, monkeypatch)
+        with watch_rounds() as created:
+            _, actual = on_device("cuda", "ortholoco", mesh, comm, f"{folder}/nccl", 3)
+        monkeypatch.setenv("HPCTRAIN_SYNC_BACKEND", "mpi")
+        _, expected = on_device("cuda", "ortholoco", mesh, comm, f"{folder}/mpi", 3)
+    assert len(created) == 1, "between the replicas"
+    torch.testing.assert_close(actual, expected)
 
 
 def test_tensor_parallelism_below_fully_shard_is_refused(mesh):

@@ -80,7 +80,11 @@ def test_a_standalone_process_group_takes_the_calls_that_rounds_make(comm, monke
     vector = torch.full((2,), 2.0**comm.rank)
     group.allreduce([vector[:1]]).wait()
     group.broadcast(vector[1:], 1).wait()
+    from_all = [int(comm.rank == 0)] * comm.size
+    received = torch.empty(sum(from_all))
+    group.alltoall_base(received, vector[1:], from_all, [1] + [0] * (comm.size - 1)).wait()
     comm.barrier()
+    assert received.tolist() == [2] * sum(from_all)
     assert vector.tolist() == [2**comm.size - 1, 2]
 
 

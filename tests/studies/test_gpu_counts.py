@@ -41,12 +41,16 @@ def test_a_round(rule):
     counts = rounds.count_round(Job(layers=8), rule)
     if rule.kind == "sparseloco":
         assert 0.05 < counts.transfer_bytes / counts.n_params < 0.15
-    elif rule.kind == "ortholoco":
-        assert 0.2 < counts.transfer_bytes / counts.n_params < 0.6
     else:
         assert counts.transfer_bytes < 1000
     assert counts.host <= 0.5
     assert 1 <= counts.device <= 4
+
+
+@pytest.mark.parametrize("vocabulary", [50_304, 128_256])
+def test_no_owner_of_matrices_receives_over_twice_the_mean(vocabulary):
+    received = rounds.count_owner_bytes(Job(nodes=32, vocabulary=vocabulary))
+    assert 0 < max(received) <= 2 * sum(received) / len(received)
 
 
 def test_4_bit_kernels_run_during_the_transfers_of_a_neighboring_bucket(monkeypatch):

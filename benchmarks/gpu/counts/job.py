@@ -32,11 +32,13 @@ class Job:
     ranks_per_node: int = 4
 
     def build_model(
-        self, comes_last: Callable[[torch.Size], bool] = lambda _: False
+        self, comes_last: Callable[[torch.Size], bool] = lambda _: False, *, untied: bool = False
     ) -> DdpFlatModel:
-        """Return the model on the meta device, flattened as by `track`."""
+        """Return the model on the meta device, flattened as by `track`; `untied` adds a head."""
         with torch.device("meta"):
             module = build_gpt(self.layers, self.width, self.width, self.vocabulary)
+            if untied:
+                module.head = torch.nn.Linear(self.width, self.vocabulary, bias=False)
         with patch.object(dlpack, "from_dlpack", lambda tensor: tensor):  # it needs real memory
             return DdpFlatModel(module, comes_last, list(module.parameters()))
 

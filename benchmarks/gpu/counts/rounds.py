@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import tracemalloc
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -16,8 +17,11 @@ from benchmarks.gpu.counts import job as job_module
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.state import shard_bounds
 from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, RuleTable, SparseLoCo, orthogonal
-from hpctrain.sync.matrix_owners import MatrixOwners
+from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
+from hpctrain.sync.matrix_owners import MatrixOwners, _count_overlaps, _find_middle
+from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport import tensor_collectives
 
@@ -30,6 +34,9 @@ class RoundCounts:
     host: float
     device: float
     n_params: int
+    operations: int
+    traffic: float
+    """Device traffic in bytes per parameter. Like `operations`, it leaves out NCCL."""
 
 
 class _RoundCounter(DeviceCounter):
@@ -59,17 +66,42 @@ class _IdleProcessGroup:
     def broadcast(self, tensor: Tensor, root: int) -> _IdleProcessGroup:
         return self
 
+    def alltoall_base(self, *arguments: Any) -> _IdleProcessGroup:
+        return self
+
     def wait(self) -> None:
         """Return at once."""
 
 
-def _own_matrices(matrices: Any, slices: Any, members: Any) -> MatrixOwners:
-    """Assign only the matrices within this rank's shard, since no other rank reports its own."""
-    first, last = slices[0].start, slices[-1].stop
-    own = [m for m in matrices if first <= m.where.start and m.where.stop <= last]
-    alone = members.shards.split_by(range(members.shards.size))
-    group: Any = SimpleNamespace(rank=members.rank, across=members.across, shards=alone)
-    return MatrixOwners(own, slices, group)
+def _assign_matrices(
+    job: Job, n_params: int, matrices: Sequence[MatrixRange], members: ReplicaGroup
+) -> list[MatrixOwners]:
+    """Return the assignment of each rank of a node, which this process plays in turn."""
+    slices = []
+    for place in range(job.ranks_per_node):
+        first, last = shard_bounds(n_params, place, job.ranks_per_node)
+        bounds = (shard_bounds(last - first, node, job.nodes) for node in range(job.nodes))
+        slices.append([slice(first + start, first + stop) for start, stop in bounds])
+    pieces = [[_count_overlaps(matrix.where, own) for matrix in matrices] for own in slices]
+    reports = [[(sum(p.values()), _find_middle(p)) for p in row] for row in pieces]
+    group: Any = copy.copy(members)
+    group.shards = SimpleNamespace(allgather_json=lambda _: reports)
+    group.connect = lambda comm: members.connect(members.shards if comm is group.shards else comm)
+    return [MatrixOwners(matrices, own, group) for own in slices]
+
+
+def count_owner_bytes(job: Job) -> list[int]:
+    """Return the bytes of matrices that each node receives, for a GPT with an untied head."""
+    flat = job.build_model(untied=True)
+    comm = job.build_communicator()
+    members = ReplicaGroup(comm, comm.topology.node_of, [0] * comm.size, flat.n_params)
+    matrices = find_hidden_matrices(flat, scheduled=True)
+    received = [0] * job.nodes
+    for owners in _assign_matrices(job, flat.n_params, matrices, members):
+        for route in (matrix.between_replicas for matrix in owners._matrices):
+            foreign = sum(n for node, n in route.lengths.items() if node != route.root)
+            received[route.root] += foreign * torch.bfloat16.itemsize
+    return received
 
 
 def count_round(job: Job, rule: RuleTable) -> RoundCounts:
@@ -80,11 +112,15 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
     scopes = make_scope_resolver(comm, "node")
     replicas = ReplicaLayout.from_replica_indices(comm, scopes("node"))
     rules = [rule.model_copy(update={"every": 1})]
+
+    def own_matrices(matrices: Any, _slices: Any, members: ReplicaGroup) -> MatrixOwners:
+        return _assign_matrices(job, flat.n_params, matrices, members)[members.inside.rank]
+
     with (
         patch.object(job_module, "DeviceCounter", _RoundCounter),
         patch.object(tensor_collectives, "_find_nccl_obstacle", lambda *_: ""),
         patch.object(tensor_collectives, "_create_process_group", lambda _: _IdleProcessGroup()),
-        patch.object(orthogonal, "MatrixOwners", _own_matrices),
+        patch.object(orthogonal, "MatrixOwners", own_matrices),
         count_on_meta_gpu(comm) as counter,
     ):
         sync = ReplicaSynchronizer(rules, flat.module, optimizer, flat, comm, replicas, scopes)
@@ -95,11 +131,13 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
             sync.before_update(1.0, 1)
             sync.after_update()
         transfer_bytes = counter.transfer_bytes
+        operations, traffic = counter.operations.total(), counter.traffic_bytes
         with sync.temporarily_averaged():
             host = counter.peak_bytes["host"] + tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
     n = flat.n_params
-    return RoundCounts(transfer_bytes, host / n, counter.peak_bytes["device"] / n, n)
+    device = counter.peak_bytes["device"]
+    return RoundCounts(transfer_bytes, host / n, device / n, n, operations, traffic / n)
 
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
@@ -111,3 +149,10 @@ def rows(job: Job) -> Iterator[tuple[str, str]]:
             f"{name} round: extra memory per parameter at the peak, host and device",
             f"{counts.host:.2f} and {counts.device:.1f} bytes",
         )
+    yield "An OrthoLoCo round: device operations", f"{counts.operations:,}"
+    yield "An OrthoLoCo round: device traffic per parameter", f"{counts.traffic:.0f} bytes"
+    received = count_owner_bytes(replace(job, nodes=32, vocabulary=128_256))
+    yield (
+        "An OrthoLoCo round on 32 nodes: matrices that a node receives, most and mean",
+        f"{max(received) / 1e6:.0f} and {sum(received) / len(received) / 1e6:.0f} MB",
+    )

@@ -28,6 +28,7 @@ from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import register_horovod_process_sets
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
 def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Communicator) -> None:
@@ -52,21 +53,6 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     reduced = [p for p in trained if not torch_compat.is_ignored_by_ddp(p)]
     flat = DdpFlatModel(model, config.comes_last, reduced)
     flat.agree_on_layout(comm)
-    by_rule = []
-    if methods.rules:
-        allows_nccl = getattr(config, "dense_backend", "") != "mpi"
-        synchronizer = ReplicaSynchronizer(
-            methods.rules,
-            model,
-            record.optimizer,
-            flat,
-            comm,
-            layout,
-            scopes,
-            allows_nccl=allows_nccl,
-        )
-        record.add_rules(synchronizer, flat)
-        by_rule = synchronizer.rules.sync_group_indices
     torch_ranks = layout.replica_comm.allgather_json(dist.get_rank())
     world = ddp.process_group
     groups = ScriptProcessGroups(world)
@@ -80,6 +66,17 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
             groups = ScriptProcessGroups(world, "nccl")
             record.collective_cleanup.callback(groups.destroy)
         groups.create(list_nccl_groups(config, comm, layout.replica_comm, torch_ranks))
+    by_rule = []
+    if methods.rules:
+        allows_nccl = getattr(config, "dense_backend", "") != "mpi"
+        pool = CollectivesPool(
+            comm, flat.device, allows_nccl=allows_nccl, replica_group=groups.find(torch_ranks)
+        )
+        synchronizer = ReplicaSynchronizer(
+            methods.rules, model, record.optimizer, flat, comm, layout, scopes, pool=pool
+        )
+        record.add_rules(synchronizer, flat)
+        by_rule = synchronizer.rules.sync_group_indices
     if labels := config.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
         register_horovod_process_sets(comm, labels, WatchdogConfig().warn_s)
     build_reducer = partial(

@@ -44,6 +44,8 @@ class FsdpCommunicators:
     """The ranks that hold one copy of the model together with this rank."""
     replica_comm: Communicator
     """The ranks that hold the same shard as this rank."""
+    process_group: dist.ProcessGroup | None = None
+    """FSDP's own group of the ranks of `shard_comm`, if the model is sharded."""
 
 
 def build_fsdp_communicators(module: nn.Module, comm: Communicator) -> FsdpCommunicators:
@@ -80,7 +82,7 @@ def build_fsdp_communicators(module: nn.Module, comm: Communicator) -> FsdpCommu
             f"the ranks hold the model in groups of different sizes (this one in {shard_comm.size} "
             f"parts, of {comm.size} ranks); start as many ranks on every node"
         )
-    return FsdpCommunicators(shard_comm, replica_comm)
+    return FsdpCommunicators(shard_comm, replica_comm, mesh.get_group())
 
 
 class LocalShardModule:

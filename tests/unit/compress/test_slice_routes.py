@@ -13,6 +13,7 @@ from contract.rules import int4_round_trip
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpctrain.compress import quantised_allreduce_gpu
 from hpctrain.compress.int4 import Int4Codec
 from hpctrain.compress.quantised_allreduce import quantized_allreduce
 from hpctrain.compress.slice_routes import plan_hops
@@ -21,8 +22,9 @@ from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.state import shard_bounds
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.tensor_collectives import NcclCollectives
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
+from tests.fake_gpu import GPU, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 
 
@@ -85,6 +87,33 @@ def test_a_round_with_groups_equals_the_formula():
 
     for result in run_threads(5, program):
         np.testing.assert_allclose(result, expected, atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("n", "levels"),
+    [(3, []), (2562, [[0, 1, 0, 1, 1]]), (1400, [[0, 1, 0, 2, 2], [0, 1, 0, 0, 0]])],
+    ids=["empty slices", "two blocks", "nodes and groups"],
+)
+def test_a_round_over_nccl_equals_the_hosts_and_never_waits(n, levels, monkeypatch):
+    def program(comm):
+        hops = plan_hops(5, comm.rank, levels)
+        assert len(hops) == len(levels) + 1
+        links = NcclCollectives(comm, GPU)
+        int4 = quantised_allreduce_gpu.GpuQuantizedCollectives(links, hops, GPU)
+        expected_N = torch.randn(n, generator=torch.Generator().manual_seed(comm.rank))
+        x_N = expected_N.to(GPU)
+        waits = gpu.waits_here
+        int4.allreduce(x_N)
+        assert gpu.waits_here == waits
+        quantized_allreduce(comm, Int4Codec(), expected_N, hops)
+        torch.testing.assert_close(x_N.cpu(), expected_N)
+        return x_N.cpu().numpy().tobytes()
+
+    monkeypatch.setattr(quantised_allreduce_gpu, "_BLOCK_CHUNKS", 10)
+    with_nccl(monkeypatch)
+    with one_gpu(monkeypatch) as gpu:
+        assert len(set(run_threads(5, program))) == 1
 
 
 def sum_gradients(comm, device, group_of):

@@ -105,7 +105,7 @@ def test_each_wait_counts_from_its_own_start(job):
     assert waits_s == [0, 100, 200, 0, 100, 200, 0]
 
 
-@pytest.mark.parametrize("call", [("allreduce",), ("broadcast", 0)])
+@pytest.mark.parametrize("call", [("allreduce",), ("broadcast", 0), ("exchange_rows", [4], [4])])
 def test_a_round_that_is_queued_on_the_gpu_counts_as_a_wait(call, job, monkeypatch):
     monkeypatch.setattr(watchdog, "_ACTIVE", {job.dog})
     monkeypatch.setattr(torch.cuda, "current_stream", Mock())
