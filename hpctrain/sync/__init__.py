@@ -7,7 +7,7 @@ The methods, one file per `kind`:
 
     average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
     orthogonal.py          4-bit rounds with an orthogonalized outer step; matrix_owners.py brings
-                           each matrix to the rank that orthogonalizes it
+                           each matrix to the rank that owner_assignment.py chooses
     leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
                            leader_election_score.py computes the loss that the election compares
     elastic_averaging.py   elastic averaging (EASGD)

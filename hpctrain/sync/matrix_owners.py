@@ -1,9 +1,8 @@
 """Brings each matrix of a reduce-scattered vector to one rank, and its result back.
 
 A matrix may lie in the slices of several replicas, and in the shards of several of their ranks. It
-is gathered first between the replicas, and then within the owner's replica. Its owner is the rank
-that holds its middle, so the owners get equal shares as far as whole matrices allow, and a matrix
-within one slice does not travel. The others travel in bfloat16, over NCCL where it can run.
+is gathered first between the replicas, and then within the owner's replica. The pieces travel in
+bfloat16, over NCCL where it can run. `owner_assignment.py` chooses the owners.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.sync.hidden_matrices import MatrixRange
+from hpctrain.sync.owner_assignment import assign_owners, count_overlaps
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.transport.tensor_collectives import TensorCollectives
 
@@ -59,28 +59,32 @@ class MatrixOwners:
         matrices: The matrices of the payload.
         slices: The range of the payload that each rank of `members.across` holds.
         members: The rule's replicas.
+        balanced: Relieve the replicas that would receive most. This changes what is rounded.
     """
 
     def __init__(
-        self, matrices: Sequence[MatrixRange], slices: Sequence[slice], members: ReplicaGroup
+        self,
+        matrices: Sequence[MatrixRange],
+        slices: Sequence[slice],
+        members: ReplicaGroup,
+        *,
+        balanced: bool = False,
     ) -> None:
         self._replica = members.rank
         self._across = members.connect(members.across) if members.across else None
         self._shards = members.connect(members.shards)
-        pieces = [_count_overlaps(matrix.where, slices) for matrix in matrices]
-        summary = [(sum(lengths.values()), _find_middle(lengths)) for lengths in pieces]
-        by_shard = members.shards.allgather_json(summary)
+        pieces = [count_overlaps(matrix.where, slices) for matrix in matrices]
+        reports = members.shards.allgather_json([list(lengths.items()) for lengths in pieces])
+        by_matrix = [list(map(dict, by_shard)) for by_shard in zip(*reports, strict=True)]
+        owners = assign_owners(by_matrix, members.size, balanced=balanced)
         first = slices[members.rank].start
         self._matrices = []
         for number, (matrix, lengths) in enumerate(zip(matrices, pieces, strict=True)):
-            sizes = {
-                shard: rows[number][0] for shard, rows in enumerate(by_shard) if rows[number][0]
-            }
-            largest = [shard for shard, size in sizes.items() if size == max(sizes.values())]
-            shard = largest[number % len(largest)]
+            replica, shard = owners[number]
+            sizes = {s: sum(held.values()) for s, held in enumerate(by_matrix[number]) if held}
             start = max(matrix.where.start - first, 0)
             own = slice(start, start + lengths.get(members.rank, 0))
-            routes = _Route(by_shard[shard][number][1], lengths), _Route(shard, sizes)
+            routes = _Route(replica, lengths), _Route(shard, sizes)
             self._matrices.append(_Matrix(matrix.position, matrix.rows, own, *routes))
 
     def transform(
@@ -132,21 +136,6 @@ def _divide_into_batches(routes: dict[int, _Route]) -> list[list[int]]:
             batch_of_root[route.root] += 1
             elements_of_root[route.root] = 0
     return list(batches.values())
-
-
-def _count_overlaps(where: slice, slices: Sequence[slice]) -> dict[int, int]:
-    """Return how many elements of a range lie in each slice that holds some."""
-    lengths = (min(where.stop, part.stop) - max(where.start, part.start) for part in slices)
-    return {rank: length for rank, length in enumerate(lengths) if length > 0}
-
-
-def _find_middle(lengths: dict[int, int]) -> int:
-    """Return the rank whose piece holds the middle element, or 0 if there are no pieces."""
-    remaining = sum(lengths.values()) // 2
-    for rank, length in lengths.items():
-        if (remaining := remaining - length) < 0:
-            return rank
-    return 0
 
 
 def _gather(links: TensorCollectives, pieces: Sequence[tuple[_Route, Tensor]]) -> dict[int, Tensor]:

@@ -74,7 +74,7 @@ class OrthogonalOuterRule(LocalSgdRule):
         self._config = config.for_replicas(self.members.size)
         scheduled = self._config.is_scheduled
         matrices = self._payload.hidden_matrices(scheduled=scheduled)
-        self._owners = MatrixOwners(matrices, self._slices, self.members)
+        self._owners = MatrixOwners(matrices, self._slices, self.members, balanced=scheduled)
         self._previous_L = torch.zeros_like(self._momentum_L) if scheduled else None
         """This rank's slice of the previous round's mean change; None under the rule "fixed"."""
 

@@ -119,7 +119,7 @@ class NcclCollectives(TensorCollectives):
         self._device = device
         self._is_borrowed = borrowed is not None
         with torch.cuda.device(device):
-            self._group: Any = borrowed if self._is_borrowed else _create_process_group(comm)
+            self._group: Any = _create_process_group(comm) if borrowed is None else borrowed
             self._group.allreduce([torch.zeros(1, device=device)]).wait()
 
     def allreduce(self, vector_N: Tensor) -> None:

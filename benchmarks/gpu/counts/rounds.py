@@ -6,9 +6,8 @@ import copy
 import tracemalloc
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import torch
 from torch import Tensor
@@ -20,8 +19,8 @@ from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_re
 from hpctrain.state import shard_bounds
 from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, RuleTable, SparseLoCo, orthogonal
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
-from hpctrain.sync.matrix_owners import MatrixOwners, _count_overlaps, _find_middle
-from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.matrix_owners import MatrixOwners
+from hpctrain.sync.owner_assignment import Pieces, assign_owners, count_overlaps
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport import tensor_collectives
 
@@ -73,34 +72,27 @@ class _IdleProcessGroup:
         """Return at once."""
 
 
-def _assign_matrices(
-    job: Job, n_params: int, matrices: Sequence[MatrixRange], members: ReplicaGroup
-) -> list[MatrixOwners]:
-    """Return the assignment of each rank of a node, which this process plays in turn."""
-    slices = []
-    for place in range(job.ranks_per_node):
-        first, last = shard_bounds(n_params, place, job.ranks_per_node)
+def _list_pieces(job: Job, n_params: int, matrices: Sequence[MatrixRange]) -> list[list[Pieces]]:
+    """Return, for each rank of a node, the nodes' pieces of each matrix in that rank's shard."""
+    by_shard = []
+    for shard in range(job.ranks_per_node):
+        first, last = shard_bounds(n_params, shard, job.ranks_per_node)
         bounds = (shard_bounds(last - first, node, job.nodes) for node in range(job.nodes))
-        slices.append([slice(first + start, first + stop) for start, stop in bounds])
-    pieces = [[_count_overlaps(matrix.where, own) for matrix in matrices] for own in slices]
-    reports = [[(sum(p.values()), _find_middle(p)) for p in row] for row in pieces]
-    group: Any = copy.copy(members)
-    group.shards = SimpleNamespace(allgather_json=lambda _: reports)
-    group.connect = lambda comm: members.connect(members.shards if comm is group.shards else comm)
-    return [MatrixOwners(matrices, own, group) for own in slices]
+        slices = [slice(first + start, first + stop) for start, stop in bounds]
+        by_shard.append([count_overlaps(matrix.where, slices) for matrix in matrices])
+    return by_shard
 
 
 def count_owner_bytes(job: Job) -> list[int]:
     """Return the bytes of matrices that each node receives, for a GPT with an untied head."""
     flat = job.build_model(untied=True)
-    comm = job.build_communicator()
-    members = ReplicaGroup(comm, comm.topology.node_of, [0] * comm.size, flat.n_params)
     matrices = find_hidden_matrices(flat, scheduled=True)
+    by_matrix = list(zip(*_list_pieces(job, flat.n_params, matrices), strict=True))
+    owners = assign_owners(by_matrix, job.nodes, balanced=True)
     received = [0] * job.nodes
-    for owners in _assign_matrices(job, flat.n_params, matrices, members):
-        for route in (matrix.between_replicas for matrix in owners._matrices):
-            foreign = sum(n for node, n in route.lengths.items() if node != route.root)
-            received[route.root] += foreign * torch.bfloat16.itemsize
+    for (owner, _), by_shard in zip(owners, by_matrix, strict=True):
+        foreign = sum(n for pieces in by_shard for node, n in pieces.items() if node != owner)
+        received[owner] += foreign * torch.bfloat16.itemsize
     return received
 
 
@@ -113,8 +105,12 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
     replicas = ReplicaLayout.from_replica_indices(comm, scopes("node"))
     rules = [rule.model_copy(update={"every": 1})]
 
-    def own_matrices(matrices: Any, _slices: Any, members: ReplicaGroup) -> MatrixOwners:
-        return _assign_matrices(job, flat.n_params, matrices, members)[members.inside.rank]
+    def own_matrices(matrices: Any, slices: Any, members: Any, **options: Any) -> MatrixOwners:
+        """Supply what the node's other ranks would report."""
+        group = copy.copy(members)
+        group.shards = Mock(allgather_json=lambda _: _list_pieces(job, flat.n_params, matrices))
+        group.connect = lambda c: members.connect(members.shards if c is group.shards else c)
+        return MatrixOwners(matrices, slices, group, **options)
 
     with (
         patch.object(job_module, "DeviceCounter", _RoundCounter),
@@ -142,7 +138,7 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
     rules = {"A SparseLoCo": SparseLoCo(), "A DiLoCo": DiLoCo(), "A leader": Leader()}
-    for name, rule in (rules | {"An OrthoLoCo": OrthoLoCo()}).items():
+    for name, rule in (rules | {"An OrthoLoCo": OrthoLoCo(rule="scheduled")}).items():
         counts = count_round(job, rule)
         yield f"{name} round: copies between GPU and host", f"{counts.transfer_bytes:,} bytes"
         yield (

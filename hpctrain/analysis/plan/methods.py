@@ -127,7 +127,7 @@ METHODS = (
         _INT4_BYTES,
         {"adamw": 1.0},
         cpu_ns=8.0,
-        gpu_ns=0.05,
+        gpu_ns=0.07,
         node_memory=10.0,
         uses_groups=True,
         max_nodes=64,

@@ -10,6 +10,7 @@ import torch
 from hpctrain.state import shard_bounds
 from hpctrain.sync import matrix_owners
 from hpctrain.sync.hidden_matrices import MatrixRange
+from hpctrain.sync.owner_assignment import assign_owners
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.transport.tensor_collectives import CollectivesPool
 from hpctrain.transport.threads import run_threads
@@ -20,9 +21,10 @@ ROWS = [(2, 2), (3, 0), (3, 2), (1, 1), (9, 9), (0, 3), (2, 1), (2, 2), (1, 1)]
 """Each matrix's rows in the two shards. An expert of a stack may lie in only one."""
 
 
-@pytest.mark.parametrize("batch_elements", [1, 1000])
+@pytest.mark.parametrize(("batch_elements", "owner"), [(1, None), (1000, (1, 0))])
 @pytest.mark.parametrize("device", [torch.device("cpu"), GPU], ids=str)
-def test_each_matrix_comes_back_changed_without_a_wait(device, batch_elements, monkeypatch):
+def test_each_matrix_comes_back_changed_without_a_wait(device, batch_elements, owner, monkeypatch):
+    """As after balancing, a given owner also gets matrices of which it holds nothing."""
     wholes = torch.arange(3.0 * sum(map(sum, ROWS))).view(-1, 3).split(list(map(sum, ROWS)))
 
     def program(comm):
@@ -46,6 +48,18 @@ def test_each_matrix_comes_back_changed_without_a_wait(device, batch_elements, m
         assert slice_L.cpu().equal(take_slice([matrix.flip(0) for matrix in wholes]))
 
     monkeypatch.setattr(matrix_owners, "_BATCH_ELEMENTS", batch_elements)
+    if owner:
+        monkeypatch.setattr(matrix_owners, "assign_owners", lambda *_, **__: [owner] * len(ROWS))
     with_nccl(monkeypatch)
     with one_gpu(monkeypatch) as gpu:
         run_threads(4, program, node_of=[0, 0, 1, 1])
+
+
+@pytest.mark.parametrize(
+    ("n", "balanced", "replicas"),
+    [(10**7, True, [0, 1]), (10**7, False, [1, 1]), (9, True, [1, 1])],
+)
+def test_balancing_separates_two_large_matrices_of_one_replica(n, balanced, replicas):
+    pieces = {0: n, 1: n, 2: n}
+    owners = assign_owners([[pieces, {}], [{}, pieces]], 8, balanced=balanced)
+    assert owners == list(zip(replicas, [0, 1], strict=True))
