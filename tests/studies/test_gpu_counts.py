@@ -35,7 +35,9 @@ def test_a_4_bit_step(kernel, max_operations, max_traffic):
 
 
 @pytest.mark.parametrize(
-    "rule", [SparseLoCo(), DiLoCo(), OrthoLoCo(rule="scheduled"), Leader()], ids=lambda rule: rule.kind
+    "rule",
+    [SparseLoCo(), DiLoCo(), OrthoLoCo(rule="scheduled"), Leader()],
+    ids=lambda rule: rule.kind,
 )
 def test_a_round(rule):
     counts = rounds.count_round(Job(layers=8), rule)
