@@ -106,9 +106,11 @@ def test_a_job_at_its_time_limit_saves_in_time_and_is_chained(site: Site, slurm:
     table = slurm.wait(first)
     assert (table["JobState"], table["ExitCode"]) == ("FAILED", "75:0"), site.log("runs/job", first)
     stopped_at = last_step(run)
-    assert 20 < stopped_at < 140
+    # SLURM looks at time limits every 30 s, so the step that its warning interrupts is chance.
+    assert 0 < stopped_at < 140
     second = str(int(first) + 1)
     assert slurm.wait(second)["JobState"] in ("COMPLETED", "FAILED")
+    assert f"continues after step {stopped_at} " in site.log("runs/job", second)
     while status(run)["state"] != "complete":
         second = str(int(second) + 1)
         slurm.wait(second)
