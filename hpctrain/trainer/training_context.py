@@ -100,13 +100,6 @@ class TrainingContext:
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
-            rule_context = partial(
-                RuleContext,
-                gradient_norm=self._grad_norm,
-                lr_base=config.lr.base,
-                seed=config.seed,
-                optimizer_groups=self._optimizer_groups,
-            )
             inside = self.replicas.replica_comm
             make_probe = (
                 partial(make_comparison_loss_fn, flat, data.spec, probe, inside) if probe else None
@@ -123,7 +116,7 @@ class TrainingContext:
                 self.collectives,
                 flat,
                 self.optimizer,
-                rule_context,
+                self._bind_rule_context(),
                 make_probe,
             )
         self.clock, sampler = self._build_clock_and_sampler(train)
@@ -266,6 +259,16 @@ class TrainingContext:
             stored = load_checkpoint_scalars(checkpoint.path)
             return sizing.resumed_from(stored.get("exchange", State()))
         return sizing
+
+    def _bind_rule_context(self) -> partial[RuleContext]:
+        """Return the constructor of a rule's context, with what all rules of this run share."""
+        return partial(
+            RuleContext,
+            gradient_norm=self._grad_norm,
+            lr_base=self.config.lr.base,
+            seed=self.config.seed,
+            optimizer_groups=self._optimizer_groups,
+        )
 
     def _optimizer_groups(self) -> list[dict[str, Any]]:
         """Return the settings of all parameter groups, of built-in and of torch's optimizers."""

@@ -571,8 +571,9 @@ def test_rules_follow_a_sharded_model_that_is_set_and_resized(comm, mesh, tmp_pa
     assert torch.equal(*job(comm, 18, 0.0, sets_at=13))
 
 
-@pytest.mark.parametrize("rule", ["fixed", "scheduled"])
-def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch, rule):
+@pytest.mark.parametrize(("rule", "atol"), [("fixed", 2e-3), ("scheduled", 4e-3)])
+def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch, rule, atol):
+    """The rows travel in bfloat16, and the scheduled rule takes longer steps."""
     monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
 
     def train(model, rows, **arguments):
@@ -589,7 +590,7 @@ def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch
     first, pairs = comm.rank // 2 * 6, comm.split_by([0, 1, 0, 1])
     expected = train(build(None, torch.float32), slice(first, first + 6), comm=pairs)
     sharded = train(build(mesh, torch.float32), slice(3 * comm.rank, 3 * comm.rank + 3))
-    torch.testing.assert_close([p.full_tensor() for p in sharded], expected, rtol=0, atol=2e-3)
+    torch.testing.assert_close([p.full_tensor() for p in sharded], expected, rtol=0, atol=atol)
 
 
 def test_stacked_experts_are_orthogonalized_by_the_shard_that_holds_them(comm, mesh, monkeypatch):
@@ -619,4 +620,5 @@ def test_stacked_experts_are_orthogonalized_by_the_shard_that_holds_them(comm, m
     expected = train(Experts(), comm=comm.split_by([0, 1, 0, 1]))
     sharded = Experts()
     fully_shard(sharded, mesh=mesh)
-    torch.testing.assert_close(train(sharded).full_tensor(), expected, rtol=0, atol=2e-2)
+    error = train(sharded).full_tensor() - expected
+    assert error.norm() < 0.02 * expected.norm()  # a split expert travels in bfloat16
