@@ -4,8 +4,12 @@ A small gradient is cut into eighths, so that its communication overlaps with th
 large one is cut into 24ths, because each bucket costs kernel launches and messages. In between, the
 method's base size holds. With many ranks, buckets grow so that no rank's part becomes tiny.
 
+On a CPU, each compressed bucket takes 2 to 4 ms from the backward pass, whatever its size. A small
+gradient is therefore cut only into thirds for 4 bits. Top-k keeps its base size, since the messages
+of such a bucket take about as long at 1 Gbit/s.
+
 Buckets determine the rounding of sums and what top-k selects. A checkpoint therefore stores the
-inputs of this rule, and a change of the rule would change the results of resumed runs.
+inputs of this rule and its version, and a change of the rule needs a new version.
 """
 
 from __future__ import annotations
@@ -33,6 +37,8 @@ _LINK_BYTES_PER_RANK = 2 * _MIB
 """What a TCP link buffers. CPUs gain nothing from larger buckets."""
 _RANKS_KEY = "bucket_ranks"
 _GPU_KEY = "buckets_on_gpu"
+_VERSION_KEY = "bucket_version"
+_KEYS = _RANKS_KEY, _GPU_KEY, _VERSION_KEY
 
 
 @dataclass(frozen=True)
@@ -45,6 +51,8 @@ class BucketSizing:
     ranks: int | None
     """The ranks of the largest replica; None for the fixed sizes of releases up to 0.3.0."""
     on_gpu: bool
+    version: int = 2
+    """Version 1, of release 0.4.0, cuts a small gradient into eighths for every method."""
 
     @classmethod
     def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:
@@ -64,6 +72,8 @@ class BucketSizing:
         if not self.on_gpu:
             for_large_model = min(for_large_model, self.ranks * _LINK_BYTES_PER_RANK)
             smallest = _MIN_DENSE_BYTES if method == "dense" else _MIN_BYTES
+            if self.version > 1 and method != "dense":
+                for_small_model = base if method == "topk" else min(gradient_P.nbytes // 3, base)
         for_ranks = self.ranks * _MIN_BYTES_PER_RANK
         return min(max(smallest, for_small_model, for_large_model, for_ranks), _MAX_BYTES)
 
@@ -76,16 +86,19 @@ class BucketSizing:
         if self.ranks is None:
             return state
         counters: dict[str, Counter] = {_RANKS_KEY: self.ranks, _GPU_KEY: self.on_gpu}
+        if self.version > 1:
+            counters[_VERSION_KEY] = self.version
         return State(state.tensors, state.counters | counters)
 
     def resumed_from(self, state: State) -> BucketSizing:
         """Return the sizing of the run that saved this state of its exchange."""
         ranks = state.counters.get(_RANKS_KEY)
         on_gpu = state.counters.get(_GPU_KEY, self.on_gpu)
-        return BucketSizing(None if ranks is None else int(ranks), bool(on_gpu))
+        version = int(state.counters.get(_VERSION_KEY) or 1)
+        return BucketSizing(None if ranks is None else int(ranks), bool(on_gpu), version)
 
 
 def without_bucket_sizing(state: State) -> State:
     """Return a checkpoint state as its exchange gave it, before `BucketSizing.add_to`. Local."""
-    counters = {k: v for k, v in state.counters.items() if k not in (_RANKS_KEY, _GPU_KEY)}
+    counters = {k: v for k, v in state.counters.items() if k not in _KEYS}
     return State(state.tensors, counters)

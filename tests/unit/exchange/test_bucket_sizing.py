@@ -13,6 +13,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk, bucket_sizing
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.state import State
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -25,8 +26,9 @@ PER_RANK = 1000
 @pytest.mark.parametrize(
     ("parameters", "ranks", "on_gpu", "expected_mib"),
     [
-        (1e6, 4, False, (2, 1, 1)),
-        (6.3e6, 4, False, (3, 3, 3)),
+        (1e6, 4, False, (2, 1, 16)),
+        (3.2e6, 4, False, (2, 4, 16)),
+        (6.3e6, 4, False, (3, 4, 16)),
         (124e6, 4, False, (8, 8, 16)),
         (124e6, 256, False, (64, 64, 64)),
         (1e6, 4, True, (8, 8, 8)),
@@ -43,6 +45,20 @@ def test_the_sizes_on_which_resumed_runs_rely(parameters, ranks, on_gpu, expecte
     for method, mib in zip(("dense", "quantized", "topk"), expected_mib, strict=True):
         assert round(sizing.limit_bytes(method, gradient, None) / MIB) == mib
         assert sizing.limit_bytes(method, gradient, 0.5) == MIB // 2
+
+
+@pytest.mark.parametrize(
+    ("parameters", "expected_mib"), [(1e6, [2, 1, 1]), (6.3e6, [3, 3, 3]), (124e6, [8, 8, 16])]
+)
+def test_the_sizes_of_a_run_that_release_0_4_began(parameters, expected_mib):
+    saved = State({}, {"bucket_ranks": 4, "buckets_on_gpu": False})
+    sizing = BucketSizing(64, on_gpu=True).resumed_from(saved)
+    gradient = torch.empty(int(parameters), device="meta")
+    sizes = [
+        sizing.limit_bytes(method, gradient, None) for method in ("dense", "quantized", "topk")
+    ]
+    assert [round(size / MIB) for size in sizes] == expected_mib
+    assert sizing.add_to(State()).counters == saved.counters
 
 
 def test_unequal_replicas_share_one_sizing():
@@ -117,8 +133,9 @@ EXCHANGES = pytest.mark.parametrize(
 
 @EXCHANGES
 @pytest.mark.slow
-def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path):
-    explicit = exchange.model_copy(update={"bucket_mib": 2 * PER_RANK / MIB})
+def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path, monkeypatch):
+    monkeypatch.setattr(bucket_sizing, "_MIB", 1)  # scales the base sizes down too
+    explicit = exchange.model_copy(update={"bucket_mib": 2 * PER_RANK})
     for epochs, ranks in enumerate([2, 4, 3], start=1):
         expected = run_script(explicit, tmp_path / "explicit", ranks, epochs)
         assert run_script(exchange, tmp_path / "default", ranks, epochs) == expected
@@ -135,6 +152,16 @@ def test_a_script_of_an_earlier_release_keeps_its_buckets(exchange, limits, tmp_
     run_script(exchange, tmp_path / "resumed", 2, 2)
     assert run_script(exchange, tmp_path / "resumed", 2, 3) == expected
     assert limits[-1] == limits[0]
+
+
+def test_a_script_that_release_0_4_began_keeps_its_buckets(limits, tmp_path, monkeypatch):
+    exchange = Topk(density=0.1, dense_below=20)
+    with monkeypatch.context() as patch:
+        patch.setattr(ExchangeContext, "bucket_sizing", BucketSizing(2, on_gpu=False, version=1))
+        expected = run_script(exchange, tmp_path / "straight", 2, 2)
+        run_script(exchange, tmp_path / "resumed", 2, 1)
+    assert run_script(exchange, tmp_path / "resumed", 2, 2) == expected
+    assert set(limits) == {2 * PER_RANK, 16 * MIB}
 
 
 def test_a_configured_run_keeps_its_buckets_on_other_ranks(limits, tmp_path):
