@@ -356,7 +356,10 @@ class FakeGpuMode(TorchFunctionMode):
                 return func(*args, **kwargs)
             if (attribute := getattr(func.__self__, "__name__", "")) in GPU_ATTRIBUTES:
                 return GPU_ATTRIBUTES[attribute]
-            return move(func(*args, **kwargs), OnGpu)
+            value = func(*args, **kwargs)
+            if attribute == "grad" and type(value) is Tensor:
+                value.__class__ = OnGpu  # with an alias, each read would give another tensor
+            return move(value, OnGpu)
         if func in HOOKS:  # autograd calls them outside any mode
             kind = OnGpu if from_gpu else Tensor
             return func(first, self._wrap_hook(args[1], kind, func is not Tensor.register_hook))

@@ -24,12 +24,14 @@ from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.dense_allreduce import has_gpu_residual
 from hpctrain.models.flat import FlatModel
 from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
@@ -119,6 +121,8 @@ class LoopExchange:
         """The loss scale in which the error-feedback residual is expressed."""
         self.clipping: CustomLoopResidualClipping | None = None
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
+        self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
+        """The GPU's flag that the last sum was finite, and the positions of its gradients."""
         hooks.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_scaler})
         hooks.subscribe(
             Stage.EXCHANGE,
@@ -208,15 +212,22 @@ class LoopExchange:
             warn_user(f"warning: {caution}")
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
-        self._update_hooks.gradients.reads_values = self.has_residual
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
         self._rollback = ResidualRollback(self.exchange, flat.slices)
+        self._update_hooks.gradients.reads_values = self._needs_gradient_values
         if self.clipping:
             self.clipping.replace_exchange(self.exchange)
         elif self.has_residual:
             from hpctrain.exchange import residual_clipping
 
             self.clipping = residual_clipping.CustomLoopResidualClipping(self.exchange)
+
+    def _needs_gradient_values(self) -> bool:
+        """Return True if it is worth reading the gradients to see whether they were zeroed."""
+        # Gradients that only accumulate have left nothing in the residual to roll back.
+        return self.has_residual and (
+            self.flat.device.type == "cpu" or bool(self._rollback.pending)
+        )
 
     def _prepare_residual(self) -> None:
         """Before a pass is exchanged, bring the residual to its loss scale and snapshot it. Local.
@@ -235,17 +246,42 @@ class LoopExchange:
 
     def _settle_residual(self) -> None:
         """Keep the residual of applied gradients, and roll back that of discarded ones. Local."""
+        self._read_overflow_if_unapplied()
         if self.clipping and self._rollback.has_unapplied:
             self.clipping.forget_clipping_factor()
         self._rollback.settle()
 
-    def _note_exchange(self, unused: Iterable[int], *, finite: bool) -> None:
+    def _finish_sums(self) -> bool | Tensor:
+        """Complete the exchange, and return whether its sums are finite. Collective.
+
+        If the result is a bool scalar on the GPU, the exchange must be applied as if it were True.
+        """
+        # Under a GradScaler overflows are routine, and the host waits for the loss scale anyway.
+        if has_gpu_residual(self.exchange) and not self._update_hooks.scaler:
+            return self.exchange.finish_on_gpu()
+        return bool(self.exchange.finish())
+
+    def _note_exchange(self, unused: Iterable[int], *, finite: bool | Tensor) -> None:
         """Note that the gradients of all but the `unused` positions await the loop's decision."""
         if self.has_residual:
             reached = set(range(len(self._positions))).difference(unused)
             self._rollback.pending |= reached
-            if not finite:  # a fused optimizer is called, and skips the update on its device
-                self._rollback.mark_discarded(reached)
+            if isinstance(finite, Tensor):
+                self._unread_check = AsyncHostCopy(finite), reached
+            elif not finite:
+                self._on_overflow(reached)
+
+    def _read_overflow_if_unapplied(self) -> None:
+        """Wait for the GPU's check of the last sum, unless the loop has applied all of it."""
+        check, self._unread_check = self._unread_check, None
+        if check and self._rollback.has_unapplied:
+            finite, reached = check
+            if not finite.wait_and_get_tensor():
+                self._on_overflow(reached)
+
+    def _on_overflow(self, reached: set[int]) -> None:
+        # A fused optimizer is called all the same, and skips the update on its device.
+        self._rollback.mark_discarded(reached)
 
     def _on_discard(self, parameters: Set[Tensor]) -> None:
         self._rollback.mark_discarded(self._find_positions(parameters))

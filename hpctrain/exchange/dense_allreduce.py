@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeGuard, cast
 
 import numpy as np
 import torch
@@ -164,12 +164,32 @@ class DenseExchange(Exchange):
         Returns:
             True if the sum is finite or is not checked; identical on all ranks.
         """
-        self._bucket_hooks.finish()
-        if self._reducer is not None:
-            self._reducer.wait_for_all_buckets()
+        self._complete_sums()
         finite = not self._check_finite or self._is_reduced_grad_finite()  # may wait for the GPU
         if self._residual is not None:
             self._residual.choose_next_step_bits()
+        return finite
+
+    def finish_on_gpu(self) -> torch.Tensor:
+        """Do what `finish` does without waiting for the GPU, if `has_gpu_residual`. Collective.
+
+        The caller goes on with `apply(keep=True)`. After inf or NaN, the GPU keeps the earlier
+        residual by itself.
+
+        Returns:
+            A bool scalar on the GPU, True if the sum is finite; identical on all ranks.
+        """
+        assert self._residual is not None
+        self._complete_sums()
+        checked_N = self._flat.grads_P
+        if (stride := self._residual.elements_per_scale) > 1:
+            # Only a scale can carry inf or NaN, and it spoils all of its elements.
+            checked_N = torch.cat([bucket[::stride] for bucket in self._bucket_grads])
+        finite = torch.stack(torch.aminmax(checked_N)).isfinite().all()
+        self._residual.drop_errors_unless(finite)
+        if self._residual.is_timing_formats:  # by the host's clock
+            torch.cuda.current_stream(finite.device).synchronize()
+        self._residual.choose_next_step_bits()
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
@@ -181,7 +201,7 @@ class DenseExchange(Exchange):
             self._residual.commit_residual([self._flat.slices[position] for position in unreached])
         return unreached
 
-    def scale_residual(self, factor: float) -> None:
+    def scale_residual(self, factor: float | torch.Tensor) -> None:
         """Multiply the stored quantization error (the error-feedback residual) by `factor`. Local.
 
         This works in place, so that the timing of 16 against 4 bits is not restarted.
@@ -242,6 +262,11 @@ class DenseExchange(Exchange):
         if self._reducer is not None:
             self._reducer.close()
 
+    def _complete_sums(self) -> None:
+        self._bucket_hooks.finish()
+        if self._reducer is not None:
+            self._reducer.wait_for_all_buckets()
+
     def _is_reduced_grad_finite(self) -> bool:
         """Return True if the all-reduced gradient contains no inf or NaN."""
         return all_finite(self._flat.grads_P)
@@ -251,6 +276,12 @@ class DenseExchange(Exchange):
             # A reducer without a residual knows the buckets only by their turn in this step.
             number = index if self._residual else self._bucket_hooks.n_started
             self._reducer.start_bucket_reduce(number, self._bucket_grads[index])
+
+
+def has_gpu_residual(exchange: Exchange) -> TypeGuard[DenseExchange]:
+    """Return True for a quantized all-reduce over NCCL, which needs no value on the host. Local."""
+    residual = exchange._residual if isinstance(exchange, DenseExchange) else None
+    return residual is not None and residual.residual_N.is_cuda
 
 
 class ShardedGradExchange(DenseExchange):

@@ -34,6 +34,7 @@ from torch import Tensor
 from hpctrain.compress import quantised_allreduce as quantized
 from hpctrain.compress.error_feedback import ResidualBuffers
 from hpctrain.compress.int4 import Bfloat16Codec, Codec, make_int4_codec
+from hpctrain.compress.int4_quantization_levels import CHUNK
 from hpctrain.compress.quantised_allreduce import (
     BucketMessages,
     CombinedRequest,
@@ -109,6 +110,20 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         """
         if self._tuner:
             self._next_bits = self._tuner.next_bit_width()
+
+    @property
+    def is_timing_formats(self) -> bool:
+        """True if `choose_next_step_bits` needs the time at which this step's sums are complete."""
+        return self._tuner is not None and self._tuner.is_timing
+
+    @property
+    def elements_per_scale(self) -> int:
+        """The number of adjacent elements that share a scale or an exponent in this step."""
+        return CHUNK if self._bits == 4 else 1
+
+    def drop_errors_unless(self, finite: Tensor) -> None:
+        """Make `commit_residual` change nothing if a bool scalar on the device is False. Local."""
+        torch.where(finite, self._next_N, self.residual_N, out=self._next_N)
 
     def commit_residual(self, unreached: Sequence[slice]) -> None:
         """Keep this step's quantization errors, to be added to the next step's gradient. Local.

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.dense_allreduce import DenseExchange, has_gpu_residual
 from hpctrain.state import Placed, State
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
@@ -45,8 +46,8 @@ class ResidualClipping:
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
         self.enabled = _state_has_residual(exchange.state())
-        self._usual_factor = 1.0
-        self._factor: float | AsyncHostCopy | None = None
+        self._usual_factor: float | Tensor = 1.0
+        self._factor: float | Tensor | AsyncHostCopy | None = None
         """The clipping factor of the last update, until `scale_residual_if_outlier` uses it."""
 
     def record_gradient_clipping(self, before: _Norm, limit: _Norm) -> None:
@@ -58,7 +59,9 @@ class ResidualClipping:
             return
         if isinstance(before, Tensor) or before:
             factor = limit / before
-            self._factor = AsyncHostCopy(factor) if isinstance(factor, Tensor) else factor
+            self._factor = factor
+            if isinstance(factor, Tensor) and not has_gpu_residual(self.exchange):
+                self._factor = AsyncHostCopy(factor)
 
     def scale_residual_if_outlier(self) -> None:
         """Shrink the error-feedback residual if the last gradient was clipped unusually hard.
@@ -69,12 +72,32 @@ class ResidualClipping:
         if factor is None:
             return
         if isinstance(factor, AsyncHostCopy):
-            factor = float(factor.wait_and_get_tensor())
-        if factor < _OUTLIER_RATIO * self._usual_factor:
-            self.exchange.scale_residual(factor / self._usual_factor)
-            self._usual_factor *= _OUTLIER_RATIO
+            factor = factor.wait_and_get_tensor()
+        if isinstance(factor, Tensor) and factor.is_cuda and has_gpu_residual(self.exchange):
+            self._scale_on_gpu(self.exchange, factor)
+        else:
+            self._scale_on_host(float(factor))
+
+    def _scale_on_host(self, factor: float) -> None:
+        usual = float(self._usual_factor)
+        if factor < _OUTLIER_RATIO * usual:
+            self.exchange.scale_residual(factor / usual)
+            self._usual_factor = _OUTLIER_RATIO * usual
         else:
             self._usual_factor = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
+
+    def _scale_on_gpu(self, exchange: DenseExchange, factor: Tensor) -> None:
+        """Apply the rule of `_scale_on_host` without reading the factor."""
+        # DDP's hook may run on another stream than the optimizer, which has allocated the factor.
+        factor.record_stream(torch.cuda.current_stream(factor.device))
+        factor = factor.double().reshape(())
+        if not isinstance(self._usual_factor, Tensor):
+            self._usual_factor = torch.full_like(factor, self._usual_factor)
+        usual = self._usual_factor
+        threshold = _OUTLIER_RATIO * usual
+        is_outlier = factor < threshold
+        exchange.scale_residual(torch.where(is_outlier, factor / usual, 1.0).float())
+        torch.where(is_outlier, threshold, torch.where(factor < 1.0, factor, 1.0), out=usual)
 
     def state(self) -> State:
         """Return the gradient compressor's state and the typical clipping factor to checkpoint.
@@ -85,7 +108,7 @@ class ResidualClipping:
         state = self.exchange.committed_state()
         if not self.enabled:
             return state
-        usual = torch.tensor([self._usual_factor], dtype=torch.float64, device="cpu")
+        usual = torch.tensor([float(self._usual_factor)], dtype=torch.float64, device="cpu")
         tensors = state.tensors | {_USUAL_KEY: Placed(usual, "per_rank", "reset")}
         return State(tensors, state.counters | {_ENABLED_KEY: True})
 
@@ -114,7 +137,7 @@ class CustomLoopResidualClipping(ResidualClipping):
     _unclipped_norm: Tensor | None = None
     """The sampled norm of the gradient after the last backward pass, without the loss scale."""
 
-    def record_unclipped_norm(self, gradient_N: Tensor, loss_scale: float) -> None:
+    def record_unclipped_norm(self, gradient_N: Tensor, loss_scale: float | Tensor) -> None:
         """Record the norm of the averaged gradient, or of a part of it, before it is clipped."""
         if self.enabled:
             self._unclipped_norm = _sampled_gradient_norm(gradient_N) / loss_scale

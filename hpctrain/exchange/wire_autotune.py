@@ -57,6 +57,8 @@ class WireDtypeTuner:
         self._formats, self._comm = tuple(formats), comm.duplicate()
         self.chosen_bits = self._formats[0]
         """Bits per element for the steps between trials."""
+        self.is_timing = False
+        """True if the end of the current step begins or ends an interval that a trial times."""
         self._schedule = self._generate_bits_per_step(_SETTLING_STEPS)
         self._step_start: float | None = None
 
@@ -88,7 +90,8 @@ class WireDtypeTuner:
         trial begins after `wait` steps.
         """
         while True:
-            for _ in range(wait):
+            for remaining in reversed(range(wait)):
+                self.is_timing = not remaining
                 yield self.chosen_bits
             seconds, steps = yield from self._time_bit_widths()
             fastest_s = min(seconds.values())

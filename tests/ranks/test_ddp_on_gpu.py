@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 import pytest
 import torch
+from torch.utils.data import DataLoader, DistributedSampler
 
+import hpctrain
 from hpctrain.batch import NormTest
-from hpctrain.exchange import Auto, Dense, NoExchange, PowerSgd, Quantise, Topk
+from hpctrain.custom_loop import loop_exchange
+from hpctrain.exchange import Auto, Dense, NoExchange, PowerSgd, Quantise, Topk, residual_clipping
 from hpctrain.exchange.topk import bucket_pipeline
 from hpctrain.sync import DiLoCo, Leader, SparseLoCo
 from tests.fake_gpu import GPU
@@ -119,3 +122,62 @@ def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, excha
         replace(script, device=GPU, bfloat16=True).run(world, folder / "gpu")
     on_cpu, on_gpu = (step_lines(world, folder / device)[-1] for device in ("cpu", "gpu"))
     assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=0.2)
+
+
+def tracked_batches(world, out, model, optimizer, n_batches):
+    """Yield the number, from 1, and the inputs of each batch of a run with 4-bit gradients."""
+    data = ddp_scripts.dataset(n_batches * world.size)
+    loader = DataLoader(data, sampler=DistributedSampler(data))
+    options = {"loader": loader, "comm": world.duplicate(), "exchange": Dense(wire_dtype="int4")}
+    with hpctrain.track(model, optimizer, out=out, **options) as track:
+        for _ in track.epochs(1):
+            for number, (x, _) in enumerate(loader, 1):
+                yield number, x.to(GPU, non_blocking=True)
+
+
+@pytest.mark.parametrize("passes", [1, 3])
+def test_4_bit_gradients_do_not_wait_for_the_gpu(world, folder, passes):
+    waits = []
+    with one_gpu_with_ddp() as gpu:
+        model = Script(device=GPU).wrap(Net())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        for number, x in tracked_batches(world, folder, model, optimizer, 6 * passes):
+            with model.no_sync() if number % passes else nullcontext():
+                model(x).square().mean().backward()
+            if number % passes == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+                waits.append(gpu.waits)
+    assert waits[-1] == waits[2]
+
+
+def test_a_gpu_treats_overflows_and_outliers_as_the_host_would(world, folder, monkeypatch):
+    """Step 2 clips an outlier. Of three overflows, the loop clears all, a part, and only NaN."""
+
+    def train(out):
+        net = Net()
+        model = Script(device=GPU).wrap(net)
+        body, head = (torch.optim.SGD(part.parameters(), lr=0.05) for part in (net.body, net.head))
+        gradients = []
+        for step, x in tracked_batches(world, out, model, [body, head], 9):
+            loss = model(x).square().mean()
+            if step in (4, 6, 8) and world.rank:
+                loss = loss + net.head.bias[0] * torch.inf
+            loss.backward()
+            gradients.append(torch.cat([p.grad.flatten() for p in net.parameters()]).cpu())
+            for parameter in net.parameters():
+                parameter.grad.mul_(0.01 if step == 2 else 0.9)
+                if step == 8:
+                    parameter.grad.nan_to_num_()
+            for optimizer in {4: [], 6: [], 7: [body]}.get(step, [body, head]):
+                optimizer.step()
+            (body if step == 6 else net).zero_grad()
+        assert vector(net).isfinite().all()
+        return torch.stack(gradients)
+
+    with one_gpu_with_ddp():
+        on_gpu = train(folder / "gpu")
+        for module in (loop_exchange, residual_clipping):
+            monkeypatch.setattr(module, "has_gpu_residual", lambda _: False)
+        on_host = train(folder / "host")
+    torch.testing.assert_close(on_gpu, on_host, rtol=0, atol=0, equal_nan=True)

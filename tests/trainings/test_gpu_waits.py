@@ -137,7 +137,7 @@ def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
         (Dense(), False, nn.Tanh(), 1),
         (Dense(), True, nn.BatchNorm1d(8), 1),  # and one in backward, which runs outside the mode
         (Topk(gives="gradient", bucket_mib=0.0001, **SPARSE), True, nn.Tanh(), 1),
-        (Dense(wire_dtype="int4"), True, nn.Tanh(), 1),
+        (Dense(wire_dtype="int4"), True, nn.Tanh(), 0),
     ],
     ids=["fused", "other", "norm", "topk", "int4"],
 )
@@ -192,13 +192,14 @@ def test_gradients_are_divided_inside_their_sum(with_loss, passes, monkeypatch):
     assert len(divisions) == 2 * passes
 
 
-def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
+@pytest.mark.parametrize("wire_dtype", ["native", "int4"])
+def test_a_fused_optimizer_skips_non_finite_updates(wire_dtype, monkeypatch):
     """Two optimizers of one model both skip; the next step reports it, and training continues."""
 
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 1)).to("cuda")
         optimizers = [torch.optim.AdamW(part.parameters(), fused=True) for part in model]
-        with attach(model, optimizers, Dense(), comm=comm) as sync:
+        with attach(model, optimizers, Dense(wire_dtype=wire_dtype), comm=comm) as sync:
 
             def step(factor):
                 model(torch.ones(5, 6, device="cuda") * factor).mean().backward()

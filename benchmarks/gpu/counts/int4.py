@@ -11,6 +11,7 @@ from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
 from hpctrain.compress import int4_fused
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.dense_allreduce import DenseExchange
 from hpctrain.transport.nccl_reducer import NcclReducer
 
 
@@ -32,12 +33,15 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
         patch.multiple(int4_fused, launch=counter.record, find_kernel_problem=lambda _: ""),
     ):
         exchange = config.build(ExchangeContext(flat, comm, make_reducer))
+        assert isinstance(exchange, DenseExchange)
         for _ in range(2):  # the first step allocates
             counter.reset()
             exchange.arm()
             for parameter, gradient_N in gradients.items():
                 flat.put_gradient(parameter, gradient_N, 1 / comm.size)
-            exchange.apply(keep=exchange.finish())
+            exchange.finish_on_gpu()
+            exchange.apply(keep=True)
+            exchange.scale_residual(1.0)  # the GPU does not skip this in a step without an outlier
             for parameter, gradient_N in gradients.items():
                 gradient_N.copy_(flat.get_gradient(parameter))
     return counter.operations.total(), counter.traffic_bytes / flat.n_params

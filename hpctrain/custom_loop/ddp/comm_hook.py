@@ -170,27 +170,41 @@ class DdpGradientReducer(LoopExchange):
 
     def _finish_exchange(self) -> None:
         """Wait for the exchange, and hand its result to DDP. Collective."""
-        finite, unused = self.exchange.finish(), self._agree_on_unused_parameters()
+        finite = self._finish_sums()
+        unused = self._agree_on_unused_parameters()
         unused = sorted({*unused, *self._find_positions(self._overflowed)})
-        self.exchange.apply(keep=finite, unreached=unused)
-        if not finite:  # propagate it as a dense mean would, so that a GradScaler skips the step
+        self.exchange.apply(keep=finite is not False, unreached=unused)
+        if finite is False:  # propagate it as a dense mean would, so that a GradScaler skips it
             self.flat.grads_P.fill_(math.nan)
-            self._overflowed.update(self.flat.parameters if self.has_residual else ())
         else:
             for parameter in self._overflowed:
                 self.flat.get_gradient(parameter).fill_(math.nan)
-        buckets, self._buckets = self._buckets, []
-        for bucket, future in buckets:
-            for parameter, gradient_N in _split_bucket(bucket):
-                gradient_N.copy_(self.flat.get_gradient(parameter))
-            future.set_result(bucket.buffer())
+        one_or_nan = torch.where(finite, 1.0, math.nan) if isinstance(finite, Tensor) else None
+        self._return_buckets(one_or_nan)
         self._note_exchange(unused, finite=finite)
         skipped = set(unused)
         used = [p for index, p in enumerate(self.flat.parameters) if index not in skipped]
         self._probe = max(used, key=torch.numel, default=None)
         if self.clipping and self._probe is not None:
             gradient_N = self.flat.get_gradient(self._probe)
-            self.clipping.record_unclipped_norm(gradient_N, self._residual_scale)
+            # A loop that replaces NaN by zeros must not seem to have clipped an outlier.
+            scale = self._residual_scale * (1.0 if one_or_nan is None else one_or_nan)
+            self.clipping.record_unclipped_norm(gradient_N, scale)
+
+    def _return_buckets(self, factor: Tensor | None) -> None:
+        """Copy the sums into DDP's buckets, multiplied by a scalar if one is given. Local."""
+        buckets, self._buckets = self._buckets, []
+        for bucket, future in buckets:
+            for parameter, gradient_N in _split_bucket(bucket):
+                if factor is None:
+                    gradient_N.copy_(self.flat.get_gradient(parameter))
+                else:
+                    torch.mul(self.flat.get_gradient(parameter), factor, out=gradient_N)
+            future.set_result(bucket.buffer())
+
+    def _on_overflow(self, reached: set[int]) -> None:
+        super()._on_overflow(reached)
+        self._overflowed.update(self.flat.parameters)
 
     def _agree_on_unused_parameters(self) -> list[int]:
         """Return the parameters that no rank has a gradient for. Collective.
@@ -207,6 +221,7 @@ class DdpGradientReducer(LoopExchange):
     def _on_gradient(self, position: int, gradient: Tensor | None) -> None:
         self._reached[position] |= gradient is not None
         self._update_hooks.gradients.on_gradient()
+        self._read_overflow_if_unapplied()
         self._has_overflowed(self.flat.parameters[position])  # before a new gradient is added
 
     def _has_overflowed(self, parameter: nn.Parameter) -> bool:

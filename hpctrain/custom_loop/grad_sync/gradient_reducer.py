@@ -222,9 +222,10 @@ class GradientReducer(LoopExchange):
             self.exchange.arm()
         elif self._needs_early_divisor and self._count_request is None:
             self._start_divisor_allreduce(local_counts)
-        finite = self.exchange.finish()
+        outcome = self._finish_sums()
+        finite = outcome is not False  # on a GPU, inf and NaN stay in the sum for later checks
         without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
-        self._note_exchange(unused, finite=finite)
+        self._note_exchange(unused, finite=outcome)
         if self._order_observer and len(self.exchange.bucket_names) > 1:
             self._order_observer.agree(self._aux_comm)
         self._close_order_observer()

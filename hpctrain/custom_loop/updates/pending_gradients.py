@@ -60,8 +60,8 @@ class PendingGradients:
         """Parameters that autograd has differentiated for, perhaps without assigning `.grad`."""
         self._pass_id: int | None = None
         self._is_in_pass = False
-        self.reads_values = False
-        """True to detect `p.grad.data.zero_()` too, which takes a wait for the GPU."""
+        self.reads_values: Callable[[], bool] = lambda: False
+        """Returns True to detect `p.grad.data.zero_()` too, which takes a wait for the GPU."""
         self.changed: set[Tensor] = set()
         """Parameters whose pending gradients were cleared or overwritten; a reader empties it."""
 
@@ -109,7 +109,7 @@ class PendingGradients:
         stamps = self._pending
         self.changed |= {p for p, stamp in stamps.items() if stamp.was_changed_in_place(p.grad)}
         discarded = self._find_removed()
-        all_are_zero = self.reads_values and have_zero_gradients(stamps)
+        all_are_zero = self.reads_values() and have_zero_gradients(stamps)
         for group in self._groups:
             pending = [p for p in group if p in stamps]
             is_touched = not all(stamps[p].matches(p.grad) for p in pending)
@@ -127,6 +127,7 @@ class PendingGradients:
     def close(self) -> None:
         """Stop reporting, so that no reference cycle keeps the model's memory."""
         self._on_discard = lambda _: None
+        self.reads_values = lambda: False
 
     def _end_pass(self) -> None:
         if self._is_in_pass:

@@ -133,3 +133,15 @@ def test_auto_refuses_topk_keys_in_a_custom_adamw_loop():
     optimizer = torch.optim.AdamW(model.parameters())
     with pytest.raises(RankError, match="with AdamW .* exchange.density has no effect"):
         run_threads(1, lambda comm: hpctrain.attach(model, optimizer, Auto(density=0.1), comm))
+
+
+def test_a_gpu_is_awaited_only_around_the_steps_of_a_trial():
+    def program(comm):
+        now, steps = [0.0], []
+        tuner = WireDtypeTuner((16, 4), comm, lambda: now[0])
+        for _ in range(12):
+            now[0] += 1.0 if tuner.next_bit_width() == 4 else 9.0
+            steps.append(tuner.is_timing)
+        return steps
+
+    assert run_threads(1, program) == [[False] * 4 + [True] * 5 + [False] * 3]
