@@ -25,6 +25,7 @@ from hpctrain.clock import ProgressSnapshot
 from hpctrain.data.loader import RankBatch
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.errors import DataError, NonFinite
+from hpctrain.exchange.dense_allreduce import has_gpu_residual
 from hpctrain.models.loss import count_loss_targets, is_loss_per_token_or_pixel, per_sample_loss
 from hpctrain.noise.noise_monitor import StepGradNormMeasurement
 from hpctrain.sync.rule import TrainingStepInfo
@@ -314,8 +315,13 @@ class NonBlockingGpuStepRunner(StepRunner):
         self._forward_backward(batch, lr)
         if batch.micro_batches:
             batch.micro_batches.first_transfer = None  # frees its GPU memory
-        finite = ctx.exchange.finish()
-        norm_sq = ctx.measurement.measure_reduced_grad_norm(needed=self._needs_grad_norm)
+        if ctx.optimizer.skips_non_finite and has_gpu_residual(ctx.exchange):
+            ctx.exchange.finish_on_gpu()
+            finite = needs_norm = True  # the norm reveals inf and NaN, as without compression
+        else:
+            finite = ctx.exchange.finish()
+            needs_norm = self._needs_grad_norm
+        norm_sq = ctx.measurement.measure_reduced_grad_norm(needed=needs_norm)
         ctx.unused_params.allreduce_used_flags()
         unused = ctx.exchange.apply(keep=finite, unreached=ctx.unused_params.positions)
         ctx.timer.end_phase("exchange")

@@ -83,8 +83,8 @@ def waits(monkeypatch):
         ({"exchange": BUCKETS | {"algorithm": "owner"}}, 2),
         ({"exchange": BUCKETS | {"algorithm": "exclusive"}}, 3),
         ({"exchange": BUCKETS | {"tune": {"cost": "bits"}}}, 2),
-        ({"exchange": INT4}, 1),
-        ({"exchange": INT4, "optimiser": {"clip_norm": 0.01}}, 1),
+        ({"exchange": INT4}, 0),
+        ({"exchange": INT4, "optimiser": {"clip_norm": 0.01}}, 0),
         ({"exchange": INT4, "optimiser": {"sharded": True}}, 2),
     ],
     ids=[
