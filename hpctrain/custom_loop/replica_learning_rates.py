@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from torch import Tensor
 from torch.optim import Optimizer
 
 from hpctrain.errors import warn_user
@@ -29,10 +28,10 @@ class ReplicaLearningRates:
 
     Args:
         optimizer: The script's optimizer.
-        positions: The index of each synchronized parameter in the flat vector.
+        positions: The index of each synchronized parameter in the flat vector, by its `id`.
     """
 
-    def __init__(self, optimizer: Optimizer, positions: Mapping[Tensor, int]) -> None:
+    def __init__(self, optimizer: Optimizer, positions: Mapping[int, int]) -> None:
         self._optimizer = optimizer
         self._positions = positions
         peaks = [_peak_lr(group) for group in optimizer.param_groups]
@@ -58,6 +57,8 @@ class ReplicaLearningRates:
         self._steady_updates = self._steady_updates + 1 if total == self._total else 0
         self._total = total
         first = next(filter(None, rates.values()), 0.0)
+        if all(math.isclose(lr, first, rel_tol=1e-6) for lr in set(rates.values())):
+            return first, (first,) * len(self._scales)
         each = (rates.get(position, first) for position in range(len(self._scales)))
         return first, tuple(first if math.isclose(lr, first, rel_tol=1e-6) else lr for lr in each)
 
@@ -95,7 +96,8 @@ class ReplicaLearningRates:
             self._scales = scales
 
     def _positions_in(self, group: Mapping[str, Any]) -> list[int]:
-        return [self._positions[p] for p in group["params"] if p in self._positions]
+        found = map(self._positions.get, map(id, group["params"]))
+        return [position for position in found if position is not None]
 
 
 def _lr(group: Mapping[str, Any]) -> float:

@@ -24,6 +24,7 @@ from hpctrain.custom_loop.method_arguments import RankGroups
 from hpctrain.custom_loop.replica_average import ModelAverager, find_unequal
 from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
+from hpctrain.models.checksum import checksum_each_tensor
 from hpctrain.models.dtensor import is_dtensor, local_shard
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.fsdp_shards import FsdpShards
@@ -31,7 +32,7 @@ from hpctrain.optimiser.base import NoOpOptimizer
 from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, Leader, RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
-from hpctrain.sync.rule import Phase, RuleContext, TrainingStepInfo
+from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
@@ -78,14 +79,15 @@ class ReplicaSynchronizer:
         pool: CollectivesPool | None = None,
     ) -> None:
         self._optimizer, self._shard_comm = optimizer, shard_comm
-        self.parameters = {p for p in model.parameters() if p.requires_grad}
-        """The script's parameters that the rules synchronize."""
+        self._known = {id(p): p for p in model.parameters() if p.requires_grad}
+        """The trainable parameters by `id`. A tensor's own hash is too slow for every step."""
         self._model = model
         self._flat = flat
         self._comm = comm
         by_name = {strip_wrapper_prefixes(name): p for name, p in model.named_parameters()}
         self._positions: dict[torch.Tensor, int] = {by_name[n]: i for i, n in enumerate(flat.names)}
-        self._rates = ReplicaLearningRates(optimizer, self._positions)
+        self._position_by_id = {id(p): position for p, position in self._positions.items()}
+        self._rates = ReplicaLearningRates(optimizer, self._position_by_id)
         context = partial(
             RuleContext,
             gradient_norm=self._gradient_norm,
@@ -117,11 +119,12 @@ class ReplicaSynchronizer:
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
         self.rules.after_outermost_round = self._rates.compare
+        self.rules.borrow_parameters = flat.borrow_parameters
         has_custom_rule = any(type(rule).__module__ != RuleTable.__module__ for rule in rules)
-        has_drip = any(isinstance(rule, Leader) and rule.drip for rule in rules)
-        self._acts_between_rounds = has_custom_rule or has_drip
         if self._positions and (self.rules.keeps_weights or has_custom_rule):
-            self.rules.watcher = WeightWatcher(list(self._positions), len(rules))
+            vector_P = None if isinstance(flat, FsdpShards) or flat.has_bfloat16 else flat.params_P
+            self.rules.watcher = WeightWatcher(list(self._positions), len(rules), vector_P)
+            self._initial_checksums = self._checksum_weights()
         self._initial_weights: list[torch.Tensor] | None = None
         """Host copies of the weights before the first step; empty if the script has set none."""
         own_buffers = bool(rules) and rules[-1].buffers == "own"
@@ -142,7 +145,7 @@ class ReplicaSynchronizer:
     def check_parameters_known(self, optimizer: Optimizer) -> None:
         """Raise `UsageError` if an optimizer trains parameters that no rule knows. Local."""
         updated = multi_optimizer.optimizer_params(optimizer)
-        unknown = {p for p in updated if p.grad is not None and p not in self.parameters}
+        unknown = {p for p in updated if id(p) not in self._known and p.grad is not None}
         is_given = optimizer in multi_optimizer.unwrap_optimizers(self._optimizer)
         if unknown and (is_given or not unknown.isdisjoint(self._model.parameters())):
             raise UsageError(
@@ -185,11 +188,11 @@ class ReplicaSynchronizer:
         lr, lr_by_parameter = self._rates.read()
         elapsed = ElapsedStepsAndTime(self.step, 0.0, self.step, time.monotonic() - self._start_s)
         self._step_info = TrainingStepInfo(elapsed, lr, loss_sum, samples, lr_by_parameter)
-        self._run_rules("before_update", self.rules.before_optimizer_step)
+        self._run_rules(self.rules.before_optimizer_step)
 
     def after_update(self) -> None:
         """Run the rules that act after an update, if they are due. Collective."""
-        self._run_rules("after_update", self.rules.after_optimizer_step)
+        self._run_rules(self.rules.after_optimizer_step)
         if self._norm is not None:
             self._norm.reset()
 
@@ -239,6 +242,8 @@ class ReplicaSynchronizer:
         self._rates.load_state(state.below("own_loop.lr"))
         if self.rules.watcher:
             self.rules.watcher.load_state(state.below("own_loop.weights"))
+            if self.step == 0:
+                self._initial_checksums = self._checksum_weights()
         with torch.no_grad(), self._flat.borrow_parameters():
             if not state.tensors and any(map(is_dtensor, self._positions)):
                 state = self._restart_sharded_rules(state)
@@ -252,19 +257,18 @@ class ReplicaSynchronizer:
     def _positions_of(self, optimizer: Optimizer) -> tuple[int, ...]:
         """Return the indices of the synchronized parameters that an optimizer updates."""
         updated = multi_optimizer.optimizer_params(optimizer)
-        return tuple(self._positions[p] for p in updated if p in self._positions)
+        found = map(self._position_by_id.get, map(id, updated))
+        return tuple([position for position in found if position is not None])
 
     @torch.no_grad()
-    def _run_rules(self, phase: Phase, run: Callable[[TrainingStepInfo], None]) -> None:
+    def _run_rules(self, run: Callable[[TrainingStepInfo], None]) -> None:
         """Run one phase of the rules on the parameters' present `.data`. Collective."""
         began_s = time.monotonic()
-        with ExitStack() as stack:
-            if self._acts_between_rounds or self.rules.is_due(phase, self._step_info):
-                if self.rules.watcher:
-                    stack.enter_context(self.rules.watcher.synchronizing())
-                stack.enter_context(self._flat.borrow_parameters())
-            run(self._step_info)
+        run(self._step_info)
         self.elapsed_s += time.monotonic() - began_s
+
+    def _checksum_weights(self) -> list[str]:
+        return checksum_each_tensor(map(local_shard, self._positions))
 
     def _save_initial_weights(self, watcher: WeightWatcher) -> None:
         """Before the run's first step, copy the weights if the script has set any. Local.
@@ -273,6 +277,9 @@ class ReplicaSynchronizer:
         """
         if self.step == 0 and self._initial_weights is None:
             watcher.check()
+            # This once, all elements are compared: a script may have initialized only a few.
+            pairs = zip(self._initial_checksums, self._checksum_weights(), strict=True)
+            watcher.mark_set([i for i, (before, now) in enumerate(pairs) if before != now])
             parameters = list(self._positions) if watcher.any_set() else []
             self._initial_weights = [local_shard(p).to("cpu", copy=True) for p in parameters]
 

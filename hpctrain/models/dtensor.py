@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 from torch import Tensor, nn
 
+from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 
@@ -39,6 +41,13 @@ def local_shard(tensor: Any) -> Tensor:
     """
     local: Tensor = tensor.detach()
     return local.to_local() if is_dtensor(local) else local  # type: ignore[attr-defined] # DTensor
+
+
+def shard_addresses(tensors: Sequence[Tensor]) -> list[int]:
+    """Return the address of each tensor's `local_shard`, without a tensor operation. Local."""
+    if any(map(is_dtensor, set(map(type, tensors)))):  # by class, since it runs in every step
+        tensors = list(map(torch_compat.dtensor_local_shard, tensors))
+    return list(map(Tensor.data_ptr, tensors))
 
 
 def shard_mesh_coordinates(tensor: Any) -> list[int]:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.dtensor import local_shard, reshard_fsdp2_parameters
+from hpctrain.models.dtensor import local_shard, reshard_fsdp2_parameters, shard_addresses
 from hpctrain.models.rank_consistency_check import check_shapes_match_on_ranks
 from hpctrain.state import strip_wrapper_prefixes
 from hpctrain.transport.communicator import Communicator
@@ -41,7 +41,8 @@ class FsdpShards:
                 )
         self.names = list(map(strip_wrapper_prefixes, trained))
         self.parameters = list(trained.values())
-        edges = [0, *accumulate(shard.numel() for shard in self.tensors_in_vector_order())]
+        self._shards = list(map(local_shard, self.parameters))
+        edges = [0, *accumulate(shard.numel() for shard in self._shards)]
         self.slices = [slice(start, stop) for start, stop in pairwise(edges)]
         self.n_params = edges[-1]
         self.device = self.parameters[0].device
@@ -55,7 +56,10 @@ class FsdpShards:
 
     def tensors_in_vector_order(self) -> list[Tensor]:
         """Return the shards themselves."""
-        return [local_shard(parameter) for parameter in self.parameters]
+        # DTensor's dispatch is slow, and FSDP2 rarely replaces a shard, as when it pads one.
+        if shard_addresses(self.parameters) != shard_addresses(self._shards):
+            self._shards = list(map(local_shard, self.parameters))
+        return list(self._shards)
 
     @contextmanager
     def borrow_parameters(self) -> Iterator[None]:

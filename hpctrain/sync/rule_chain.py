@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
 from hpctrain.errors import ConfigError
@@ -83,10 +84,14 @@ class RuleChain:
         self._rules = list(rules)
         self.guard = guard or OptimizerGuard([])
         for named in rules:
-            named.payload.before_access = self.guard.before_access
+            named.payload.before_access = self._before_access
         self._restarts_in_a_row = [0] * len(rules)
         self.watcher: WeightWatcher | None = None
         """Reports the parameters that a script has set; None if there is no need to know."""
+        self.borrow_parameters: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Returns the context in which rules may access a script's parameters."""
+        self._phase_exit: ExitStack | None = None
+        """Closes with the running phase; None outside one, and once it has borrowed."""
         self.after_outermost_round: Callable[[ReplicaGroup, int], None] | None = None
         """Called with the last rule's group and the step, after each round of that rule."""
 
@@ -134,10 +139,6 @@ class RuleChain:
                 resolved.append(config.for_replicas(named.rule.members.size))
         return resolved
 
-    def is_due(self, phase: Phase, at: TrainingStepInfo) -> bool:
-        """Return True if a rule has a synchronization round in this phase of the step. Local."""
-        return any(named.rule.phase == phase and named.rule.due(at) for named in self._rules)
-
     def rebuild(self) -> None:
         """Create all rules again from the model, which must be equal on all ranks. Collective."""
         for position, named in enumerate(self._rules):
@@ -149,13 +150,13 @@ class RuleChain:
 
         Collective.
         """
-        with self.guard.running_rules():
+        with self._running_phase():
             self._run_rules_in_phase("before_update", at)
 
     def after_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization that is due after the optimizer step. Collective."""
         self.guard.after_step()
-        with self.guard.running_rules():
+        with self._running_phase():
             self._run_rules_in_phase("after_update", at)
 
     def finish_pending(self) -> None:
@@ -233,6 +234,27 @@ class RuleChain:
                 named.view.mean(mean_N)
                 rule.restart_parameters(mean_N, slice(0, len(mean_N)))
 
+    @contextmanager
+    def _running_phase(self) -> Iterator[None]:
+        """Let the rules of a `with` block borrow the parameters, at no cost unless one does."""
+        with ExitStack() as self._phase_exit, self.guard.running_rules():
+            try:
+                yield
+            finally:
+                self._phase_exit = None
+
+    def _borrow_once(self) -> None:
+        """Look for set weights, and give the parameters to the rules until the phase ends."""
+        phase_exit, self._phase_exit = self._phase_exit, None
+        if phase_exit is not None:
+            if self.watcher:
+                phase_exit.enter_context(self.watcher.synchronizing())
+            phase_exit.enter_context(self.borrow_parameters())
+
+    def _before_access(self) -> None:
+        self._borrow_once()
+        self.guard.before_access()
+
     def _restart_set_parameters(self, position: int, *, in_round: bool) -> None:
         """Restart a rule from the parameters that the script has set, and from the buffers.
 
@@ -244,6 +266,7 @@ class RuleChain:
             return
         if in_round == rule.pulls_between_rounds:
             return
+        self._borrow_once()
         flags_T = self.watcher.take_flags(position)
         if in_round:
             rule.members.max(flags_T)
@@ -280,6 +303,7 @@ class RuleChain:
             # replicas of each inner group equal, and leaves them equal.
             outer = self._rules[position + 1 :] if named.restarts_after_outer else []
             if rule.due(at) or any(other.rule.due(at) for other in outer):
+                self._borrow_once()
                 self._restart_set_parameters(position, in_round=True)
                 named.run_round(at)
                 for inner in restarting:

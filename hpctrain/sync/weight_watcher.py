@@ -1,9 +1,9 @@
 """Detects the parameters that a script sets between the steps of its optimizers.
 
 Version counters miss writes through `.data`, and cannot tell loaded weights from weights that were
-swapped out and back. So the values are compared, by a linear sketch of 127 numbers per parameter
-that roughly preserves distances. It is taken before and after every step, on the device and without
-waiting for it, and reads the parameters once each time.
+swapped out and back. So the values of a sample are compared (`weight_sample.py`). It is read before
+and after every step, on the device and without waiting for it. An edit that misses the sample
+counts as part of the update.
 
 A projection, such as weight clipping or a pruning mask, moves a parameter at most as far as the
 update before it did, and counts as part of that update. If some parameter has moved more than twice
@@ -12,7 +12,6 @@ as far, all parameters that changed with it count as set. So does one that stops
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -20,11 +19,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.models.dtensor import local_shard
 from hpctrain.state import Placed, State
+from hpctrain.sync.weight_sample import WeightSample
 
-_SKETCH_SIZE = 127
-"""A prime, so that the columns of the sketch do not line up with those of a weight matrix."""
 _JUMP_FACTOR = 2.0
 _ROUNDING_ULPS = 32
 
@@ -35,37 +32,38 @@ class WeightWatcher:
     Args:
         parameters: The T parameters, on one device, in the order of the flat vector.
         n_rules: R, the number of rules.
+        vector_P: That vector, if the parameters are views of one.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], n_rules: int) -> None:
-        self._parameters = parameters
-        self._everything = tuple(range(len(parameters)))
-        dtype = torch.promote_types(parameters[0].dtype, torch.float32)
-        like = local_shard(parameters[0]).new_empty(0, dtype=dtype)
-        rows = max(local_shard(p).numel() for p in parameters) // _SKETCH_SIZE
-        uniform = np.random.default_rng(0).uniform(-0.5, 0.5, rows)
-        factors = torch.from_numpy(uniform + 0.75 * np.sign(uniform))
-        self._row_factors = factors.to(like.device, like.dtype)
-        self._sketch_TK = like.new_zeros(len(parameters), _SKETCH_SIZE)
-        self._update_T = like.new_zeros(len(parameters))
+    def __init__(
+        self, parameters: Sequence[Tensor], n_rules: int, vector_P: Tensor | None = None
+    ) -> None:
+        self._sample = WeightSample(parameters, vector_P)
+        self._everything = self._sample.everything
+        self._rounding_T = self._estimate_rounding()
+        """How far rounding may move each parameter. It changes slowly, so only rounds renew it."""
+        self._update_T = torch.zeros_like(self._rounding_T)
         """How far each parameter was moved by its last step and the rounds next to that step."""
-        self._rounds_T = like.new_zeros(len(parameters))
+        self._rounds_T = torch.zeros_like(self._rounding_T)
         """How far each parameter was moved by rounds since its last step."""
-        self._was_set_RT = like.new_zeros(n_rules, len(parameters))
+        self._was_set_RT = self._rounding_T.new_zeros(n_rules, len(parameters))
         self._masks: dict[tuple[int, ...], Tensor] = {}
-        self._measure_moves(self._everything)
 
     def check(self, positions: tuple[int, ...] | None = None) -> None:
         """Note which of these parameters (by default all) were set since they were last seen."""
-        # Weights that replace NaN have jumped. Those that are NaN now fail every comparison below.
-        moved_T = self._measure_moves(positions or self._everything, non_finite=math.inf)
-        rounding_T = _ROUNDING_ULPS * torch.finfo(moved_T.dtype).eps * self._sketch_TK.norm(dim=1)
-        has_jumped = (moved_T > _JUMP_FACTOR * self._update_T + rounding_T).any()
-        self._was_set_RT.masked_fill_((moved_T > rounding_T) & has_jumped, 1.0)
+        moved_T = self._sample.measure_moves(positions or self._everything)
+        # The distance of weights that stay NaN fails both comparisons.
+        has_jumped = (moved_T > self._rounding_T.add(self._update_T, alpha=_JUMP_FACTOR)).any()
+        self._was_set_RT.masked_fill_((moved_T > self._rounding_T) & has_jumped, 1.0)
+
+    def mark_set(self, positions: Sequence[int]) -> None:
+        """Note that these parameters were set, whatever the sample shows."""
+        for position in positions:
+            self._was_set_RT[:, position] = 1.0
 
     def ignore_changes(self, positions: tuple[int, ...]) -> None:
         """Accept the present values of these parameters, without counting them as set."""
-        self._measure_moves(positions)
+        self._sample.measure_moves(positions)
 
     def record_step(self, positions: tuple[int, ...]) -> None:
         """Attribute the change of these parameters since `check` to an optimizer."""
@@ -73,8 +71,8 @@ class WeightWatcher:
             mask_T = torch.from_numpy(np.isin(self._everything, positions))
             self._masks[positions] = mask_T.to(self._update_T.device)
         stepped_T = self._masks[positions]
-        moved_T = self._measure_moves(positions) + self._rounds_T
-        self._update_T.copy_(torch.where(stepped_T, moved_T, self._update_T))
+        moved_T = self._measure_finite_moves(positions) + self._rounds_T
+        torch.where(stepped_T, moved_T, self._update_T, out=self._update_T)
         self._rounds_T.masked_fill_(stepped_T, 0.0)
 
     @contextmanager
@@ -82,9 +80,10 @@ class WeightWatcher:
         """Attribute the changes inside a `with` block to the synchronization of the replicas."""
         self.check()
         yield
-        moved_T = self._measure_moves(self._everything)
+        moved_T = self._measure_finite_moves(self._everything)
         self._update_T += moved_T
         self._rounds_T += moved_T
+        self._rounding_T.copy_(self._estimate_rounding())
 
     def any_set(self) -> bool:
         """Return True if a rule has yet to learn of a set parameter. It waits for the device."""
@@ -101,44 +100,32 @@ class WeightWatcher:
         self._was_set_RT.zero_()
 
     def state(self) -> State:
-        """Return the sketches and the pending flags, for a checkpoint.
+        """Return the sample, the distances and the pending flags, for a checkpoint."""
+        state = self._sample.state()
+        state.tensors |= {name: Placed(tensor) for name, tensor in self._named_tensors().items()}
+        return state
 
-        Other replicas resume with their mean, and the mean sketch is that of the mean weights.
-        """
-        tensors = {
-            "sketch": self._sketch_TK,
+    def load_state(self, state: State) -> None:
+        """Restore the state, and start from the restored model for what the checkpoint lacks."""
+        self._sample.load_state(state)
+        self._rounding_T.copy_(self._estimate_rounding())
+        self.clear_flags()
+        for name, tensor in self._named_tensors().items():
+            if name in state.tensors and state.tensors[name].shape == tensor.shape:
+                tensor.copy_(state.tensors[name].tensor)
+
+    def _named_tensors(self) -> dict[str, Tensor]:
+        return {
+            "rounding": self._rounding_T,
             "update": self._update_T,
             "rounds": self._rounds_T,
             "was_set": self._was_set_RT,
         }
-        return State({name: Placed(tensor) for name, tensor in tensors.items()})
 
-    def load_state(self, state: State) -> None:
-        """Restore the state, or start from the restored model if the checkpoint has none."""
-        own = self.state().tensors
-        if all(n in state.tensors and state.tensors[n].shape == own[n].shape for n in own):
-            for name, placed in own.items():
-                placed.tensor.copy_(state.tensors[name].tensor)
-        else:
-            self._measure_moves(self._everything)
-            self.clear_flags()
+    def _measure_finite_moves(self, positions: tuple[int, ...]) -> Tensor:
+        """Return the (T,) distances that these parameters have moved, with 0 for inf and NaN."""
+        return self._sample.measure_moves(positions).nan_to_num_(0.0, 0.0)
 
-    def _measure_moves(self, positions: tuple[int, ...], non_finite: float = 0.0) -> Tensor:
-        """Sketch these parameters again; return the (T,) distances moved, 0 for all others.
-
-        A distance that is inf or NaN is returned as `non_finite`.
-        """
-        previous_TK = self._sketch_TK.clone()
-        sketches = self._sketch_TK.unbind()
-        for position in positions:
-            values_N = local_shard(self._parameters[position]).reshape(-1)
-            rows, rest = divmod(values_N.numel(), _SKETCH_SIZE)
-            sketch_K = sketches[position]
-            if rows:
-                matrix = values_N[rest:].view(rows, _SKETCH_SIZE)
-                torch.mv(matrix.to(sketch_K.dtype).T, self._row_factors[:rows], out=sketch_K)
-                sketch_K[:rest].add_(values_N[:rest])
-            else:
-                sketch_K[:rest].copy_(values_N)
-        moved_T: Tensor = previous_TK.sub_(self._sketch_TK).norm(dim=1)
-        return moved_T.nan_to_num_(non_finite, non_finite)
+    def _estimate_rounding(self) -> Tensor:
+        norms_T = self._sample.norms().nan_to_num_(0.0, 0.0)
+        return _ROUNDING_ULPS * torch.finfo(norms_T.dtype).eps * norms_T

@@ -62,7 +62,8 @@ class GradientAccumulator:
         self._cleanup = ExitStack()
         if model.ddp is not None:
             note = torch.compiler.disable(self._note_sync_mode)
-            self._cleanup.enter_context(model.ddp.register_forward_pre_hook(note))
+            # First, to see the script's flag and not that of `ddp/lone_rank.py`.
+            self._cleanup.enter_context(model.ddp.register_forward_pre_hook(note, prepend=True))
         ends = Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
         subscribe = model.hooks.subscribe
         self._cleanup.callback(subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_due}))

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from hpctrain import torch_compat
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.ddp import checks
+from hpctrain.custom_loop.ddp import checks, lone_rank
 from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
@@ -61,6 +61,8 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         groups.create(_gather_groups(comm, [torch_ranks]))
         torch_compat.set_ddp_process_group(ddp, groups.find(torch_ranks))
         record.cleanup.callback(_restore_process_group, ddp, world)
+        if layout.n_replicas == comm.size and lone_rank.can_skip_buckets(ddp, config):
+            record.cleanup.enter_context(lone_rank.skipping_buckets(ddp))
     if flat.device.type == "cuda" and dist.is_nccl_available():
         if "nccl" not in dist.get_backend_config(world):
             groups = ScriptProcessGroups(world, "nccl")

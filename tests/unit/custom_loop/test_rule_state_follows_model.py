@@ -104,6 +104,39 @@ def test_loading_before_the_first_step_equals_loading_before_the_setup(rule):
     assert torch.equal(late, early)
 
 
+def test_one_element_that_is_set_before_the_first_step_stays():
+    def program(comm):
+        loop = Loop(comm, DiLoCo(every=1))
+        loop.model[0].weight.data[0, 1] = 3.0  # which is not in the watcher's sample
+        loop.train([0], gain=0.0)
+        return loop.join()
+
+    assert run_threads(2, program)[0][1] == 3.0
+
+
+def test_what_a_users_rule_writes_between_rounds_is_not_taken_for_set_weights():
+    class Halving(RuleTable):
+        def build(self, context):
+            class Rule(PeriodicRule):
+                keeps_weights = True  # a restart would raise NotImplementedError
+
+                def observe(self, at):
+                    context.payload.pack().mul_(0.5)
+                    context.payload.unpack()
+
+                def run_sync_round(self, at, vector):
+                    self.record_sync_round(at, {})
+
+            return Rule(self, context)
+
+    def program(comm):
+        loop = Loop(comm, Halving(every=2))
+        loop.train(range(2), gain=0.0)
+        return loop.join()
+
+    assert torch.equal(run_threads(2, program)[0], weights(build()) / 4)
+
+
 SETTERS = {
     "copy": lambda p, other: p.data.copy_(other.data),
     "assign": lambda p, other: setattr(p, "data", other.data),

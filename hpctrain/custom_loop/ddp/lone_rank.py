@@ -1,0 +1,43 @@
+"""Spares a rank that is a replica by itself the copies into DDP's buckets and back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
+
+
+def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bool:
+    """Return True if a replica of one rank needs neither DDP's buckets nor the exchange. Local."""
+    # A static graph fails under `no_sync`. Gradients beside their buckets would take more memory.
+    if ddp.static_graph or ddp.gradient_as_bucket_view:
+        return False
+    return type(config) is NoExchange or (type(config) is Dense and config.wire_dtype == "native")
+
+
+@contextmanager
+def skipping_buckets(ddp: DistributedDataParallel) -> Iterator[None]:
+    """Run each forward pass of a `with` block under `no_sync`. Local.
+
+    Between the passes DDP's flag stays the script's, which may read and set it.
+    """
+    in_forward = ExitStack()
+
+    @torch.compiler.disable
+    def before_forward(*_: object) -> None:
+        in_forward.enter_context(ddp.no_sync())
+
+    @torch.compiler.disable
+    def after_forward(*_: object) -> None:
+        in_forward.close()
+
+    with (
+        in_forward,
+        ddp.register_forward_pre_hook(before_forward),
+        ddp.register_forward_hook(after_forward, always_call=True),
+    ):
+        yield
