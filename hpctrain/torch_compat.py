@@ -135,6 +135,11 @@ def sparse_indices_and_values(tensor: Tensor) -> tuple[Tensor, Tensor]:
     return tensor._indices(), tensor._values()
 
 
+def norm_of_each(tensors: list[Tensor]) -> list[Tensor]:
+    """Return each tensor's Euclidean norm, for which a GPU needs only a few kernels in all."""
+    return list(torch._foreach_norm(tensors))
+
+
 def dtensor_local_shard(tensor: Tensor) -> Tensor:
     """Return this rank's shard of a DTensor without an autograd node; other tensors unchanged."""
     return getattr(tensor, "_local_tensor", tensor)

@@ -8,12 +8,14 @@ million normally distributed float32 elements the squared norm is 3 % too small,
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from hpctrain import torch_compat
 
 _CPU_BLOCK_SIZE = 1 << 20
 """Elements per block on a CPU; the sum of their squares has a relative error of 2e-5."""
@@ -29,6 +31,15 @@ def norm(vector_N: Tensor) -> Tensor:
     if n_full:  # one multi-threaded call over all full blocks
         norms[:0] = torch.linalg.vector_norm(vector_N[:n_full].view(-1, block), dim=1)
     return _combine_block_norms(norms)
+
+
+def block_norms(tensors: Iterable[Tensor]) -> Tensor:
+    """Return the (B,) Euclidean norms of all blocks of some tensors, in two operations."""
+    blocks: list[Tensor] = []
+    for tensor in tensors:
+        is_large = tensor.numel() > _reduction_block_size(tensor)
+        blocks += _split_into_blocks(tensor.flatten()) if is_large else [tensor]
+    return torch.stack(torch_compat.norm_of_each(blocks))
 
 
 def distance(a_N: Tensor, b_N: Tensor) -> Tensor:

@@ -9,7 +9,6 @@ from torch import Tensor, nn
 
 from hpctrain import torch_compat
 from hpctrain.models import vector_ops
-from hpctrain.models.dtensor import local_shard
 
 
 class GradientNormTracker:
@@ -21,8 +20,8 @@ class GradientNormTracker:
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         self._params = list(parameters)
-        self._squared_norm: Tensor | None = None
-        """Squared norm after the last backward pass since `reset`, on the gradient's device."""
+        self._norms_B: Tensor | None = None
+        """Norms of the gradient's blocks after the last backward pass since `reset`."""
         self._queued_pass_id: int | None = None
         """Autograd's id of the backward pass for which a measurement is queued."""
         hook = self._queue_norm_measurement
@@ -36,12 +35,12 @@ class GradientNormTracker:
         if all(parameter.grad is None for parameter in self._params):
             return 0.0
         self._measure_norm()
-        assert self._squared_norm is not None
-        return float(self._squared_norm)
+        assert self._norms_B is not None
+        return float(self._norms_B.double().square().sum())
 
     def reset(self) -> None:
         """Discard the stored gradient norm after an optimizer step, so that it is measured anew."""
-        self._squared_norm = None
+        self._norms_B = None
 
     def close(self) -> None:
         """Remove the gradient hooks from the parameters."""
@@ -50,15 +49,15 @@ class GradientNormTracker:
 
     def _queue_norm_measurement(self, parameter: Tensor) -> None:
         """Queue one norm measurement at the end of the running backward pass."""
-        self._squared_norm = None
+        self._norms_B = None
         if (task := torch_compat.backward_pass_id()) != self._queued_pass_id:
             self._queued_pass_id = task
             torch_compat.queue_post_backward_callback(self._measure_norm)
 
     @torch.no_grad()
     def _measure_norm(self) -> None:
-        gradients = [local_shard(p.grad) for p in self._params if p.grad is not None]
-        if self._squared_norm is None and gradients:
-            values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
-            norms = [vector_ops.norm(g.flatten()) for g in values]
-            self._squared_norm = torch.stack(norms).square().sum()
+        gradients = [p.grad for p in self._params if p.grad is not None]
+        if self._norms_B is None and gradients:
+            shards = map(torch_compat.dtensor_local_shard, gradients)
+            values = (g.coalesce().values() if g.is_sparse else g for g in shards)
+            self._norms_B = vector_ops.block_norms(values)

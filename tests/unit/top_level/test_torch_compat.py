@@ -80,6 +80,7 @@ def test_tensor_internals():
     before = compat.tensor_version(tensor)
     assert compat.tensor_version(tensor.add_(1)) == before + 1
     assert compat.dtensor_local_shard(tensor) is tensor
+    assert compat.norm_of_each([torch.ones(2, 2), torch.ones(0)]) == [2.0, 0.0]
     assert compat.tree_map_only(torch.Tensor, len, {"a": [tensor, "b"]}) == {"a": [2, "b"]}
     sparse = torch.cat([torch.ones(1).to_sparse()] * 2)
     assert [part.tolist() for part in compat.sparse_indices_and_values(sparse)] == [
