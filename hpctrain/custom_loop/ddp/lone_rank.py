@@ -27,17 +27,15 @@ def skipping_buckets(ddp: DistributedDataParallel) -> Iterator[None]:
     """
     in_forward = ExitStack()
 
-    @torch.compiler.disable
     def before_forward(*_: object) -> None:
         in_forward.enter_context(ddp.no_sync())
 
-    @torch.compiler.disable
     def after_forward(*_: object) -> None:
         in_forward.close()
 
     with (
         in_forward,
-        ddp.register_forward_pre_hook(before_forward),
-        ddp.register_forward_hook(after_forward, always_call=True),
+        ddp.register_forward_pre_hook(torch.compiler.disable(before_forward)),
+        ddp.register_forward_hook(torch.compiler.disable(after_forward), always_call=True),
     ):
         yield
