@@ -24,6 +24,7 @@ FIGURES = {
     "selection": "benchmarks.speed.topk_selection:draw",
     "sparse_exchange": "benchmarks.speed.sparse_exchange:draw",
     "never_slower": "benchmarks.speed.auto_vs_dense:draw",
+    "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "time_to_target": "benchmarks.convergence.time_to_target:draw",
     "replicas": "benchmarks.convergence.time_to_target:draw_replicas",
     "straggler": "benchmarks.speed.straggler:draw",

@@ -61,6 +61,7 @@ METHODS = {
     "dense": [],
     "muon": ['optimizer.group=[{kind="muon", match=["*.qkv.*", "*_out.*", "*.mlp_in.*"]}]'],
     "ortholoco": ['sync=[{kind="ortholoco"}]'],
+    "ortholoco-fixed": ['sync=[{kind="ortholoco", rule="fixed"}]'],
     "sparseloco": ['sync=[{kind="sparseloco"}]'],
     "sparseloco-0.6": ['sync=[{kind="sparseloco"}]'],  # 0.6 of the automatic outer learning rate
     "int4": ["exchange.wire_dtype=int4"],

@@ -130,7 +130,7 @@ def start_script(task: GptTask, method: str) -> Iterator[Script]:
     if arguments:
         out = [tempfile.mkdtemp(dir=Path.cwd())]
         dist.broadcast_object_list(out)
-        objects = training.objects | arguments | {"out": out[0]}
+        objects = training.objects | arguments | {"out": out[0], "ignore_warnings": ["data"]}
         tracking = hpctrain.track(training.model, training.optimizer, **objects)
     original = NamedSyncRule.run_round
     counting = patch.object(NamedSyncRule, "run_round", autospec=True, side_effect=original)

@@ -6,18 +6,14 @@ import json
 
 import pytest
 
-from benchmarks.convergence import slow_links
+from benchmarks.convergence import slow_links_report
 from benchmarks.speed import node_scaling
 from tests.cluster.cluster import ROOT
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/benchmarks/slow-networks.md"])
-@pytest.mark.parametrize("method", ["ortholoco", "powersgd:12:2", "diloco:4:0.6:0.5", "dense"])
-def test_the_headline_quotes_the_stored_times(page, method):
-    lines = map(json.loads, slow_links.LOG.read_text().splitlines())
-    curves = {line["rate"]: line["curve"] for line in lines if line["method"] == method}
-    (steps, slow), (_, fast) = (slow_links.reach(curves[r], 1.85) for r in ("27mbit", "270mbit"))
-    assert f"| {steps:.0f} | {slow:.0f} s | {fast:.0f} s |" in (ROOT / page).read_text()
+def test_the_headline_is_the_table_of_the_stored_results(page):
+    assert slow_links_report.format_table() in (ROOT / page).read_text()
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():
