@@ -134,7 +134,7 @@ def draw(results: Path) -> Figure:
         marker, color = ("s-", RED) if trial.optimizer == "Muon" else ("o-", BLUE)
         panel.plot(sent, losses, marker, color=color, label=f"{trial.optimizer}, two seeds")
         anchor = trial.bytes_sent, min(losses)
-        text = trial.label.removeprefix("DDP's ")
+        text = trial.label.removeprefix("DDP's ").removesuffix(" hook")
         panel.annotate(text, anchor, (0, -13), textcoords="offset points", ha="center")
     handles, labels = panel.get_legend_handles_labels()
     legend = dict(sorted(zip(labels, handles, strict=True), key=lambda entry: entry[0]))

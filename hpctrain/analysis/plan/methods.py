@@ -130,7 +130,7 @@ METHODS = (
         gpu_ns=0.07,
         node_memory=10.0,
         uses_groups=True,
-        max_nodes=64,
+        max_nodes=24,  # it held on 24 in a simulation, and fell behind on 32
     ),
     Method(
         "sparseloco",
