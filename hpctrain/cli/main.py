@@ -131,18 +131,18 @@ def status(
     run: Annotated[
         Path, typer.Argument(metavar="RUN", help="A run folder, or a folder of runs.")
     ] = Path("runs"),
+    json: Annotated[
+        bool, typer.Option("--json", help="Print one run's state and account as JSON.")
+    ] = False,
 ) -> None:
     """Show the state of a run, or list all runs.
 
-    If you omit RUN, the command lists all runs in the runs/ folder, newest first.
+    For one run, the command also shows where its node-hours went. If you omit RUN, it lists all
+    runs in the runs/ folder, newest first.
     """
-    from hpctrain.launch.job_monitor import describe_run_or_pending_job
-    from hpctrain.runs import status_text
-    from hpctrain.runs.nested_runs import find_current_training
-    from hpctrain.runs.run_listing import format_run_table
+    from hpctrain.cli.run_status import describe_runs
 
-    table, run = format_run_table(run), find_current_training(run)
-    print_escaped(table or describe_run_or_pending_job(run, lambda: status_text.format_status(run)))
+    print_escaped(describe_runs(run, as_json=json))
 
 
 def stop(

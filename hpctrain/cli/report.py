@@ -30,8 +30,9 @@ def report(
     each: Annotated[
         str,
         typer.Option(
-            metavar="evaluation|step",
-            help="Write one CSV or JSON row per evaluation or per logged step.",
+            metavar="evaluation|step|run",
+            help="Write one CSV or JSON row per evaluation, per logged step, or per run with the "
+            "account of its node-hours.",
         ),
     ] = "evaluation",
     by: Annotated[

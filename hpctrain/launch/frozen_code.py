@@ -26,9 +26,9 @@ from hpctrain.runs.frozen import archive, import_hooks
 from hpctrain.runs.frozen.archive import FROZEN_CODE_ENV as FROZEN_CODE_ENV
 from hpctrain.runs.frozen.archive import ArchiveError, FrozenCode
 from hpctrain.runs.frozen.changes import LIBRARY_FOLDERS
+from hpctrain.runs.status import get_job_number, parse_job_number
 
 _JOBS_FORMAT = 1
-_JOB_ID_VARIABLES = ("SLURM_ARRAY_JOB_ID", "SLURM_JOB_ID", "PBS_JOBID")
 
 
 class FrozenCodeError(DataError):
@@ -70,7 +70,7 @@ def freeze_code(folder: Path, program: Sequence[str] = ()) -> Path:
 def record_submission(submitted: Path, job_id: str) -> None:
     """Record which job `submit` created, since it may be canceled before it starts. Local."""
     with suppress(WriteError):  # the job is queued, and runs without this record too
-        _write_jobs(submitted.with_suffix(".json"), {_parse_job_number(job_id): submitted.name})
+        _write_jobs(submitted.with_suffix(".json"), {parse_job_number(job_id): submitted.name})
 
 
 def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
@@ -88,7 +88,7 @@ def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
     Raises:
         HpctrainError: The files in the job's folder cannot be read or written.
     """
-    job = _parse_job_number(next(filter(None, map(os.environ.get, _JOB_ID_VARIABLES)), ""))
+    job = get_job_number()
     state = chain.with_name(f"{chain.name}.code.json")
     jobs = _read_jobs(state)
     # SLURM may requeue the first job of a chain before it gets here.
@@ -219,11 +219,6 @@ def _reserve_archive_path(folder: Path) -> Path:
         with suppress(FileExistsError):
             path.touch(PRIVATE_MODE, exist_ok=False)
             return path
-
-
-def _parse_job_number(job_id: str) -> str:
-    """Return the part of an id that all tasks of an array share: 12 for 12[3].server."""
-    return re.sub(r"\D.*", "", job_id)
 
 
 def _read_jobs(path: Path) -> dict[str, str]:

@@ -19,6 +19,7 @@ from hpctrain.launch.container_image import check_image_mpi_matches
 from hpctrain.launch.frozen_code import freeze_code, record_submission
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
+from hpctrain.runs.account.job_records import record_submission_time
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
 from hpctrain.runs.node_hours import read_used_node_seconds
 from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -131,6 +132,7 @@ def submit_stored_job(job: BatchJob, site: Site) -> tuple[str, str]:
         BackendError: The scheduler is missing or rejects the job.
     """
     job_id, cluster = SCHEDULERS[site.scheduler].submit(Path(job.script))
+    record_submission_time(Path(job.folder), job_id)
     if job.code:
         record_submission(Path(job.code), job_id)
     return job_id, cluster

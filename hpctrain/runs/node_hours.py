@@ -1,6 +1,7 @@
 """Accounting of the node-hours (nodes times wall time) that a run's jobs have used.
 
-    claims/00000001/node_hours.json    one attempt's job id, node count, start and end time
+    claims/00000001/node_hours.json    one attempt's job id, node count, start and end time, and
+                                       what it has spent its time on (`account/`)
 
 An attempt counts from the start of its job, if a `hpctrain submit` script provides that time, to
 its last heartbeat. This includes loading time and steps that a killed job had not checkpointed.
@@ -15,12 +16,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from hpctrain.errors import check_format_version
+from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
 from hpctrain.runs.size_limited_read import read_with_size_limit
@@ -32,7 +34,8 @@ ALLOCATION_ENV = "HPCTRAIN_ALLOCATION"
 """The environment variable in which job scripts pass the job id, node count and Unix start time."""
 _USAGE_FILE = "node_hours.json"
 _FORMAT = 1
-_WRITE_INTERVAL_S = 5.0
+_WRITE_INTERVAL_S = 1.0
+"""If rank 0 is killed, the steps of up to this interval count as noticing the failure."""
 _FINAL_WRITE_TIMEOUT_S = 5.0
 
 
@@ -77,7 +80,7 @@ def read_used_node_seconds(run: Path) -> float:
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the files.
     """
-    return sum_node_seconds(_read_node_usage_files(run).values())
+    return sum_node_seconds(usage for usage, _ in read_attempt_files(run).values())
 
 
 def current_job_node_usage(
@@ -105,12 +108,16 @@ class NodeHourMeter:
     Args:
         run: The run folder, whose lease this job holds.
         job: The result of `current_job_node_usage`.
+        get_times: Returns what the attempt has spent its time on so far.
     """
 
-    def __init__(self, run: Path, job: JobNodeUsage) -> None:
+    def __init__(self, run: Path, job: JobNodeUsage, get_times: Callable[[], AttemptTimes]) -> None:
         self.nodes = job.nodes
-        self._run, self._job = run, job
-        self._file = run / LEASES_DIR / f"{latest_lock_number(run):08d}" / _USAGE_FILE
+        self._run = run
+        self._job = job
+        self._get_times = get_times
+        self._claim = latest_lock_number(run)
+        self._file = run / LEASES_DIR / f"{self._claim:08d}" / _USAGE_FILE
         self._warned = False
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._writer_loop, name="node-hours", daemon=True)
@@ -121,12 +128,19 @@ class NodeHourMeter:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Write the record for the last time, and wait at most 5 s for that. Local."""
+        if self._stop_event.is_set():
+            return
         self._stop_event.set()
         self._thread.join(_FINAL_WRITE_TIMEOUT_S)
 
     def total_node_seconds(self) -> float:
         """Return the nodes times seconds used so far by all jobs of this training run. Local."""
-        attempts = _read_node_usage_files(self._run) | {self._file: self._current_usage()}
+        attempts = {claim: usage for claim, (usage, _) in read_attempt_files(self._run).items()}
+        attempts[self._claim] = self._current_usage()
         return sum_node_seconds(attempts.values())
 
     def _writer_loop(self) -> None:
@@ -138,23 +152,33 @@ class NodeHourMeter:
         return replace(self._job, seen_s=time.time())
 
     def _write_usage(self) -> None:
+        content = asdict(self._current_usage()) | {"times": vars(self._get_times())}
         try:
-            write_atomic(self._file, (json.dumps(asdict(self._current_usage())) + "\n").encode())
+            write_atomic(self._file, (json.dumps(content) + "\n").encode())
         except OSError as error:
             if not self._warned:
                 log.warning("%s is out of date: %s", self._file, format_os_error(error))
             self._warned = True
 
 
-def _read_node_usage_files(run: Path) -> dict[Path, JobNodeUsage]:
-    """Read the node count and wall time of every launch of a training run, by file path.
+def read_attempt_files(run: Path) -> dict[int, tuple[JobNodeUsage, object]]:
+    """Read each attempt's usage and its unchecked "times", by the number of its lease. Local.
 
-    Each launch has its own node_hours.json. Damaged files are skipped.
+    Damaged files are skipped.
+
+    Raises:
+        NewerFormatError: A newer hpctrain wrote one of the files.
     """
     attempts = {}
     for file in (run / LEASES_DIR).glob(f"[0-9]*/{_USAGE_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):
             content = json.loads(read_with_size_limit(file))
             check_format_version(content["format"], _FORMAT, file)
-            attempts[file] = JobNodeUsage(**{f.name: content[f.name] for f in fields(JobNodeUsage)})
+            usage = JobNodeUsage(
+                str(content["job"]),
+                int(content["nodes"]),
+                float(content["began_s"]),
+                float(content["seen_s"]),
+            )
+            attempts[int(file.parent.name)] = usage, content.get("times")
     return attempts

@@ -46,6 +46,8 @@ class RunSummary:
     """The step after which samples, seconds and bytes are counted, if earlier lines are missing."""
     best_model: str = ""
     """The file, step and value of the model that `evaluate.keep_best` has kept, if any."""
+    account: Sequence[str] = ()
+    """The lines that say where the run's node-hours went."""
 
 
 class ProgressDisplay:
@@ -136,6 +138,8 @@ class ProgressDisplay:
         for name, value in build_summary_rows(summary):
             grid.add_row(name, value)
         self._console.print(grid)
+        for line in summary.account:
+            self._console.print(line, soft_wrap=True)
         self._console.print(f"run folder: {escape_to_single_line(summary.folder)}", soft_wrap=True)
         for position, text in enumerate(summary.next_steps):
             prefix = "      " if position else "next: "

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 FORMAT = 1
+_JOB_ID_VARIABLES = ("SLURM_ARRAY_JOB_ID", "SLURM_JOB_ID", "PBS_JOBID")
 
 
 @dataclass(frozen=True)
@@ -113,6 +115,17 @@ def get_process_identity(environment: Mapping[str, str] = os.environ) -> dict[st
 def get_job_id(environment: Mapping[str, str] = os.environ) -> str | None:
     """Return the id of the SLURM or PBS job that this process runs in, or None. Local."""
     return environment.get("SLURM_JOB_ID") or environment.get("PBS_JOBID")
+
+
+def get_job_number() -> str:
+    """Return the number of this process's job or job array; "" outside a job. Local."""
+    job_ids = filter(None, map(os.environ.get, _JOB_ID_VARIABLES))
+    return parse_job_number(next(job_ids, ""))
+
+
+def parse_job_number(job_id: str) -> str:
+    """Return the part of an id that all tasks of an array share: 12 for 12[3].server. Pure."""
+    return re.sub(r"\D.*", "", job_id)
 
 
 def get_process_start_ticks(pid: int) -> int | None:

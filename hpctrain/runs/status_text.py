@@ -63,7 +63,7 @@ def format_status(path: Path) -> str:
     if owner := _find_process_starting_up(path):
         state = f"starting, its first step is still to come ({owner})"
         return f"run    {escape_to_single_line(path)}\nstate  {escape_to_single_line(state)}"
-    status = _read_status_or_raise(path)
+    status = read_status_or_raise(path)
     check_file_format_version(path / "metrics.jsonl", "metrics.jsonl")
     line = read_last_metrics_record(path / "metrics.jsonl", "step")
     rows = [("run", str(path)), ("state", _format_run_state(path, status))]
@@ -151,7 +151,7 @@ def request_stop(path: Path, *, force: bool = False) -> str:
         WriteError: The folder cannot be written.
     """
     if not _find_process_starting_up(path):
-        status = _read_status_or_raise(path)
+        status = read_status_or_raise(path)
         state = _format_run_state(path, status)
         if status.state != "running":
             raise UsageError(f"{path}: is not running ({state}); nothing to stop")
@@ -182,7 +182,7 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
     except OversizedOrSpecialFileError:
         raise
     except OSError:
-        _read_status_or_raise(path)
+        read_status_or_raise(path)
         names = sorted(other.stem for other in file.parent.glob("rank-*.log"))
         numbers = (name.removeprefix("rank-") for name in names)
         ranks = [str(int(number)) for number in numbers if number.isdecimal()]
@@ -202,7 +202,7 @@ def _find_process_starting_up(path: Path) -> LockOwner | None:
     return owner
 
 
-def _read_status_or_raise(path: Path) -> RunStatus:
+def read_status_or_raise(path: Path) -> RunStatus:
     """Read a run's status.json, or raise an error that explains why it cannot be read."""
     status = read_status(path)
     if status is not None:

@@ -172,7 +172,9 @@ def run_training(
         hints = _suggest_next_commands(loaded, folder, stop_reason, world)
         results, totals = trainer.evaluator.results, ctx.control_plane.allreduce_totals(ctx.totals)
         best = trainer.evaluator.early_stopping.describe_best_model()
-        logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints, best)
+        ctx.run_manager.activities.set_step_parts(totals, ctx.comm.size)
+        account = ctx.run_manager.close_account(clock.step, stop_reason)
+        logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints, best, account)
         try:
             logger.close()
         except WriteError as error:  # the run has failed, but its checkpoint may be usable

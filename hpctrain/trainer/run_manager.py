@@ -15,7 +15,9 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
-from hpctrain.errors import EXIT_STOPPED, warn_user
+from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
+from hpctrain.runs.account.account_text import format_account
+from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.checkpoint import manifest, restore, writers
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.compact import compact_states
@@ -35,6 +37,7 @@ from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
 from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.state import State
+from hpctrain.trainer.activity_timer import ActivityTimer, begin_attempt_times
 from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
@@ -74,9 +77,10 @@ class RunManager:
         self._comm.ledger = TrafficCounter()  # saving and resuming are not a step's traffic
         self.meter: NodeHourMeter | None = None
         """Counts the run's node-hours on rank 0; None on other ranks and in a dry run."""
+        self.activities = ActivityTimer(None)
+        """Measures what the attempt spends its time on; it does nothing without a `meter`."""
         if claimed_run and comm.rank == 0:
-            job = current_job_node_usage(process_start_time_s(), comm.topology.n_nodes)
-            self.meter = cleanup.enter_context(NodeHourMeter(claimed_run.folder.path, job))
+            self._start_account(claimed_run)
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_request_file if folder and comm.rank == 0 else None
         forced = "ended by hpctrain stop --force, without a new checkpoint"
@@ -100,6 +104,32 @@ class RunManager:
         )
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
+
+    def _start_account(self, run: LockedRunFolder) -> None:
+        nodes = self._comm.topology.n_nodes
+        first_step = run.checkpoint.step if run.checkpoint else 0
+        self.activities = ActivityTimer(begin_attempt_times(nodes, first_step))
+        self._cleanup.callback(self.activities.close)
+        job = current_job_node_usage(process_start_time_s(), nodes)
+        meter = NodeHourMeter(run.folder.path, job, self.activities.copy_times)
+        self.meter = self._cleanup.enter_context(meter)
+
+    def close_account(self, step: int, stop_reason: str | None) -> list[str]:
+        """Record that the attempt has stopped for this reason, or else completed the run. Local.
+
+        Returns the lines of the account of all attempts, on rank 0 of a complete run. A stopped
+        one may have only seconds left.
+        """
+        if self.meter is None or self.claimed_run is None:
+            return []
+        self.activities.finish(step, stop_reason)
+        self.meter.close()
+        if stop_reason:
+            return []
+        try:
+            return format_account(read_account(self.claimed_run.folder.path, reads_metrics=False))
+        except (OSError, NewerFormatError) as error:  # the training has succeeded all the same
+            return [f"the account of node-hours cannot be read: {error}"]
 
     def reject_non_finite_checkpoints(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
@@ -259,7 +289,16 @@ class RunManager:
         """
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
-            return
+        else:
+            self._start_shared_checkpoint(position, parts, compared)
+        self.activities.mark("checkpoints", position.step, is_checkpoint=True)
+
+    def _start_shared_checkpoint(
+        self,
+        position: TrainingProgress,
+        parts: dict[str, State],
+        compared: Mapping[str, RankConsistencySpec],
+    ) -> None:
         started_s = time.monotonic()
         comparison = RankConsistencyCheck(
             self._comm, parts, compared, partial(self._warn_of_rank_mismatch, position)
@@ -319,4 +358,5 @@ class RunManager:
             save()
             self.wait_for_checkpoint(position)
             moved = False
+        self.activities.mark("checkpoints", position.step)
         self.checkpointer.raise_if_last_save_failed()

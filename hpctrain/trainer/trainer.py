@@ -53,12 +53,15 @@ class Trainer:
         """Run the training loop; see `train`. Collective."""
         ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
+        activities = ctx.run_manager.activities
+        activities.end_loading(ctx.device)
         while not ctx.clock.done:
             note_step(ctx.clock.step)
             # Early stopping may have been decided before a resume.
             if evaluator.is_validation_due() or early_stopping.should_stop:
                 self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
                 evaluator.run_validation()
+                activities.mark("outside_steps", ctx.clock.step)
                 if early_stopping.should_stop:
                     text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"
                     ctx.logger.log_message(
@@ -74,6 +77,9 @@ class Trainer:
             batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run_step(batch, lr, started_s)
+            activities.mark("steps", ctx.clock.step)
+            if control.sums:
+                activities.set_step_parts(control.sums, ctx.comm.size)
 
             if control.stop_reason:  # SIGUSR1, SIGTERM, the walltime limit or `hpctrain stop`
                 self._save_final_checkpoint(stopped=True)

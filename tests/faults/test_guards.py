@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 import hpctrain
+from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
 from hpctrain.transport.failure_detection.failure_reports import read_reports
@@ -149,6 +150,13 @@ def test_a_run_with_harmless_oddities_completes_and_is_saved(run, monkeypatch):
     assert (code, run.status.state, run.status.step) == (0, "complete", 12), output
     assert "missing: rank 0 (" in output
     assert manifest.find_latest_checkpoint(run.folder / "checkpoints").step == 12
+    assert "node-hours trained, in 1 attempt" in output
+    account = read_account(run.folder)
+    (attempt,) = account.attempts
+    assert (attempt.end, attempt.last_step) == ("complete", 12)
+    assert attempt.seconds["counted_steps"] > 1, "rank 0 was late within a step"
+    assert attempt.seconds["checkpoints"] > 0
+    assert account.step_shares["input"] > 0
     weight = run.exported_weight()
     if run.entry_point == "train":
         assert [line["step"] for line in lines(run.folder, "eval")] == [4, 8, 12]

@@ -13,6 +13,7 @@ from job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
 
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
+from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import get_process_start_ticks
 from hpctrain.runs.status_text import format_status
@@ -55,6 +56,10 @@ def test_a_bug_costs_one_more_attempt_and_status_shows_its_traceback(fakes, tmp_
     status = format_status(tmp_path / "runs/run")
     assert "the same exception came back: KeyError in train.py:8 after step 3" in status
     assert 'train.py", line 8, in <module>' in status
+    first, second = read_account(tmp_path / "runs/run").attempts
+    assert "raised KeyError in train.py:8; restarting" in first.end
+    assert first.ended_s == second.began_s
+    assert first.seconds["repeated_steps"] > first.seconds["counted_steps"] == 0
     assert os.listdir(tmp_path / "runs/run.job") == []
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -24,10 +24,10 @@ _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
 """Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
 _SMOOTHING_PARTS = 15
 """The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
-_INK, _RULE = "#010101", "#020202"
-_LINES = [f"#0303{number:02x}" for number in range(COLORS)]
-_CSS_COLORS = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
-    color: f"var(--line-{number})" for number, color in enumerate(_LINES)
+INK, _RULE = "#010101", "#020202"
+LINE_COLORS = [f"#0303{number:02x}" for number in range(COLORS)]
+_CSS_COLORS = {INK: "var(--soft)", _RULE: "var(--rule)"} | {
+    color: f"var(--line-{number})" for number, color in enumerate(LINE_COLORS)
 }
 _ids = count()
 
@@ -84,13 +84,22 @@ def moving_average(y: np.ndarray) -> np.ndarray:
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
 
 
-def render_chart(curves: Sequence[ChartCurve], x_label: str, *, log: int = 0) -> str:
+def render_chart(
+    curves: Sequence[ChartCurve],
+    x_label: str,
+    *,
+    log: int = 0,
+    width: float = 4.4,
+    draw_more: Callable[[Axes], None] | None = None,
+) -> str:
     """Render curves as an inline <svg> element that contains no user-supplied text. Local.
 
     Args:
         curves: At least one.
         x_label: The label of the horizontal axis.
         log: Base of a logarithmic vertical axis, 2 or 10; 0: it is linear.
+        width: The width in inches.
+        draw_more: Draws further elements after the curves.
 
     Raises:
         BackendError: matplotlib is not installed.
@@ -103,10 +112,12 @@ def render_chart(curves: Sequence[ChartCurve], x_label: str, *, log: int = 0) ->
         message = "the page needs matplotlib: pip install matplotlib; without it: --no-page"
         raise BackendError(message) from None
     with matplotlib.rc_context({"svg.fonttype": "none", "font.size": 9}):
-        figure = Figure(figsize=(4.4, 2.3), layout="constrained")
+        figure = Figure(figsize=(width, 2.3), layout="constrained")
         axes = figure.add_subplot()
         for curve in curves:
             _draw_curve(axes, curve)
+        if draw_more:
+            draw_more(axes)
         if any(curve.labels for curve in curves):
             axes.yaxis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
             axes.set_ylim(-0.5, max(np.nanmax(curve.y) for curve in curves) + 0.5)
@@ -117,8 +128,8 @@ def render_chart(curves: Sequence[ChartCurve], x_label: str, *, log: int = 0) ->
             axes.yaxis.set_major_locator(LogLocator(log, between))
             axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
             axes.yaxis.set_minor_formatter(NullFormatter())
-        axes.set_xlabel(x_label, color=_INK)
-        axes.tick_params(colors=_INK, length=0, which="both")
+        axes.set_xlabel(x_label, color=INK)
+        axes.tick_params(colors=INK, length=0, which="both")
         axes.spines[["top", "right", "left"]].set_visible(False)
         axes.spines["bottom"].set_color(_RULE)
         axes.grid(axis="y", color=_RULE, linewidth=0.6)
@@ -135,7 +146,7 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
     x, y = curve.x[finite], curve.y[finite]
     if not len(x):
         return
-    color = _LINES[curve.color % COLORS]
+    color = LINE_COLORS[curve.color % COLORS]
     for mark in curve.marks:
         axes.axvline(mark, color=color, linewidth=1, linestyle=":")
     if curve.labels:

@@ -17,11 +17,12 @@ from hpctrain.analysis.report.config_diff import differing_config_keys
 from hpctrain.analysis.report.run_history import Columns, RunHistory, load_run_histories
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import UsageError
+from hpctrain.runs.account.run_account import RunAccount
 from hpctrain.runs.find_runs import expand_run_folder_patterns
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
 from hpctrain.runs.text_escaping import escape_csv_cell
 
-RowUnit = Literal["evaluation", "step"]
+RowUnit = Literal["evaluation", "step", "run"]
 Row = dict[str, Any]
 _INT_COLUMNS = ("step", "samples", "batch_global")
 _AXIS_COLUMNS = ("epoch", "samples", "seconds", "gigabytes")
@@ -55,7 +56,8 @@ def read(
             step. For a custom training loop, `read` treats a step as an evaluation if all custom
             metrics were logged at that step. If a run has no evaluations, `read` returns one row
             per logged step. The training loss and the custom training metrics are averaged over the
-            steps since the previous row.
+            steps since the previous row. Pass "run" to get one row per run, which holds the account
+            of its node-hours in place of metrics.
 
     Raises:
         UsageError: A requested run does not exist. The error message lists other runs that you may
@@ -68,7 +70,7 @@ def read(
 
 
 def parse_row_granularity(text: str) -> RowUnit:
-    """Check the option that selects one row of metrics per "evaluation" or per "step". Local, pure.
+    """Check the option that selects one row per "evaluation", "step" or "run". Local, pure.
 
     Raises:
         UsageError: It is another word.
@@ -83,6 +85,8 @@ def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Ro
 
     All rows are dictionaries with the same keys.
     """
+    if each == "run":
+        return [_build_account_row(run.name, run.account) for run in histories if run.account]
     configs = [config for history in histories for config in history.settings.values()]
     keys = differing_config_keys(configs)
     rows = [row for history in histories for row in _build_rows_for_run(history, keys, each)]
@@ -103,6 +107,18 @@ def rows_to_csv(rows: Sequence[Row]) -> str:
 def rows_to_json(rows: Sequence[Row]) -> str:
     """Format rows as a JSON array with one object per line. Local, pure."""
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
+
+
+def _build_account_row(name: str, account: RunAccount) -> Row:
+    return {
+        "run": name,
+        "attempts": len(account.attempts),
+        "node_hours": account.node_hours,
+        "trained_share": account.trained_share,
+        **{f"{part}_node_hours": hours for part, hours in account.parts.items()},
+        **{f"{part}_share": share for part, share in account.step_shares.items()},
+        "queue_s": account.queue_s,
+    }
 
 
 def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:

@@ -14,8 +14,10 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.analysis.report import run_comparison
+from hpctrain.analysis.report.account_section import render_accounts
 from hpctrain.analysis.report.chart_titles import replica_sync_chart_titles
 from hpctrain.analysis.report.charts import COLORS, ChartCurve, render_chart
+from hpctrain.analysis.report.html_elements import render_table, wrap_in_figure
 from hpctrain.analysis.report.run_comparison import format_name_list, format_number
 from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
 from hpctrain.errors import escape_control_chars
@@ -67,7 +69,7 @@ def render_html_report(
         *_render_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MAX_SYNC_CHARTS]),
         "</section>",
         *_render_omitted_note([name for name, _ in custom[MAX_CHARTED:]], sync[_MAX_SYNC_CHARTS:]),
-        *_render_time_breakdown(runs),
+        *render_accounts(runs),
         *_render_logged_notes(runs),
         *(_render_config(run, text) for run, text in zip(runs, settings, strict=True) if text),
     ]
@@ -86,23 +88,10 @@ def _legend_swatch(number: int) -> str:
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLORS})"></i>'
 
 
-def _render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
-    """Return an HTML table with row headers; the cells must already be escaped."""
-    head = "".join(f'<th scope="col">{text}</th>' for text in heads)
-    lines = [
-        f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{text}</td>" for text in row[1:])}</tr>'
-        for row in rows
-    ]
-    return (
-        f'<div class="wide" tabindex="0" role="region" aria-label="{caption}"><table>'
-        f"<thead><tr>{head}</tr></thead><tbody>{''.join(lines)}</tbody></table></div>"
-    )
-
-
 def _render_comparison_table(runs: Runs, by: str) -> str:
     heads, rows = run_comparison.build_comparison_table(runs, by, settings=False)
     cells = [[_legend_swatch(n) + escape(r[0]), *map(escape, r[1:])] for n, r in enumerate(rows)]
-    return _render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
+    return render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
 def _render_settings_diff(runs: Runs) -> Iterator[str]:
@@ -113,7 +102,7 @@ def _render_settings_diff(runs: Runs) -> Iterator[str]:
         columns = [[escape(cell) for cell in cells] for cells in settings.values()]
         rows = list(zip(names, *columns, strict=True))
         title = "Settings that differ"
-        yield f"<section><h2>{title}</h2>{_render_table(heads, rows, title)}</section>"
+        yield f"<section><h2>{title}</h2>{render_table(heads, rows, title)}</section>"
 
 
 def _wrap_heading(head: str) -> str:
@@ -307,7 +296,7 @@ def _render_figure(
         log = render_chart(shown, x_label, log=10)
         svg = f'<div class="linear">{svg}</div><div class="log">{log}</div>'
     numbers = _chart_data_table(runs, shown, x_label)
-    yield _wrap_in_figure(title, svg, _chart_alt_text(runs, shown), numbers, axis)
+    yield wrap_in_figure(title, svg, _chart_alt_text(runs, shown), numbers, axis)
 
 
 def _should_offer_log_scale(curves: Sequence[ChartCurve]) -> bool:
@@ -341,7 +330,7 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
         wide = bool(y.max() >= 4 * y.min())  # less has no tick on an axis of powers of 2
         svg = render_chart(curves, "steps", log=2 if wide else 0)
-        yield _wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
+        yield wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
 
 
 def _chart_alt_text(runs: Runs, curves: Sequence[ChartCurve]) -> str:
@@ -362,38 +351,7 @@ def _chart_data_table(runs: Runs, curves: Sequence[ChartCurve], x_label: str) ->
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
         for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
             rows.append([escape(run.name), *map(format_number, (curve.x[row], curve.y[row]))])
-    return _render_table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
-
-
-def _wrap_in_figure(title: str, svg: str, alt_text: str, numbers: str, axis: str) -> str:
-    """Wrap a chart's SVG in a <figure> with a caption, alt text and a collapsible data table."""
-    kind = f' class="by by-{axis}"' if axis else ""
-    svg = svg.replace("<svg ", f'<svg role="img" aria-label="{escape(alt_text)}" ')
-    details = f"<details><summary>Numbers</summary>{numbers}</details>" if numbers else ""
-    return f"<figure{kind}><figcaption>{escape(title)}</figcaption>{svg}{details}</figure>"
-
-
-def _render_time_breakdown(runs: Runs) -> Iterator[str]:
-    """Yield an HTML section with a bar for each run that shows where its step time went.
-
-    The parts are compute, gradient communication, parameter synchronization and data loading.
-    """
-    shares = [(number, run, run.step_time_breakdown()) for number, run in enumerate(runs)]
-    known = [entry for entry in shares if entry[2]]
-    if not known:
-        return
-    parts = list(known[0][2])
-    yield "<section><h2>Where the time went</h2>"
-    for number, run, fractions in known:
-        bar = "".join(
-            f'<span class="part-{part}" style="width: {100 * share:.2f}%"></span>'
-            for part, share in fractions.items()
-        )
-        text = ", ".join(f"{part} {share:.0%}" for part, share in fractions.items())
-        yield f"<p>{_legend_swatch(number)}{escape(run.name)}: {text}</p>"
-        yield f'<div class="bar" role="img" aria-label="{escape(text)}">{bar}</div>'
-    legend = "".join(f'<li><i class="key part-{part}"></i>{part}</li>' for part in parts)
-    yield f'<ul class="legend">{legend}</ul></section>'
+    return render_table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
 
 
 def _render_logged_notes(runs: Runs) -> Iterator[str]:
@@ -403,7 +361,7 @@ def _render_logged_notes(runs: Runs) -> Iterator[str]:
         for step, text in run.notes[-_MAX_NOTES:]
     ]
     if rows:
-        table = _render_table(["run", "step", "remark"], rows, "Remarks")
+        table = render_table(["run", "step", "remark"], rows, "Remarks")
         yield f'<section class="remarks"><h2>Remarks</h2>{table}</section>'
 
 

@@ -19,12 +19,12 @@ from hpctrain.analysis.report import metrics_reader
 from hpctrain.analysis.report.config_diff import Settings, read_settings_per_restart
 from hpctrain.analysis.report.metrics_reader import STEP_FIELDS, Series, float_or_nan
 from hpctrain.errors import UsageError
+from hpctrain.runs.account.run_account import RunAccount, read_account
 from hpctrain.runs.file_formats import check_file_format_version
 from hpctrain.runs.find_runs import suggest_nearby_runs, unique_run_names
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, read_jsonl
 from hpctrain.runs.metrics.run_totals import SUMMED_FIELDS
 
-STEP_PHASES = ("compute", "exchange", "sync", "input")
 AXES = {"step": "steps", "samples": "samples", "seconds": "seconds", "gigabytes": "GB sent"}
 """The columns that can serve as a chart's x axis, with their labels."""
 POSITION_COLUMNS = (*AXES, "epoch")
@@ -51,6 +51,7 @@ class RunHistory:
         totals: The run's `AXES`, `SUMMED_FIELDS` and "samples_per_s"; NaN if unknown. They equal
             the figures of the run's closing summary.
         plan: (steps done, batch size from then on) for each choice of the batch size.
+        account: Where the run's node-hours went.
     """
 
     name: str
@@ -63,6 +64,7 @@ class RunHistory:
     settings: dict[int, Settings] = field(default_factory=dict)
     totals: dict[str, float] = field(default_factory=dict)
     plan: list[tuple[int, float]] = field(default_factory=list)
+    account: RunAccount | None = None
 
     @property
     def best_checkpoint_metric(self) -> str:
@@ -159,18 +161,6 @@ class RunHistory:
         at = [step for step, _ in self.changes]
         return [float(x) for x in np.interp(at, self.steps["step"], self.steps[axis])]
 
-    def step_time_breakdown(self) -> dict[str, float]:
-        """Return the fraction of the training steps' time that was spent in each phase.
-
-        The keys are "compute", "exchange" (gradient communication), "sync" (parameter
-        synchronization), "input" (data loading) and "other".
-        """
-        total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in STEP_PHASES]
-        if not total > 0 or not any(map(isfinite, parts)):  # a custom loop logs only the total
-            return {}
-        fractions = dict(zip(STEP_PHASES, (np.nan_to_num(parts) / total).tolist(), strict=True))
-        return fractions | {"other": max(0.0, 1.0 - sum(fractions.values()))}
-
 
 def load_run_history(run: Path) -> RunHistory:
     """Load a run folder's metrics and settings. Local.
@@ -199,6 +189,7 @@ def load_run_history(run: Path) -> RunHistory:
         read_settings_per_restart(run, _list_restart_numbers(steps["attempt"])),
         _compute_run_totals(steps | sums, parsed.totals),
         _read_batch_size_log(run / "batch_plan.jsonl"),
+        read_account(run),
     )
 
 

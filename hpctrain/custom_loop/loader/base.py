@@ -44,6 +44,8 @@ class PositionTrackingLoader(ABC):
         self.last_batch_samples = 0
         self.on_batch_boundary: Callable[[], None] | None = None
         """Called before each batch, when all work on the previous one is done."""
+        self.on_fetched: Callable[[bool], None] | None = None
+        """Called after each wait for a batch, with False if the pass has none left."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
         """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
         self.passes_to_skip = 0
@@ -256,6 +258,8 @@ class PositionTrackingLoader(ABC):
             is_first = False
             is_repeated = lookahead.before_fetch()
             item = next(batches, None)
+            if self.on_fetched is not None and threading.get_ident() == self.loop_thread:
+                self.on_fetched(item is not None)
             if item is None:
                 break
             batch, samples = item

@@ -28,6 +28,7 @@ from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
+from hpctrain.custom_loop.resume.loop_timer import LoopTimer
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.resume.run_reporter import RunReporter
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
@@ -199,6 +200,11 @@ class ResumeManager:
             self._exit_stack.callback(loader.set_batch_callback, None)
         for name, wrapper in state.loader_wrappers.items():
             self._exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
+        activities = self._run_manager.activities
+        activities.end_loading(state.gpu)
+        self._timer = LoopTimer(activities, self.position, state.models[0].user_model)
+        if self._comm.rank == 0:
+            self._timer.watch_script(self._exit_stack)
 
     def resumable_range(self, start: int, end: int, *, stops: bool) -> Iterator[int]:
         """Like `range` for epochs or steps, but skip those done before a resume. Collective.
@@ -264,6 +270,7 @@ class ResumeManager:
             UsageError: Other ranks have no batch left, or have left their loop.
         """
         note_step(self.position.step)
+        self._timer.end_script_work()
         if loader is not None:
             self._length_check.check_all_ranks_have_batch(loader)
         self._rendezvous()
@@ -291,6 +298,7 @@ class ResumeManager:
         if reduced:
             self._run_manager.advance_async_checkpoint(self.position, reduced.saves)
         self.reporter.finish_step(complete=loader is None or not loader.is_exhausted)
+        self._timer.end_control()
         due = self._stops.stop_reason or self._run_manager.checkpointer.should_save(
             self.position.step
         )
@@ -342,6 +350,7 @@ class ResumeManager:
         reason = stop_request.describe_stop_reason(self._stops.stop_reason)
         advice = "its checkpoint is good: the same command resumes from there"
         self._print_on_rank_zero(f"stopped after step {self.position.step} by {reason}; {advice}")
+        self._run_manager.close_account(self.position.step, reason)
         self.log_exit_and_unlock(EXIT_STOPPED)
         self._comm.barrier()  # launchers kill the others when the first rank has left
         self._watchdog.close()
@@ -357,6 +366,10 @@ class ResumeManager:
         self.reporter.has_ended = True
         if self._arguments and not code:
             self._arguments.warn_if_ignored(self.position.step)
+        if not code:
+            account = self._run_manager.close_account(self.position.step, None)
+            if account and self._has_warmed_up:  # not for a complete run that was started again
+                warn_user("\n".join(account))
         self._run_manager.logger.log_exit(self.position, code)
         self._exit_stack.close()
 
@@ -371,6 +384,7 @@ class ResumeManager:
         If the optimizer is not part of the checkpoints, it is checked for state that a resume
         loses.
         """
+        self._timer.end_update()
         if optimizer not in self._optimizers:
             self.untracked_check.on_unsaved_optimizer_step(optimizer, self.position.step)
             return
@@ -391,9 +405,11 @@ class ResumeManager:
         """
         if self.reporter.has_ended:
             return
+        self._timer.end_script_work()
         self._before_end()
         self._watchdog.mark_step_phase("the end of the loop")
         self._stops.announce_loop_end()
+        self._timer.end_script_work()  # waiting for the other ranks is no stall of the checkpoint
         self._save_final_checkpoint(after_loop=True)
         note_step(None)
 

@@ -28,6 +28,7 @@ from hpctrain.launch.frozen_code import select_code
 from hpctrain.launch.restart.decision import Attempt, Limits, choose_nodes, decide, find_cause
 from hpctrain.launch.restart.gpu_probe import probe_gpus
 from hpctrain.launch.restart.history import History, read_history, write_history
+from hpctrain.runs.account.job_records import record_launch_end
 from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS
 from hpctrain.runs.checkpoint.manifest import list_checkpoints
 from hpctrain.runs.last_failure import write_last_failure
@@ -101,6 +102,10 @@ def _decide_after_attempt(variables: _Variables) -> None:
         if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED) and not attempt.is_superseded:
             cause = find_cause(attempt)
             write_last_failure(Path(attempt.run), decision.reason, cause.traceback if cause else "")
+        if not attempt.is_superseded:
+            n_active = len(attempt.active_nodes)
+            requeues = decision.action == "requeue"
+            record_launch_end(Path(attempt.run), n_active, decision.reason, requeues=requeues)
         shutil.rmtree(variables["reports"], ignore_errors=True)
         with suppress(OSError):
             _lost_hosts_file(variables).unlink()

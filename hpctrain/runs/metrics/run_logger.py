@@ -313,7 +313,9 @@ class RunLogger:
         They are summed from metrics.jsonl. Call it before the first step.
         """
         if self._run_folder and self._rank == 0:
-            self._totals = read_time_and_bytes_totals(self._run_folder.metrics, clock)
+            self._totals = read_time_and_bytes_totals(
+                self._run_folder.metrics, clock.step, clock.samples
+            )
 
     def log_summary(
         self,
@@ -323,10 +325,11 @@ class RunLogger:
         source: BytesSource,
         next_steps: Sequence[str],
         best_model: str = "",
+        account: Sequence[str] = (),
     ) -> None:
         """Log and print the end-of-training summary: final metrics, total time and bytes sent.
 
-        `attempt` holds this attempt's sums over all ranks.
+        `attempt` holds this attempt's sums over all ranks, and `account` the lines on node-hours.
         """
         totals = defaultdict(float, self._totals)
         for name in TIME_FIELDS:
@@ -352,6 +355,7 @@ class RunLogger:
             next_steps=next_steps,
             after_step=int(totals["after_step"]),
             best_model=best_model,
+            account=account,
         )
         self._progress.print_summary(summary)
 

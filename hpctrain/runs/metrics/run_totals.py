@@ -9,14 +9,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from hpctrain.runs.metrics.jsonl import Line, parse_json_line
 from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
-
-if TYPE_CHECKING:
-    from hpctrain.clock import TrainingProgress
 
 TIME_FIELDS = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
 BYTE_FIELDS = ("bytes_sent_intra", "bytes_sent_inter")
@@ -26,13 +22,14 @@ START_FIELDS = ("after_step", "after_samples")
 """The fields of a totals line that give the step and sample count after which its sums begin."""
 
 
-def read_time_and_bytes_totals(path: Path, reached: TrainingProgress) -> dict[str, float]:
-    """Sum the training time and bytes sent in metrics.jsonl, up to the step `reached`. Local.
+def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[str, float]:
+    """Sum the training time and bytes sent in metrics.jsonl, up to this step. Local.
 
     Returns the fields of a "totals" line. The file is read backwards, up to the last such line.
+    `samples` is the sample count at `step`, where the totals begin if the file has no steps.
     """
     totals = dict.fromkeys((*SUMMED_FIELDS, *START_FIELDS), 0.0)
-    end, means = reached.step, None
+    end, means = step, None
 
     def add(line: Line, n_steps: int) -> None:
         for name in SUMMED_FIELDS:
@@ -50,6 +47,6 @@ def read_time_and_bytes_totals(path: Path, reached: TrainingProgress) -> dict[st
             add(means or line, end - line["step"])
             end, means = line["step"], line
     if means is None:
-        return totals | {"after_step": reached.step, "after_samples": reached.samples}
+        return totals | {"after_step": step, "after_samples": samples}
     add(means, end)
     return totals

@@ -61,8 +61,8 @@ def test_cumulative_sums_follow_from_the_metrics(tmp_path):
         {"step": 30, "samples": 240, "seconds": 15.0, "gigabytes": 0.03}
     )
     assert run.cost_to_reach("loss", 0.5) is None
-    shares = run.step_time_breakdown()
-    assert (shares["compute"], shares["sync"], shares["other"]) == pytest.approx((0.6, 0.0, 0.1))
+    times = run.account.earlier_releases
+    assert (times["counted_steps_s"], times["computing_s"]) == pytest.approx((20.0, 12.0))
 
 
 def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
@@ -127,7 +127,7 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     text = Elements(render_html_report([history], [""])).text
     for title in ("Training loss", "Recorded f1", "Recorded step"):
         assert title in text
-    for untrue in ("Where the time went", "sent", "samples ", "Batch", "accuracy"):
+    for untrue in ("computing", "sent", "samples ", "Batch", "accuracy"):
         assert untrue not in text.partition("Against")[2]
     history.steps["batch_global"][:] = np.nan  # as without a loader
     assert "Batch size" in render_html_report(

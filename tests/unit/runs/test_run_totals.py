@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.analysis.report.run_history import load_run_history
-from hpctrain.clock import ProgressSnapshot
 from hpctrain.config.loader import load_config
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.metrics.run_totals import read_time_and_bytes_totals
@@ -78,8 +77,5 @@ def test_a_killed_attempt_is_estimated_from_its_step_lines(tmp_path):
         for step, mean in ((20, 2), (30, 3), (40, 4)):
             recorder.write("step", step, bytes_sent_inter=mean)
     for step, expected in ((5, 0), (10, 12), (35, 12 + 20 + 45), (40, 102)):
-        assert (
-            read_time_and_bytes_totals(path, ProgressSnapshot(step, 0, 0.0))["bytes_sent_inter"]
-            == expected
-        )
+        assert read_time_and_bytes_totals(path, step)["bytes_sent_inter"] == expected
     assert load_run_history(tmp_path).totals["bytes_sent_inter"] == 102

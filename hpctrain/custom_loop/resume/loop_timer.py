@@ -1,0 +1,66 @@
+"""Tells the steps of a script's loop from its other work, for the account of node-hours.
+
+A step lasts from the request for its batch to its last optimizer step, or to the next batch if it
+has none, as in a gradient accumulation. What follows the update is outside steps. So is the time
+from `model.eval()` to `model.train()`, since many loops evaluate at the top of an iteration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from torch import nn
+
+from hpctrain.custom_loop.method_patches import observe_method
+from hpctrain.custom_loop.resume.loop_position import LoopPosition
+from hpctrain.trainer.activity_timer import ActivityTimer
+
+
+class LoopTimer:
+    """Marks the activities of a script's loop on an `ActivityTimer`. All methods are local."""
+
+    def __init__(self, timer: ActivityTimer, position: LoopPosition, model: nn.Module) -> None:
+        self._timer = timer
+        self._position = position
+        self._model = model
+        self._is_in_step = False
+
+    def watch_script(self, cleanup: ExitStack) -> None:
+        """Observe the tracked loaders and the model's mode, until `cleanup` closes."""
+        cleanup.enter_context(observe_method(type(self._model), "train", self._on_mode_change))
+        for loader in self._position.loaders.values():
+            loader.on_fetched = self._end_fetch
+            cleanup.callback(setattr, loader, "on_fetched", None)
+
+    def end_script_work(self) -> None:
+        """Mark that the script hands over to hpctrain, between two batches or after its loop."""
+        self._timer.mark("steps" if self._is_in_step else "outside_steps", self._position.step)
+        self._is_in_step = False
+
+    def end_control(self) -> None:
+        """Mark that the ranks have agreed whether to save or to stop."""
+        self._timer.mark("control", self._position.step)
+        self._is_in_step = not self._position.loaders  # otherwise a fetched batch begins it
+
+    def end_update(self) -> None:
+        """Mark that an optimizer has stepped."""
+        self._timer.mark("steps", self._position.step)
+        self._is_in_step = False
+
+    def _end_fetch(self, has_batch: bool) -> None:
+        self._timer.mark("input", self._position.step)
+        self._is_in_step = has_batch
+
+    def _on_mode_change(
+        self, train: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        if module is not self._model:
+            return train(module, *args, **kwargs)
+        was_training = module.training
+        result = train(module, *args, **kwargs)
+        if module.training != was_training:
+            was_step = was_training and self._is_in_step
+            self._timer.mark("steps" if was_step else "outside_steps", self._position.step)
+        return result

@@ -1,0 +1,163 @@
+"""Measures what rank 0 spends an attempt on, for the account of node-hours (`runs/account/`).
+
+Each activity is named when it ends, and lasts from the end of the previous one. A host runs ahead
+of its GPU, and waits for a step only later, as in `loss.item()`. So with a GPU the marks are CUDA
+events, which are read once the GPU has passed them. Nothing waits for it.
+"""
+
+from __future__ import annotations
+
+import copy
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import torch
+
+from hpctrain.runs.account.attempt_times import Activity, AttemptTimes, CheckpointTime
+from hpctrain.runs.account.job_records import find_submission_time_s
+from hpctrain.trainer.stop_request import process_start_time_s
+from hpctrain.transport.control_allreduce import SummedStepStats
+
+Span = Activity | Literal["input", "control"]
+"""Waiting for input, and hpctrain's control messages between two batches, are parts of steps."""
+_MAX_CHECKPOINTS = 100
+"""Only the latest checkpoints are remembered, because the record is rewritten every second."""
+
+_previous_training_end_s: float | None = None
+
+
+class _Mark(NamedTuple):
+    span: Span
+    step: int
+    moment: Any
+    """The clock's value, or a CUDA event."""
+    is_checkpoint: bool
+
+
+def begin_attempt_times(nodes: int, first_step: int) -> AttemptTimes:
+    """Return the record of an attempt that has been starting up until now. Local."""
+    began_s = _previous_training_end_s or process_start_time_s()
+    now_s = time.time()
+    return AttemptTimes(
+        nodes,
+        began_s,
+        progress_s=now_s,
+        first_step=first_step,
+        last_step=first_step,
+        follows_training=_previous_training_end_s is not None,
+        submitted_s=find_submission_time_s(),
+        seconds={"startup": now_s - began_s},
+    )
+
+
+class ActivityTimer:
+    """Adds the time between marks to an attempt's record. All methods are local.
+
+    Args:
+        times: The record; None on ranks other than 0, where marks do nothing.
+        clock: Returns seconds.
+    """
+
+    def __init__(
+        self, times: AttemptTimes | None, clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        self._times = times
+        self._clock = clock
+        self._gpu: torch.device | None = None
+        self._last_moment: Any = clock()
+        self._marks: deque[_Mark] = deque()
+        self._is_loading = True
+        self._lock = threading.Lock()  # a background thread stores the record
+
+    def end_loading(self, device: torch.device | None) -> None:
+        """Note that the model is on this device, and that the training loop comes next."""
+        if self._times is None or not self._is_loading:
+            return
+        self._is_loading = False
+        self.mark("startup", self._times.first_step)
+        if device is not None and device.type == "cuda":
+            self._gpu = device
+            self._last_moment = self._record_moment()
+
+    def mark(self, span: Span, step: int, *, is_checkpoint: bool = False) -> None:
+        """Name what has happened since the last mark.
+
+        Args:
+            span: The activity. Whatever precedes the first step counts as start-up.
+            step: The number of steps so far.
+            is_checkpoint: True if a checkpoint of this step has just been taken.
+        """
+        if self._times is None:
+            return
+        if self._gpu and torch.cuda.is_current_stream_capturing():
+            return  # the events of a CUDA graph cannot be timed
+        with self._lock:
+            self._marks.append(_Mark(span, step, self._record_moment(), is_checkpoint))
+            while self._marks and (not self._gpu or self._marks[0].moment.query()):
+                self._count(self._times, self._marks.popleft())
+
+    def set_step_parts(self, sums: SummedStepStats, size: int) -> None:
+        """Take the division of the steps from the built-in loop's sums over `size` ranks."""
+        if self._times is not None:
+            self._times.step_parts = {
+                "total": sums.step_s / size,
+                "input": sums.input_s / size,
+                "communication": (sums.exchange_s + sums.sync_s) / size,
+                "computing": sums.compute_s / size,
+            }
+
+    def finish(self, step: int, stop_reason: str | None) -> None:
+        """Note that the attempt has ended in order: stopped for this reason, or else complete."""
+        if self._times is None:
+            return
+        self.mark("outside_steps", step)
+        self._times.outcome = f"stopped by {stop_reason}" if stop_reason else "complete"
+
+    def close(self) -> None:
+        """Let the next training of this process begin its start-up here."""
+        global _previous_training_end_s
+        _previous_training_end_s = time.time()
+
+    def copy_times(self) -> AttemptTimes:
+        """Return the record as it is now, on rank 0. Any thread."""
+        assert self._times is not None
+        with self._lock:
+            times = copy.copy(self._times)
+            times.seconds = dict(times.seconds)
+            times.step_parts = dict(times.step_parts)
+            if self._is_loading:  # that may take an hour, and sets no mark
+                loading_s = self._clock() - self._last_moment
+                times.seconds["startup"] += loading_s
+                times.progress_s += loading_s
+        times.step_parts.setdefault("total", times.seconds.get("steps", 0.0))
+        return times
+
+    def _count(self, times: AttemptTimes, mark: _Mark) -> None:
+        if self._gpu:
+            seconds = self._last_moment.elapsed_time(mark.moment) / 1e3
+        else:
+            seconds = mark.moment - self._last_moment
+        self._last_moment = mark.moment
+
+        span = mark.span
+        if "steps" not in times.seconds and span not in ("steps", "checkpoints"):
+            span = "startup"
+        if span == "input":
+            times.step_parts["input"] = times.step_parts.get("input", 0.0) + seconds
+        activity: Activity = "steps" if span == "input" or span == "control" else span
+        times.seconds[activity] = times.seconds.get(activity, 0.0) + seconds
+        times.progress_s += seconds
+        times.last_step = mark.step
+        if mark.is_checkpoint:
+            taken = CheckpointTime(mark.step, times.seconds.get("steps", 0.0), times.progress_s)
+            times.checkpoints = [*times.checkpoints, taken][-_MAX_CHECKPOINTS:]
+
+    def _record_moment(self) -> Any:
+        if not self._gpu:
+            return self._clock()
+        event = torch.cuda.Event(enable_timing=True)
+        event.record(torch.cuda.current_stream(self._gpu))
+        return event
