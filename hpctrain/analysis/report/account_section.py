@@ -31,7 +31,7 @@ def render_accounts(runs: Sequence[RunHistory]) -> Iterator[str]:
         for remark in list_remarks(account):
             yield f"<p>{escape(remark)}</p>"
         if account.attempts and len(runs) <= _MAX_TIME_LINES:
-            title = "Attempts and training loss"
+            title = "Attempts and training loss (the bars of steps include the pauses between them)"
             svg = render_time_line(account.attempts, run.steps)
             yield wrap_in_figure(title, svg, f"{title}; the table below lists the attempts", "", "")
             rows = [_build_row(n, attempt) for n, attempt in enumerate(account.attempts, start=1)]
