@@ -317,3 +317,24 @@ def process_group_timeouts(group: Any) -> set[timedelta]:
     """
     backends = [group._get_backend(device) for device in group._device_types]
     return {backend.options._timeout for backend in backends if hasattr(backend, "options")}
+
+
+# Profiler
+
+
+def is_profiler_enabled() -> bool:
+    """Return True if one of torch's profilers is recording, in any thread."""
+    return torch._C._autograd._profiler_enabled() or torch.autograd.profiler._is_profiler_enabled
+
+
+def set_operations_observed(is_observed: bool) -> None:
+    """Set whether a running profiler sees the operations of this thread."""
+    torch._C._autograd._enable_record_function(is_observed)
+
+
+def profiler_start_methods() -> list[tuple[type, str]]:
+    """Return the class and the name of each method with which one of torch's profilers begins."""
+    from torch.autograd import profiler, profiler_legacy
+
+    others = (profiler.emit_nvtx, profiler.emit_itt, profiler_legacy.profile)
+    return [(profiler.profile, "_prepare_trace"), *((cls, "__enter__") for cls in others)]

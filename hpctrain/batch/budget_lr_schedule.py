@@ -77,6 +77,8 @@ class NodeHourBudgetLrSchedule:
         the first update.
         """
         self._used_s = 0.0
+        self.is_window_distorted = False
+        """True if the current speed measurement must not replace an earlier one."""
 
     def checkpoint_counters(self) -> dict[str, Counter]:
         """Return the planned learning rate decay and the measured speed, to checkpoint.
@@ -136,7 +138,10 @@ class NodeHourBudgetLrSchedule:
         end, decaying = self.segment.end, self.segment.end is not None
         replan = used_s - mark_s >= _REPLAN_FRACTION * left_s
         replan |= end is not None and samples - mark >= _REPLAN_FRACTION * (end - mark)
-        if samples > mark and (replan or not self._sample_s):
+        measures = replan and not self.is_window_distorted
+        if replan:
+            self.is_window_distorted = False
+        if samples > mark and (measures or not self._sample_s):
             measured_s = max(used_s - mark_s, 0.0) / (samples - mark)
             # At most double the estimate, so that a file system stall does not end the run early.
             self._sample_s = min(measured_s, 2.0 * self._sample_s or math.inf)

@@ -83,7 +83,7 @@ class StepTimeEstimator:
         `planned` is the intended batch size, which stands for a mean batch size close to it.
         """
         timed = sums.steps_timed - previous.steps_timed
-        if timed <= 0:
+        if timed <= 0 or sums.steps_profiled != previous.steps_profiled:
             return
         samples = (sums.samples_timed - previous.samples_timed) * ranks / timed
         if planned and abs(samples / planned - 1.0) < _BATCH_TOLERANCE:

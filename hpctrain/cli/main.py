@@ -255,7 +255,12 @@ COMMAND_SECTIONS = {
         "calibrate": "calibrate_batch_size",
         "diversity": "gradient_diversity",
     },
-    "Diagnostics": {"doctor": "doctor", "verify": "verify_script", "topology": "doctor"},
+    "Diagnostics": {
+        "doctor": "doctor",
+        "verify": "verify_script",
+        "profile": "profile_run",
+        "topology": "doctor",
+    },
     "Cluster setup": {
         "horovod": "install_horovod",
         "site": "site_profiles",

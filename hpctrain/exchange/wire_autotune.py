@@ -22,6 +22,7 @@ from statistics import median_low
 
 import numpy as np
 
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 
 _Clock = Callable[[], float]
@@ -108,13 +109,29 @@ class WireDtypeTuner:
         active, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
         timings: dict[int, list[float]] = {bits: [] for bits in active}
         for done in range(_MAX_ROUNDS):
-            for bits in active:
-                timings[bits].append((yield bits))
-            medians = np.array([median_low(timings[bits]) for bits in active])
-            self._comm.allreduce(medians, "max")
+            medians = yield from self._time_round({bits: timings[bits] for bits in active})
             seconds.update(zip(active, medians.tolist(), strict=True))
             fastest_s = medians.min()
             active = tuple(b for b in active if done * (seconds[b] - fastest_s) < fastest_s)
             if len(active) == 1:
                 break
         return seconds, {bits: len(timings[bits]) for bits in timings}
+
+    def _time_round(self, timings: dict[int, list[float]]) -> Generator[int, float, np.ndarray]:
+        """Add one step's time for each bit width, and return the slowest rank's medians.
+
+        A round that a profile has distorted on any rank is repeated. Collective.
+        """
+        while True:
+            is_distorted = False
+            for bits, seconds in timings.items():
+                seconds.append((yield bits))
+                is_distorted |= profile_marks.distorts_times
+            medians = np.array([median_low(seconds) for seconds in timings.values()])
+            if is_distorted:
+                medians[:] = math.inf
+            self._comm.allreduce(medians, "max")
+            if np.isfinite(medians).all():
+                return medians
+            for seconds in timings.values():
+                seconds.pop()

@@ -51,7 +51,7 @@ class NoiseMeasurementThrottle:
 
         It uses all-reduced timings, so the result is identical on all ranks.
         """
-        if self._window_start is None:
+        if self._window_start is None or sums.steps_profiled != self._window_start.steps_profiled:
             self._window_start = sums
             return
         if sums.steps_timed - self._window_start.steps_timed < self._WINDOW_STEPS * ranks:

@@ -17,6 +17,7 @@ import numpy as np
 from hpctrain.trainer import slow_node_detection
 from hpctrain.trainer.loss_spike_detection import HighLoss, LossSpikeDetector, LossSpikeReporter
 from hpctrain.trainer.slow_node_detection import RankSpeed, SlowNodeDetector, SpeedWindow
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 
 _SPEED, _HIGH_LOSS = 0, 1
@@ -62,6 +63,8 @@ class AnomalyMonitor:
             own_s: The time until this rank had its gradients; None if it was not measured.
             samples: The size of this rank's batch.
         """
+        if profile_marks.distorts_times:
+            own_s = None
         speed = None if own_s is None else RankSpeed(own_s, own_s - self._waited_s, samples)
         if medians := self._window.add_step(speed):
             self._send(_SPEED, *medians, self._losses.largest_rise)

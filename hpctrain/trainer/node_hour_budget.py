@@ -113,6 +113,10 @@ class NodeHourBudget:
         """
         self._schedule.mark_evaluation_start(samples)
 
+    def ignore_current_speed(self) -> None:
+        """Report that a profile slows the steps. Their time is spent, but predicts nothing."""
+        self._schedule.is_window_distorted = True
+
     def _load_recorded_lr_segment(self, samples: int) -> LrDecaySegment | None:
         """Switch to the learning-rate schedule that an earlier training run logged at `samples`.
 

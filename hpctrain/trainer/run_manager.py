@@ -16,6 +16,7 @@ from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
 from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
+from hpctrain.profiling.job_profiler import JobProfiler
 from hpctrain.runs.account.account_text import format_account
 from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.checkpoint import manifest, restore, writers
@@ -36,6 +37,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
 from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
 from hpctrain.runs.progress_display import ProgressDisplay
+from hpctrain.runs.run_folder import RunFolder
 from hpctrain.state import State
 from hpctrain.trainer.activity_timer import ActivityTimer, begin_attempt_times
 from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
@@ -58,6 +60,7 @@ class RunManager:
 
     Attributes:
         stop: Watches for signals, the deadline and the STOP file.
+        profiler: Records steps when `hpctrain profile` asks for it.
         checkpointer: Writes checkpoints in the background.
         logger: Writes the metrics file, the status file and the progress display.
         resume_checkpoint: The checkpoint from which the run resumes, or None.
@@ -84,8 +87,13 @@ class RunManager:
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_request_file if folder and comm.rank == 0 else None
         forced = "ended by hpctrain stop --force, without a new checkpoint"
+        self.profiler = JobProfiler(folder or RunFolder(Path(os.devnull)), comm.rank, comm.size)
+        cleanup.callback(self.profiler.close)
         watcher = StopRequestWatcher(
-            walltime_s, stop_file, on_force=lambda: watchdog.abort_all_ranks(EXIT_STOPPED, forced)
+            walltime_s,
+            stop_file,
+            on_force=lambda: watchdog.abort_all_ranks(EXIT_STOPPED, forced),
+            on_file_poll=self.profiler.look_for_request,
         )
         self.stop = cleanup.enter_context(watcher)
         self.resume_checkpoint: VerifiedCheckpoint | None = (
@@ -359,4 +367,5 @@ class RunManager:
             self.wait_for_checkpoint(position)
             moved = False
         self.activities.mark("checkpoints", position.step)
+        self.profiler.finish("the training loop ended")  # only now: the checkpoint is more urgent
         self.checkpointer.raise_if_last_save_failed()

@@ -37,6 +37,7 @@ from types import FrameType
 from typing import Any
 
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.transport import profile_marks
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 NONE, STOP_FILE, DEADLINE, USR1, TERM, INT = range(6)
@@ -158,6 +159,7 @@ class StopRequestWatcher:
         walltime_s: `--walltime`, from the start of the process; None for no limit.
         stop_file: on rank 0 the run folder's STOP file, None on the others.
         on_force: Called in another thread if the STOP file asks to end the job at once.
+        on_file_poll: Called in that thread, every few seconds, with the seconds left to the job.
         environment: where rank 0 looks up SLURM_JOB_END_TIME (seconds since the epoch).
 
     Raises:
@@ -170,6 +172,7 @@ class StopRequestWatcher:
         stop_file: Path | None = None,
         *,
         on_force: Callable[[], None] = lambda: None,
+        on_file_poll: Callable[[float], None] = lambda _: None,
         environment: Mapping[str, str] = os.environ,
         start_s: float | None = None,
         clock: Callable[[], float] = time.time,
@@ -186,6 +189,7 @@ class StopRequestWatcher:
         self._queried_end_s = math.inf
         """The end time for which SLURM was last queried."""
         self._stop_file, self._on_force = stop_file, on_force
+        self._on_file_poll = on_file_poll
         self._signaled = _early_signal
         self._reason = NONE
         self._stop_file_seen = False
@@ -220,7 +224,7 @@ class StopRequestWatcher:
         agree; see the deadline rule in the module's docstring. Local.
         """
         now = self._clock()
-        if self._last_poll_s is not None:
+        if self._last_poll_s is not None and not profile_marks.distorts_times:
             self._poll_s = max(self._poll_s, now - self._last_poll_s)
         self._last_poll_s = now
         if math.isfinite(end_s := self.job_end_time_s):
@@ -265,6 +269,7 @@ class StopRequestWatcher:
         while not os.path.exists(self._stop_file):
             if self._closed.wait(_FILE_POLL_S):
                 return
+            self._on_file_poll(self.job_end_time_s - self._clock())
         self._stop_file_seen = True
         while not self._closed.wait(_FILE_POLL_S):
             with suppress(OSError):

@@ -33,6 +33,7 @@ from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.trainer.control_plane import ReducedStepStats
 from hpctrain.trainer.step_logger import StepLogger
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport import profile_marks
 from hpctrain.transport.control_allreduce import MaxReducedFlags
 
 
@@ -133,6 +134,7 @@ class StepRunner(ABC):
         """
         ctx = self._ctx
         (loss, correct), squared_norms = ctx.measurement.read_grad_norms()
+        ctx.totals.steps_profiled += profile_marks.distorts_times
         sums = replace(
             ctx.totals,
             loss=loss,
@@ -147,9 +149,9 @@ class StepRunner(ABC):
         stop_code, progress = ctx.run_manager.poll_stop_and_save_status(
             ctx.control_plane.stop_request_delay_steps
         )
-        ctx.control_plane.start_allreduce(
-            sums, MaxReducedFlags(stop_code, progress, time.monotonic() - self._created_s)
-        )
+        maxima = MaxReducedFlags(stop_code, progress, time.monotonic() - self._created_s)
+        maxima.profile_code = ctx.run_manager.profiler.code_for_allreduce
+        ctx.control_plane.start_allreduce(sums, maxima)
 
     def _collect_reduced_stats(self) -> ReducedStepStats:
         """Fetch the all-reduced losses, timings and stop requests that have arrived.
@@ -164,6 +166,9 @@ class StepRunner(ABC):
         control = ctx.control_plane.collect_finished_allreduces(ctx.clock.step, ctx.clock.done)
         if control.maxima:
             ctx.clock.seconds = control.maxima.seconds
+            ctx.run_manager.profiler.receive(control.maxima.profile_code)
+            if ctx.budget and control.maxima.profile_code:
+                ctx.budget.ignore_current_speed()
         if sums := control.sums:
             ctx.clock.set_from_allreduced_counts(sums.steps_done, sums.samples_done, ctx.comm.size)
             ctx.measurement.adjust_measuring_interval(sums)

@@ -16,6 +16,7 @@ from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport import profile_marks
 from hpctrain.transport.failure_detection.failure_reports import note_step
 
 
@@ -55,6 +56,7 @@ class Trainer:
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         activities = ctx.run_manager.activities
         activities.end_loading(ctx.device)
+        profiler = ctx.run_manager.profiler
         while not ctx.clock.done:
             note_step(ctx.clock.step)
             # Early stopping may have been decided before a resume.
@@ -70,11 +72,13 @@ class Trainer:
                     self._save_final_checkpoint(stopped=False)
                     return None
 
+            profiler.begin_batch()
             if ctx.anomalies:
                 ctx.anomalies.begin_own_work()
             started_s = time.perf_counter()
             decision = self.choose_next_batch_size()
-            batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
+            with profile_marks.mark(profile_marks.INPUT):
+                batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run_step(batch, lr, started_s)
             activities.mark("steps", ctx.clock.step)
@@ -84,6 +88,8 @@ class Trainer:
             if control.stop_reason:  # SIGUSR1, SIGTERM, the walltime limit or `hpctrain stop`
                 self._save_final_checkpoint(stopped=True)
                 return control.stop_reason
+            profiler.note_update()
+            profiler.end_batch()
             if control.maxima:  # commits a background checkpoint that all ranks have written
                 ctx.run_manager.advance_async_checkpoint(ctx.clock, control.maxima.saves)
             if ctx.run_manager.checkpointer.should_save(ctx.clock.step):

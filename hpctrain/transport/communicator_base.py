@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.errors import BackendError
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, ReduceOp, TrafficCounter
 from hpctrain.transport.topology import Topology
 
@@ -89,7 +90,8 @@ def time_communication(ledger: TrafficCounter) -> Iterator[None]:
     """Measure the wall time of a `with` block, and count it as communication time. Local."""
     started_s = time.perf_counter()
     try:
-        yield
+        with profile_marks.mark(profile_marks.COMMUNICATION):
+            yield
     finally:
         ledger.seconds += time.perf_counter() - started_s
 

@@ -54,10 +54,12 @@ class SummedStepStats:
     """Number of steps so far. This and `samples_done` include the current step."""
     samples_done: float = 0.0
     groups: float = 0.0
-    """Number of gradient groups. This and the fields below are the step's `SquaredGradNormSums`."""
+    """Number of gradient groups. This and the next three are the step's `SquaredGradNormSums`."""
     weighted_sq: float = 0.0
     pieces: float = 0.0
     piece_weighted_sq: float = 0.0
+    steps_profiled: float = 0.0
+    """Number of steps so far whose times a profile has distorted."""
 
 
 @dataclass
@@ -76,6 +78,8 @@ class MaxReducedFlags:
     """Seconds since the start of the run."""
     pending: float = 0.0
     """1 while an earlier all-reduce over all ranks is in flight, in asynchronous training."""
+    profile_code: float = 0.0
+    """The encoded request of `hpctrain profile` while a rank works on it; otherwise 0."""
 
 
 class StepStatsAllreduce:
@@ -91,7 +95,7 @@ class StepStatsAllreduce:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._sums = np.zeros(len(fields(SummedStepStats)), dtype=np.float64)
-        self._maxima = np.zeros(6, dtype=np.float64)
+        self._maxima = np.zeros(7, dtype=np.float64)
         self._handles: dict[str, AsyncOpHandle] = {}
 
     def start_sum_and_max(self, sums: SummedStepStats, maxima: MaxReducedFlags) -> None:
@@ -109,7 +113,13 @@ class StepStatsAllreduce:
 
     def start_max_allreduce(self, maxima: MaxReducedFlags) -> None:
         """Start a non-blocking max all-reduce of the stop and checkpoint flags. Collective."""
-        self._maxima[:] = [maxima.stop_code, *maxima.saves, maxima.seconds, maxima.pending]
+        self._maxima[:] = [
+            maxima.stop_code,
+            *maxima.saves,
+            maxima.seconds,
+            maxima.pending,
+            maxima.profile_code,
+        ]
         self._handles["maxima"] = self._comm.iallreduce(self._maxima, "max")
 
     def wait(self) -> tuple[SummedStepStats, MaxReducedFlags]:
@@ -140,8 +150,8 @@ class StepStatsAllreduce:
         if "maxima" not in self._handles:
             return None
         self._handles.pop("maxima").wait()
-        stop_code, done, failed, requested, seconds, pending = self._maxima.tolist()
-        return MaxReducedFlags(stop_code, (done, failed, requested), seconds, pending)
+        stop_code, done, failed, requested, seconds, pending, profile_code = self._maxima.tolist()
+        return MaxReducedFlags(stop_code, (done, failed, requested), seconds, pending, profile_code)
 
     @property
     def has_pending_allreduce(self) -> bool:

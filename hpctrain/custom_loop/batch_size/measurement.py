@@ -24,6 +24,7 @@ from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.state import State
 from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import StepStatsAllreduce, SummedStepStats
 
@@ -178,6 +179,7 @@ class DiversityMeasurement:
             totals.step_s += now_s - self._last_update_s
             totals.compute_s += compute_s
             totals.steps_timed += 1
+            totals.steps_profiled += profile_marks.distorts_times
             totals.samples_timed += samples
         self._last_update_s = now_s
         if self._updates % self._reduce_every == 0:

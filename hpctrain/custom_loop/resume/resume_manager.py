@@ -299,6 +299,8 @@ class ResumeManager:
             self._run_manager.advance_async_checkpoint(self.position, reduced.saves)
         self.reporter.finish_step(complete=loader is None or not loader.is_exhausted)
         self._timer.end_control()
+        if not self._stops.stop_reason:  # ending a recording would delay the last checkpoint
+            self._run_manager.profiler.end_batch()
         due = self._stops.stop_reason or self._run_manager.checkpointer.should_save(
             self.position.step
         )
@@ -310,6 +312,8 @@ class ResumeManager:
             self.reporter.flush()  # a resumed run does not record it again
             self.checkpoints.start(self.position)
         self._run_manager.logger.update_status(self.position)
+        if loader is None or not loader.is_exhausted:
+            self._run_manager.profiler.begin_batch()
         if self.observer:
             self.observer.restart_timer()
 
@@ -389,6 +393,7 @@ class ResumeManager:
             self.untracked_check.on_unsaved_optimizer_step(optimizer, self.position.step)
             return
         self.checkpoints.has_unsaved_update = True
+        self._run_manager.profiler.note_update()
         self._watchdog.mark_step_phase("the loop")
         self._stops.accumulation.record_optimizer_step(self.position.step)
         if optimizer is self._optimizers[0]:

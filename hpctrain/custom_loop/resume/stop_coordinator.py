@@ -65,6 +65,7 @@ class StopCoordinator:
         update_s = self.accumulation.optimizer_step_interval_s
         code, saves = self._run_manager.poll_stop_and_save_status(delay_steps, update_s)
         local = MaxReducedFlags(code, saves, time.monotonic() - self._start_s)
+        local.profile_code = self._run_manager.profiler.code_for_allreduce
         reduced = self._poller.allreduce_if_due(self.n_polls, local)
         if reduced and reduced.stop_code == _LOOP_ENDED_CODE:
             raise UsageError(
@@ -74,6 +75,7 @@ class StopCoordinator:
             )
         if reduced:
             self.stop_reason = int(reduced.stop_code)
+            self._run_manager.profiler.receive(reduced.profile_code)
         return reduced
 
     def announce_loop_end(self) -> None:

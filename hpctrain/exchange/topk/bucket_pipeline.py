@@ -10,6 +10,7 @@ from threading import Event, Thread
 
 import torch
 
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 from hpctrain.transport.polling import pause_after
@@ -110,7 +111,8 @@ class BucketPipeline:
             raise self._error
         if self._thread and not self.sequential:
             self._queue.put(True)
-            self._drained.wait()
+            with profile_marks.mark(profile_marks.COMMUNICATION):
+                self._drained.wait()
             self._drained.clear()
             if self._error is not None:
                 raise self._error
@@ -220,7 +222,8 @@ class BucketPipeline:
             elif isinstance(copy := self._active[0].handle, AsyncHostCopy):
                 copy.wait()  # the other tasks wait for the same GPU, or for this one
             elif pause_s := pause_after(time.perf_counter() - last_s):
-                time.sleep(pause_s)
+                with profile_marks.mark(profile_marks.COMMUNICATION):
+                    time.sleep(pause_s)
 
     def _drop_finished_tasks(self) -> None:
         self._active = [running for running in self._active if running.handle is not None]

@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from hpctrain.state import Counter
+from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 
 _SETTLING_STEPS = 2
@@ -80,7 +81,11 @@ class DenseAllreduceFallback:
                 self._start_timing_mode(_SPARSE)
             return
         seconds = np.array([*np.add(exchange_s, apply_s), step_s, self.total_s])
+        if profile_marks.distorts_times:
+            seconds[:] = math.inf
         self._comm.allreduce(seconds, "max")
+        if math.isinf(seconds[-1]):  # all ranks time this mode again
+            return
         self._timings[self._trial_mode].append(seconds[:-2])
         self.total_s = float(seconds[-1])
         if self._has_chosen and self.is_dense != self._choice:

@@ -32,6 +32,7 @@ LAYERS = [
     "callbacks",
     "custom_loop",
     "trainer",
+    "profiling",
     "config",
     "runs",
     "regularise",

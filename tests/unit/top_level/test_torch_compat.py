@@ -232,6 +232,28 @@ def test_every_wrapper_is_tested_here():
     assert names - tested == {"INDEX_SAMPLER", "gpu_uuid_from_nvml"}
 
 
+def test_operations_can_be_hidden_from_a_profiler():
+    with torch.profiler.profile() as profiler:
+        compat.set_operations_observed(False)
+        torch.ones(1)
+        compat.set_operations_observed(True)
+    assert not profiler.events()
+
+
+def test_a_profiler_begins_with_a_known_method_and_is_seen(monkeypatch):
+    calls = []
+    for owner, name in compat.profiler_start_methods():
+
+        def start(self, method=vars(owner)[name]):  # noqa: B008
+            calls.append(compat.is_profiler_enabled())
+            return method(self)
+
+        monkeypatch.setattr(owner, name, start)
+    with torch.profiler.profile():
+        assert compat.is_profiler_enabled()
+    assert calls == [False]
+
+
 @pytest.mark.slow
 def test_no_other_module_uses_a_private_name_of_torch():
     private = set(re.findall(r"[.\"](_[a-zA-Z]\w+)", Path(compat.__file__).read_text()))

@@ -1,0 +1,1 @@
+"""Records some steps of a running job with `torch.profiler`, and summarizes the trace."""

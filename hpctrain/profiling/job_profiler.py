@@ -1,0 +1,219 @@
+"""Answers `hpctrain profile` inside a running job.
+
+A thread of rank 0 finds the request. Rank 0 puts its code into the control all-reduce, and the
+ranks that it names keep sending the code until they are done. So all ranks know for how long their
+times are distorted, without a further collective. Every failure becomes an answer to the command,
+and none reaches the training loop. The job only writes the trace; the command analyzes it.
+"""
+
+from __future__ import annotations
+
+import gzip
+import logging
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from hpctrain.profiling.recording import Recording
+from hpctrain.profiling.request import REQUEST_FILE, ProfileRequest, read_request
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.run_folder import RunFolder
+from hpctrain.transport import profile_marks
+
+log = logging.getLogger(__name__)
+
+_STARTUP_STEPS = 5
+"""A job's first steps are not recorded: they compile, and top-k's density tuner times them once."""
+_SETTLING_STEPS = 3
+"""Steps after a recording that still count as distorted, since a GPU's times are read late."""
+_MIN_TIME_LEFT_S = 120.0
+"""Closer to the job's time limit, the pause at the end of a recording could cost the checkpoint."""
+_MAX_BATCHES_TO_FIRST_UPDATE = 256
+"""A loop with no optimizer step in this many batches updates by hand, and each batch is a step."""
+_WRITER_TIMEOUT_S = 10.0
+_TRACE_NAME = "trace.json"
+
+
+class JobProfiler:
+    """Records this rank's next steps when a request names it. All methods are local.
+
+    Args:
+        folder: The run folder.
+        rank: This rank.
+        size: The number of ranks.
+    """
+
+    def __init__(self, folder: RunFolder, rank: int, size: int) -> None:
+        self._run = folder.path
+        self._attempt = folder.attempt
+        self._rank = rank
+        self._size = size
+        self._found_code = 0
+        """The request that rank 0 has taken, and that has not yet come back from an all-reduce."""
+        self._agreed_code = 0
+        self._request: ProfileRequest | None = None
+        """The request that this rank has yet to answer."""
+        self._recording: Recording | None = None
+        self._writer: threading.Thread | None = None
+        self._steps_to_settle = 0
+        self._n_batches = 0
+        self._n_steps = 0
+        self._has_ever_updated = False
+        self._has_updated = False
+        self._is_between_steps = False
+
+    def look_for_request(self, time_left_s: float) -> None:
+        """Take a request from the run folder. Only a background thread of rank 0 calls this."""
+        file = self._run / REQUEST_FILE
+        if self._found_code or self._agreed_code or not os.path.exists(file):
+            return
+        request = read_request(self._run, self._attempt)
+        try:
+            file.unlink()
+        except OSError:  # it was withdrawn, or would be answered again and again
+            return
+        if request is None:
+            log.warning("removed %s, which was damaged or meant for an earlier attempt", file)
+            return
+        if request.ranks[-1] >= self._size:
+            refusal = f"the job has only the ranks 0 to {self._size - 1}; choose among them"
+        elif time_left_s < _MIN_TIME_LEFT_S:
+            refusal = f"the job ends in less than {_MIN_TIME_LEFT_S:g} s; ask the next one"
+        else:
+            self._found_code = request.encode()
+            return
+        for rank in request.ranks:
+            self._write_error(request, rank, refusal)
+
+    @property
+    def code_for_allreduce(self) -> int:
+        """The request that this rank announces or works on; 0 if there is none."""
+        if self._request or self._steps_to_settle:
+            return self._agreed_code
+        return self._found_code
+
+    def receive(self, code: float) -> None:
+        """Act on the maximum of all ranks' `code_for_allreduce`."""
+        if code == self._agreed_code:
+            return
+        self._agreed_code = int(code)
+        profile_marks.distorts_times = bool(code)
+        if not code:
+            return
+        request = ProfileRequest.decode(int(code))
+        if self._rank in request.ranks:
+            self._request = request
+        self._found_code = 0
+
+    def note_update(self) -> None:
+        """Note that the batch in progress completes a gradient accumulation."""
+        self._has_updated = True
+        self._has_ever_updated = True
+
+    def begin_batch(self) -> None:
+        """Begin a step before a batch is fetched, unless gradients are being accumulated."""
+        begins_step = self._is_between_steps
+        self._is_between_steps = False
+        if self._request is None or not begins_step or self._n_steps < _STARTUP_STEPS:
+            return
+        try:
+            self._recording = self._recording or Recording(self.finish)
+            self._recording.begin_step()
+        except Exception as error:
+            self.finish(str(error))
+
+    def end_batch(self) -> None:
+        """End the step if the batch has led to an update, and the recording after its last step."""
+        self._n_batches += 1
+        is_manual = not self._has_ever_updated and self._n_batches > _MAX_BATCHES_TO_FIRST_UPDATE
+        if not (self._has_updated or is_manual):
+            return
+        self._has_updated = False
+        self._is_between_steps = True
+        self._n_steps += 1
+        if self._recording and self._request:
+            self._recording.end_step()
+            if self._recording.n_steps > self._request.steps:  # the first one is a warm-up
+                self.finish("")
+        elif self._steps_to_settle and not (self._writer and self._writer.is_alive()):
+            self._steps_to_settle -= 1
+
+    def finish(self, reason: str) -> None:
+        """Answer the open request, if any, with the steps so far; `reason` says why it is early."""
+        request = self._request
+        recording = self._recording
+        if request is None:
+            return
+        self._request = None
+        self._recording = None
+        self._steps_to_settle = _SETTLING_STEPS
+        answer = partial(self._write_error, request, self._rank, f"no step was recorded: {reason}")
+        try:
+            if recording:
+                recording.stop(reason)
+            if recording and recording.n_steps:
+                answer = partial(self._store_trace, request, _export_locally(recording))
+        except Exception as error:
+            answer = partial(self._write_error, request, self._rank, str(error))
+        self._write_in_background(answer)
+
+    def close(self) -> None:
+        """Drop a recording that a failure has left, and wait briefly for the answer's file."""
+        if self._recording and self._recording.is_own_thread:
+            with suppress(Exception):  # it must not hide the failure
+                self._recording.abandon()
+        self._recording = None
+        self.finish("the job ended")
+        profile_marks.distorts_times = False
+        if self._writer:
+            self._writer.join(_WRITER_TIMEOUT_S)
+
+    def _write_in_background(self, write: Callable[[], None]) -> None:
+        writer = threading.Thread(target=write, name="profile writer", daemon=True)
+        try:
+            writer.start()
+        except RuntimeError:  # the process may have no further thread, or Python is exiting
+            write()
+        else:
+            self._writer = writer
+
+    def _store_trace(self, request: ProfileRequest, local: TemporaryDirectory[str]) -> None:
+        """Compress the trace into the run folder, where it appears whole or not at all."""
+        file = request.trace_file(self._run, self._rank)
+        partial_file = file.with_suffix(".tmp")
+        try:
+            with local, Path(local.name, _TRACE_NAME).open("rb") as source:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                with gzip.open(partial_file, "xb", compresslevel=1) as target:
+                    shutil.copyfileobj(source, target, 1 << 20)
+            partial_file.replace(file)
+        except OSError as error:
+            with suppress(OSError):
+                partial_file.unlink()
+            self._write_error(request, self._rank, f"cannot write {file}: {format_os_error(error)}")
+
+    def _write_error(self, request: ProfileRequest, rank: int, text: str) -> None:
+        log.warning("no profile of rank %d: %s", rank, text)
+        file = request.error_file(self._run, rank)
+        try:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            write_atomic(file, text.encode(errors="replace"))
+        except OSError:
+            with suppress(OSError):
+                file.touch()  # an empty file needs no free block
+
+
+def _export_locally(recording: Recording) -> TemporaryDirectory[str]:
+    """Write the trace to a temporary folder, since a slow shared disk would block the heartbeat."""
+    local = TemporaryDirectory(prefix="hpctrain-profile-", ignore_cleanup_errors=True)
+    try:
+        recording.export(Path(local.name, _TRACE_NAME))
+    except Exception:
+        local.cleanup()
+        raise
+    return local
