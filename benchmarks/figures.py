@@ -22,12 +22,9 @@ if TYPE_CHECKING:
 FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
-    "sparse_exchange": "benchmarks.speed.sparse_exchange:draw",
-    "never_slower": "benchmarks.speed.auto_vs_dense:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "time_to_target": "benchmarks.convergence.time_to_target:draw",
     "replicas": "benchmarks.convergence.time_to_target:draw_replicas",
-    "straggler": "benchmarks.speed.straggler:draw",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
     "critical_batch": "studies.critical_batch:draw",
     "decentralised": "studies.decentralised:draw",

@@ -83,7 +83,7 @@ def draw(results: Path) -> Figure:
     from matplotlib.ticker import LogLocator
 
     tasks = read_results(results / "batch_policies.json")["tasks"]
-    title = "Batch size policies: 4 nodes, 1 Gbit/s links (dotted: misses the target on some seed)"
+    title = "Batch size policies: 4 simulated nodes (dotted: misses the target on some seed)"
     task_titles = {
         "convex": "Noisy logistic regression",
         "nonconvex": "MLP on synthetic data",
@@ -129,7 +129,7 @@ def draw(results: Path) -> Figure:
         below.set_yscale("log", base=2)
         below.yaxis.set_major_formatter("{x:,.0f}")
         below.set_xlabel("samples (thousands)")
-    panels[0].set_ylabel("time to the target loss (s)")
+    panels[0].set_ylabel("simulated time to the target loss (s)")
     panels[len(tasks)].set_ylabel("global batch size (seed 0)")
     handles, names = panels[0].get_legend_handles_labels()
     figure.legend(handles, names, loc="outside lower center", ncols=len(names), frameon=False)

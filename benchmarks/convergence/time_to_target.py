@@ -39,7 +39,7 @@ from benchmarks.convergence.peers.log import Log
 from benchmarks.convergence.peers.run_and_log import cluster_options, run_once
 from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS
-from benchmarks.figures import BLACK, BLUE, RED, create_panels, format_rate, read_results
+from benchmarks.figures import BLACK, BLUE, RED, create_panels, read_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -112,17 +112,17 @@ def chart_label(system: str) -> str:
 
 
 def draw_curves(record: Path, subject: str, systems: tuple[str, ...]) -> Figure:
-    """Plot the CNN's accuracy on 4 nodes against seconds and MB sent, one line per seed."""
+    """Plot the CNN's accuracy on 4 nodes against steps and MB sent, one line per seed."""
     groups = read_results(record)["groups"]
     by_setup = {(group["task"], group["place"], group["rate"]): group for group in groups}
     group = by_setup["fashion", "4 nodes x 1 rank", "100mbit"]
     target = Target.parse(group["target"])
-    title = f"{subject}: CNN on Fashion-MNIST, {group['place']}, {format_rate(group['rate'])}"
+    title = f"{subject}: CNN on Fashion-MNIST, {group['place']}"
     title += "\nOne line per seed, baselines dashed, target in red"
     figure, panels = create_panels(1, 2, (10, 3.4), title, sharey="row")
     for name, color in zip(systems, (BLUE, "C1", "C2", BLACK), strict=True):
         result = group["systems"][name]
-        scales = (result["step_s"], result["link_bytes_per_step"] / 1e6)
+        scales = (1, result["link_bytes_per_step"] / 1e6)
         for seed, curve in enumerate(result["curves"]):
             for panel, scale in zip(panels, scales, strict=True):
                 panel.plot(
@@ -133,9 +133,9 @@ def draw_curves(record: Path, subject: str, systems: tuple[str, ...]) -> Figure:
                     linestyle="-" if name.startswith("hpctrain") else "--",
                     label=chart_label(name) if seed == 0 else None,
                 )
-    labels = ("computed training time (s)", "MB sent per node")
+    panels[1].set_xscale("log")
+    labels = ("steps", "MB sent per node")
     for panel, label in zip(panels, labels, strict=True):
-        panel.set_xscale("log")
         panel.set_xlabel(label)
         panel.xaxis.set_major_formatter("{x:,g}")
         panel.xaxis.set_minor_formatter("")
@@ -153,7 +153,7 @@ def draw(results: Path) -> Figure:
 
 
 def draw_replicas(results: Path) -> Figure:
-    """Plot the time to target of the local SGD methods."""
+    """Plot the local SGD methods beside Horovod."""
     systems = (
         "hpctrain Qsparse 3 %, every 8",
         "hpctrain local SGD, every 32",

@@ -1,6 +1,6 @@
 """Measure the host's CPU time in a top-k step on GPUs, without a GPU.
 
-    python -m benchmarks.gpu.topk_host_time [--beside CHECKOUT]
+    python -m benchmarks.gpu.topk_host_time [--bucket-mib SIZE]
 
 One process runs hpctrain's exchange as one rank of 4 and of 16 nodes with 4 GPUs each. CPU tensors
 stand for the GPU's memory, so the messages have real contents. The process CPU time inside torch's
@@ -14,12 +14,8 @@ model would have, and the results are scaled to the whole model.
 from __future__ import annotations
 
 import argparse
-import os
 import statistics
-import subprocess
-import sys
 import time
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -113,19 +109,12 @@ def measure_step(nodes: int, bucket_mib: float | None) -> tuple[float, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--beside", type=Path, help="another checkout, which is measured too")
-    parser.add_argument("--bucket-mib", type=float, help="this checkout's bucket size")
+    parser.add_argument("--bucket-mib", type=float, help="instead of the default size")
     args = parser.parse_args()
-    if args.beside and not (args.beside / "hpctrain").is_dir():
-        parser.error(f"{args.beside} has no folder hpctrain; give the root of a checkout")
     torch.set_num_threads(1)
     for nodes in (4, 16):
         seconds, calls = measure_step(nodes, args.bucket_mib)
         print(f"{nodes * RANKS_PER_NODE} ranks: {seconds:.3f} s, and {calls:,.0f} calls of torch")
-    if args.beside:
-        print(f"{args.beside}:", flush=True)
-        environment = os.environ | {"PYTHONPATH": f"{args.beside}:{Path.cwd()}"}
-        subprocess.run([sys.executable, __file__], env=environment, check=True)
 
 
 if __name__ == "__main__":

@@ -24,8 +24,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.machine import describe_machine
-from benchmarks.speed.dense_exchange import ratio_interval
-from benchmarks.speed.harness import make_parser, write_results
+from benchmarks.speed.harness import make_parser, ratio_interval, write_results
 from hpctrain.compress import numba_fallback
 from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.int4 import NumbaInt4Codec

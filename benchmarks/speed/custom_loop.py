@@ -2,11 +2,10 @@
 
 Each system runs the same loop as a separate job. The jobs alternate in blocks of steps; while one
 computes, the others are frozen. It reports the paired ratio of hpctrain's block times to those of
-the faster baseline, or to those of another commit.
+the faster baseline.
 
     python -m benchmarks.speed.custom_loop [--ranks 2] [--blocks 100] [--steps 50] [--out FILE.json]
     python -m benchmarks.speed.custom_loop --tasks transformer-25m --blocks 30 --steps 3
-    python -m benchmarks.speed.custom_loop --beside 3dc830d --launches 10 --blocks 40 --steps 10
 
 The same program can be a few percent faster in one launch than in the next. With several launches,
 the confidence interval is computed over their means.
@@ -19,16 +18,25 @@ import json
 import os
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 
-from benchmarks.machine import describe_machine
-from benchmarks.speed.dense_exchange import GatedJob, ratio_interval, time_block
-from benchmarks.speed.harness import make_parser, write_results
+from benchmarks.speed.gated_job import GatedJob, time_block
+from benchmarks.speed.harness import (
+    describe_setup,
+    format_setup,
+    make_parser,
+    ratio_interval,
+    write_results,
+)
 
-TASKS = ("mlp", "cnn", "transformer")
+TASKS = {
+    "mlp": "MLP, 0.7 million parameters",
+    "cnn": "Small CNN",
+    "transformer": "Transformer, 0.1 million parameters",
+}
 PEERS = ("ddp", "horovod")
 
 
@@ -42,13 +50,10 @@ def measure_step_ms(
         port.close()
         jobs = {}
         for system in systems:
-            name, _, commit = system.partition("@")
-            tree = str(extract_commit(commit, Path(folder)) if commit else Path.cwd())
-            moved = Path(tree, "benchmarks/speed").exists()  # older commits have a flat folder
-            module = "benchmarks.speed.custom_loop_job" if moved else "benchmarks.own_loop_job"
             command = [
-                "tools/launch", str(args.ranks), "--", "env", "-C", tree, f"PYTHONPATH={tree}",
-                sys.executable, "-m", module, "--system", name, "--task", task, "--folder", folder,
+                "tools/launch", str(args.ranks), "--", sys.executable, "-m",
+                "benchmarks.speed.custom_loop_job", "--system", system, "--task", task,
+                "--folder", folder,
                 "--job", system, "--block", str(args.steps), "--port", str(number),
             ]  # fmt: skip
             jobs[system] = GatedJob(system, command, Path(folder), args.ranks)
@@ -64,13 +69,17 @@ def measure_step_ms(
     return step_ms
 
 
-def extract_commit(commit: str, folder: Path) -> Path:
-    """Extract the files of a git commit into `folder`, and return their directory."""
-    tree = folder / commit
-    tree.mkdir()
-    archive = subprocess.run(["git", "archive", commit], capture_output=True, check=True).stdout
-    subprocess.run(["tar", "x", "-C", str(tree)], input=archive, check=True)
-    return tree
+def format_table(record: dict[str, Any]) -> str:
+    """Return the table of docs/benchmarks/overhead.md."""
+    rows = ["| Model | `attach` | Horovod | DDP | `attach` relative to the faster baseline |"]
+    rows.append("|---|---|---|---|---|")
+    for task, result in record["tasks"].items():
+        step_ms = result["step_ms"]
+        fastest = min(PEERS, key=step_ms.get)
+        mean, low, high = result[f"attach over {fastest}"]["mean_low_high_95"]
+        times = " | ".join(f"{step_ms[name]:.1f} ms" for name in ("attach", "horovod", "ddp"))
+        rows.append(f"| {TASKS.get(task, task)} | {times} | {mean:.2f} ({low:.2f} to {high:.2f}) |")
+    return "\n".join([*rows, "", format_setup(record)])
 
 
 def main() -> None:
@@ -82,18 +91,16 @@ def main() -> None:
     parser.add_argument("--launches", type=int, default=1)
     parser.add_argument("--tasks", nargs="+", default=TASKS)
     parser.add_argument("--ours", nargs="+", default=["attach"])
-    parser.add_argument("--beside", metavar="COMMIT", help="compare with it, not with the peers")
     args = parser.parse_args()
-    record = {"machine": describe_machine(), "ranks": args.ranks, "tasks": {}}
+    record = describe_setup() | {"ranks": args.ranks, "tasks": {}}
     record |= {"blocks": args.blocks, "steps_per_block": args.steps, "load": os.getloadavg()}
-    peers = [f"attach@{args.beside}"] if args.beside else PEERS
     for task in args.tasks:
-        launches = [measure_step_ms(task, [*peers, *args.ours], args) for _ in range(args.launches)]
+        launches = [measure_step_ms(task, [*PEERS, *args.ours], args) for _ in range(args.launches)]
         step_ms = {
             system: sum((launch[system] for launch in launches), []) for system in launches[0]
         }
         medians = {system: statistics.median(times) for system, times in step_ms.items()}
-        fastest = min(peers, key=medians.__getitem__)
+        fastest = min(PEERS, key=medians.__getitem__)
         lines = {"step_ms": {system: round(ms, 3) for system, ms in medians.items()}}
         for ours in args.ours:
             ratios = [a / b for a, b in zip(step_ms[ours], step_ms[fastest], strict=True)]
@@ -107,6 +114,8 @@ def main() -> None:
         record["tasks"][task] = lines
         print(task, json.dumps(lines), flush=True)
     write_results(args.out, record)
+    if "attach" in args.ours:
+        print(format_table(record))
 
 
 if __name__ == "__main__":

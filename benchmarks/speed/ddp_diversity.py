@@ -1,32 +1,22 @@
-"""Measures what `track(..., diversity=True)` costs a DDP script, and how exact its estimate is.
+"""Measures how exact the estimate of `track(..., diversity=True)` is in a DDP script.
 
 The GPT of configs/gpt-dense.toml trains with AdamW on 2 ranks of this machine.
 
-`cost` needs a quiet machine. One job holds two copies of the script, each under its own `track`,
-and only one measures. Both first train until the measuring interval has settled, so that they have
-equal parameters. Then they take turns in blocks of 16 steps. The cost is the geometric mean of
-the paired ratios of the blocks' times, minus 1, with its 95 % interval. It is given for wall time
-and for processor time, beside the `measure_share` that hpctrain logged. The text is
-tinyshakespeare, because it loads quickly.
-
-`value` trains once, and keeps the parameters at three steps. Afterwards `measure_diversity`, the
+It trains once, and keeps the parameters at three steps. Afterwards `measure_diversity`, the
 function behind `hpctrain diversity`, computes B_S at these parameters from the gradients of single
 random samples. The logged `bs_bound` of the same step is set beside it; both are Euclidean. The
 logged value averages over many steps, so the exact one is also computed 10 steps earlier, to show
 how much it varies by itself. Every 8th step is measured, so that the result does not depend on the
 machine's load; with `--every 0` hpctrain chooses the interval by its cost, as it does for users.
 
-    python -m benchmarks.speed.ddp_diversity cost [--settle 256] [--blocks 40]
-    python -m benchmarks.speed.ddp_diversity value [--steps 1200] [--samples 1024] [--every 8]
+    python -m benchmarks.speed.ddp_diversity [--steps 1200] [--samples 1024] [--every 8]
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
-import statistics
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -37,14 +27,12 @@ import hpctrain
 from benchmarks.machine import describe_machine
 from benchmarks.speed import ddp_gpt
 from benchmarks.speed.ddp_gpt import GptTask, GptTraining
-from benchmarks.speed.dense_exchange import ratio_interval
 from benchmarks.speed.harness import make_parser, parse_result
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport import mpi
 
 RANKS, BATCH = 2, 16
-BLOCK_STEPS = 16
 LOG_STEPS = 10
 """The steps between two lines of the metrics file."""
 STEPS_EARLIER = (0, 10)
@@ -60,64 +48,7 @@ def train_steps(training: GptTraining, out: Path, every: int = 0, **options: Any
             measurement._monitor._throttled, measurement._monitor._throttle.interval = False, every
         for inputs, targets in training.loader:
             track.record(loss=training.step(inputs, targets))
-            paused_s = time.perf_counter()
             yield
-            if measurement:  # the other script's turns must not count as time of this one's steps
-                measurement._last_update_s += time.perf_counter() - paused_s
-
-
-def time_block(steps: Iterator[None], count: int) -> tuple[float, float]:
-    """Make so many steps, and return the wall time and the processor time of all ranks."""
-    dist.barrier()
-    wall_s, cpu_s = time.perf_counter(), time.process_time()
-    for _ in range(count):
-        next(steps)
-    dist.barrier()
-    wall_s, cpu_s = time.perf_counter() - wall_s, time.process_time() - cpu_s
-    by_rank: list[Any] = [None] * RANKS
-    dist.all_gather_object(by_rank, cpu_s)
-    return wall_s, sum(by_rank)
-
-
-def measure_cost(args: argparse.Namespace) -> dict[str, Any]:
-    """Let a script with and one without the measurement take turns. Collective."""
-    world, timed_steps = mpi.start(), args.blocks * BLOCK_STEPS
-    systems = {}
-    for name in ("with", "without"):
-        samples = f"train.samples={(args.settle + timed_steps) * BATCH}"
-        task = GptTask(ddp_gpt.DENSE, [*ddp_gpt.SHAKESPEARE, samples, "lr.warmup_samples=160"])
-        options: dict[str, Any] = {"comm": world.duplicate(), "diversity": name == "with" or None}
-        systems[name] = train_steps(GptTraining(task, ddp={}), args.job / name, **options)
-        time_block(systems[name], args.settle)
-    blocks: dict[str, list[tuple[float, float]]] = {name: [] for name in systems}
-    for block in range(args.blocks):
-        for name in sorted(systems, reverse=block % 2 == 1):
-            blocks[name].append(time_block(systems[name], BLOCK_STEPS))
-    for steps in reversed(systems.values()):
-        next(steps, None)
-    dist.barrier()
-    lines = [
-        line
-        for line in ddp_gpt.read_step_lines(args.job / "with")
-        if line["step"] > args.settle and line.get("measure_share") is not None
-    ]
-    result: dict[str, Any] = {"settle_steps": args.settle, "timed_steps": timed_steps}
-    for column, clock in enumerate(("wall", "processor")):
-        pairs = zip(blocks["with"], blocks["without"], strict=True)
-        ratios = [a[column] / b[column] for a, b in pairs]
-        cost = [round(ratio - 1, 4) for ratio in ratio_interval(ratios)]
-        result[f"{clock}_cost_mean_low_high_95"] = cost
-    step_ms = {
-        name: [round(1e3 * wall_s / BLOCK_STEPS, 2) for wall_s, _ in times]
-        for name, times in blocks.items()
-    }
-    shares = [line["measure_share"] for line in lines]
-    return result | {
-        "measure_share_median_min_max": ddp_gpt.summarize(shares, 4) if shares else None,
-        "measure_every": sorted({line["measure_every"] for line in lines}),
-        "step_ms_median": {name: statistics.median(ms) for name, ms in step_ms.items()},
-        "step_ms": step_ms,
-    }
 
 
 def measure_value(args: argparse.Namespace) -> dict[str, Any]:
@@ -150,10 +81,9 @@ def measure_value(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Start the ranks of one of the two measurements, and store its result."""
+    """Start the ranks, and store their result."""
     parser = make_parser(__doc__)
-    parser.add_argument("command", choices=["cost", "value"])
-    numbers = {"settle": 256, "blocks": 40, "steps": 1200, "samples": 1024, "every": 8}
+    numbers = {"steps": 1200, "samples": 1024, "every": 8}
     for name, default in numbers.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--job", type=Path, help=argparse.SUPPRESS)
@@ -161,16 +91,16 @@ def main() -> None:
     args = parser.parse_args()
     if args.job:
         dist.init_process_group("gloo")
-        ddp_gpt.report(measure_cost(args) if args.command == "cost" else measure_value(args))
+        ddp_gpt.report(measure_value(args))
         dist.destroy_process_group()
         return
     record = {"machine": describe_machine(), "ranks": RANKS, "batch_global": BATCH}
     options = [f"--{name}={getattr(args, name)}" for name in numbers]
     with tempfile.TemporaryDirectory() as folder:
         module = "benchmarks.speed.ddp_diversity"
-        command = ddp_gpt.ddp_command(module, args.command, *options, "--job", folder)
+        command = ddp_gpt.ddp_command(module, *options, "--job", folder)
         record |= parse_result(ddp_gpt.run_on_host(command, RANKS))
-    ddp_gpt.update_results(args.out, args.command, record)
+    ddp_gpt.update_results(args.out, "value", record)
 
 
 if __name__ == "__main__":

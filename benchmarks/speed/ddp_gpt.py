@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -155,11 +154,6 @@ def read_step_lines(run: Path) -> list[dict[str, Any]]:
     """Return the lines of a run's metrics file that describe training steps."""
     lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     return [line for line in lines if line["kind"] == "step"]
-
-
-def summarize(values: Sequence[float], digits: int) -> list[float]:
-    """Return the median, the minimum and the maximum."""
-    return [round(value, digits) for value in (statistics.median(values), min(values), max(values))]
 
 
 def update_results(out: Path, key: str, value: object) -> None:

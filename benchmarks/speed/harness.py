@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
-import subprocess
+import math
+import statistics
 import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
+
+from benchmarks.machine import describe_machine
+
+T_95 = {9: 2.262, 14: 2.145, 19: 2.093, 23: 2.069, 29: 2.045, 39: 2.023}
+"""The two-sided 95 % quantile of Student's t, by degrees of freedom."""
 
 
 def make_parser(doc: str | None) -> argparse.ArgumentParser:
@@ -32,16 +37,25 @@ def parse_result(output: str, prefix: str = "RESULT ") -> Any:
     return json.loads(line.removeprefix(prefix))
 
 
-def stop_after(job: subprocess.Popen[bytes], seconds: float, run: Path, log: IO[str]) -> None:
-    """Let a training job run for `seconds`, then stop it; raise with its log if it failed."""
-    from hpctrain.errors import EXIT_STOPPED
+def ratio_interval(ratios: list[float]) -> tuple[float, float, float]:
+    """Return the geometric mean of paired ratios and its 95 % bounds (Student's t on logs)."""
+    logs = [math.log(ratio) for ratio in ratios]
+    mean = statistics.fmean(logs)
+    near = min(T_95, key=lambda freedom: abs(freedom - (len(logs) - 1)))
+    half = T_95[near] * statistics.stdev(logs) / math.sqrt(len(logs))
+    return math.exp(mean), math.exp(mean - half), math.exp(mean + half)
 
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        job.wait(seconds)
-    (run / "STOP").touch()
-    if job.wait() != EXIT_STOPPED:
-        log.seek(0)
-        raise RuntimeError(f"code {job.returncode}\n{log.read()[-4000:]}")
+
+def describe_setup() -> dict[str, Any]:
+    """Return the commit and the machine, for a timing's result file."""
+    from benchmarks.faults.harness.runner import describe_checkout
+
+    return describe_checkout() | {"machine": describe_machine()}
+
+
+def format_setup(record: dict[str, Any]) -> str:
+    """Return the sentence under a table that says where its times come from."""
+    return f"Measured at commit {record['commit']} on an {record['machine']['cpu']}."
 
 
 def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -> tuple[Any, ...]:

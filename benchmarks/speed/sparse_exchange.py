@@ -15,20 +15,17 @@ import statistics
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from benchmarks.figures import create_panels, draw_bars, format_rate, read_results
-from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import (
     build_exchange,
+    describe_setup,
+    format_setup,
     make_parser,
     parse_result,
     python_module,
     write_results,
 )
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 MODULE = "benchmarks.speed.sparse_exchange"
 REPEATS = 9
@@ -41,15 +38,21 @@ DENSE: dict[str, dict[str, Any]] = {
 }
 
 
-def topk_config(algorithm: str, **settings: Any) -> dict[str, Any]:
-    return {"kind": "topk", "algorithm": algorithm, "density": 0.01} | settings
+def topk_config(algorithm: str) -> dict[str, Any]:
+    return {"kind": "topk", "algorithm": algorithm, "density": 0.01}
 
 
 SYSTEMS: dict[str, dict[str, Any]] = DENSE | {
     "gather": topk_config("gather"),
     "owner": topk_config("owner"),
     "exclusive": topk_config("exclusive"),
-    "exclusive, pairs of 8 bytes": topk_config("exclusive", index="uint32", values="float32"),
+}
+LABELS = {
+    "dense, horovod": "Ring all-reduce through Horovod",
+    "dense, mpi": "Ring all-reduce through MPI",
+    "gather": 'Top-k, `"gather"`',
+    "owner": 'Top-k, `"owner"` (default)',
+    "exclusive": 'Top-k, `"exclusive"`',
 }
 
 
@@ -122,7 +125,7 @@ def measure_systems(args: argparse.Namespace) -> dict[str, Any]:
                 print(f"round {round_index + 1}: {system}: {result}", file=sys.stderr, flush=True)
     return {
         "nodes": args.nodes, "per_node": args.per_node, "rate": args.rate, "rounds": args.rounds,
-        "repeats": REPEATS, "n": args.n, "links": links, "machine": describe_machine(),
+        "repeats": REPEATS, "n": args.n, "links": links, **describe_setup(),
         "systems": {name: SYSTEMS[name] for name in systems},
         "runs": results,
         "median_s": {
@@ -138,42 +141,12 @@ def measure_systems(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def format_table(record: dict[str, Any]) -> str:
-    dense = min(record["median_s"][name] for name in DENSE if name in record["median_s"])
-    rows = ["| | ms | against dense | bytes per node | of the formula |", "|---|---|---|---|---|"]
+    """Return the table of docs/benchmarks/slow-networks.md."""
+    rows = ["| Exchange | Time | Sent per node |", "|---|---|---|"]
     for name, seconds in record["median_s"].items():
-        sent, formula = record["link_bytes"][name], record["formula_bytes"][name]
-        share = f"{sent / formula:.3f}" if formula else ""
-        rows.append(
-            f"| {name} | {1e3 * seconds:.1f} | {dense / seconds:.1f}x | {sent:,.0f} | {share} |"
-        )
-    return "\n".join(rows)
-
-
-def draw(results: Path) -> Figure:
-    """Plot the time of one exchange at two link rates."""
-    rates = ("1gbit", "100mbit")
-    records = [read_results(results / f"sparse_exchange_{rate}.json") for rate in rates]
-    title = "One gradient exchange and update: 4 nodes, 10 million parameters, top-k density 1%"
-    labels = {
-        "dense, horovod": "dense all-reduce, Horovod",
-        "dense, mpi": "dense all-reduce, MPI",
-        "gather": "top-k, gather",
-        "owner": "top-k, owner",
-        "exclusive": "top-k, exclusive",
-        "exclusive, pairs of 8 bytes": "top-k, exclusive, 8-byte pairs",
-    }
-    figure, panels = create_panels(1, len(records), (9, 3.0), title, sharey=True)
-    for panel, record in zip(panels, records, strict=True):
-        panel.set_xscale("log")
-        panel.set_xlim(10.0, 10_000.0)
-        rounds = {
-            name: [1e3 * run["seconds"] for run in runs] for name, runs in record["runs"].items()
-        }
-        draw_bars(panel, rounds, "{:,.0f}".format, labels=labels, highlight="top-k")
-        panel.set_xlabel("time in ms (log scale)")
-        panel.xaxis.set_major_formatter("{x:,.0f}")
-        panel.set_title(f"{format_rate(record['rate'])} links", fontsize=10)
-    return figure
+        megabytes = record["link_bytes"][name] / 1e6
+        rows.append(f"| {LABELS[name]} | {1e3 * seconds:.0f} ms | {megabytes:.2f} MB |")
+    return "\n".join([*rows, "", format_setup(record)])
 
 
 def main() -> None:

@@ -10,12 +10,8 @@ from __future__ import annotations
 import json
 import os
 import time
-from typing import Any
 
 from torch import Tensor, nn
-
-from hpctrain.data.spec import Spec
-from hpctrain.models import Cnn
 
 
 class BlockTimer(nn.Module):
@@ -44,7 +40,6 @@ class BlockTimer(nn.Module):
             "pid": os.getpid(),
             "passes": self._passes,
             "block_s": now - self._began,
-            "at": time.time(),
         }
         with open(f"{self._base}.out", "w") as out:
             out.write(json.dumps(report) + "\n")
@@ -52,8 +47,3 @@ class BlockTimer(nn.Module):
             if commands.readline().strip() != "go":
                 os._exit(0)
         self._began = time.perf_counter()
-
-
-def gated_cnn(spec: Spec, *, block: int, folder: str, job: str, **cnn: Any) -> BlockTimer:
-    """Build hpctrain's CNN inside a `BlockTimer`; for use as `model.kind`."""
-    return BlockTimer(Cnn(kind="cnn", **cnn).build(spec), block, folder, job)

@@ -1,18 +1,17 @@
 """Measures the overhead of `track` in a DDP script: step time, checkpoint pause and host memory.
 
-    tools/launch 2 -- hpctrain run --ddp benchmarks/speed/track_cost.py step [--width 1024]
-    tools/launch 2 -- hpctrain run --ddp --out FOLDER benchmarks/speed/track_cost.py save
+    tools/launch 2 -- hpctrain run --ddp python -m benchmarks.speed.track_cost step [--out FILE]
+    tools/launch 2 -- hpctrain run --ddp --out FOLDER python -m benchmarks.speed.track_cost save
 
 `step` alternates blocks of steps with and without `track` in one process, on the same model, and
-prints the median ratio of adjacent blocks. `save` trains 100 M parameters with AdamW and
-checkpoints every few steps. It prints the median pause per checkpoint and each rank's peak memory;
-run it again with the same folder and `--epochs 2` to measure a resume. It uses only the API of
-release 0.2.0, so that the releases can be compared.
+compares adjacent blocks. A tracked step records its loss, and writes no checkpoint. `save` trains
+100 M parameters with AdamW and checkpoints every few steps. It prints the median pause per
+checkpoint and each rank's peak memory; run it again with the same folder and `--epochs 2` to
+measure a resume.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import resource
 import statistics
@@ -28,6 +27,16 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import hpctrain
+from benchmarks.speed.harness import (
+    describe_setup,
+    format_setup,
+    make_parser,
+    ratio_interval,
+    write_results,
+)
+
+WARMUP_STEPS = 4
+TIMED_STEPS = 40
 
 
 def build_training(width: int, layers: int, batch: int, batches: int) -> tuple[Any, Any, Any]:
@@ -39,38 +48,59 @@ def build_training(width: int, layers: int, batch: int, batches: int) -> tuple[A
     return DistributedDataParallel(net), torch.optim.AdamW(net.parameters(), 1e-5), loader
 
 
-def train(model: Any, optimizer: Any, batches: Iterable[Any]) -> tuple[list[float], list[float]]:
+def train(
+    model: Any, optimizer: Any, batches: Iterable[Any], track: Any = None
+) -> tuple[list[float], list[float]]:
     """Return the seconds of each whole step, and of the part in which it waited for its batch."""
     steps_s, waits_s, began_s = [], [], time.perf_counter()
     for (inputs,) in batches:
         waits_s.append(time.perf_counter() - began_s)
         optimizer.zero_grad()
-        model(inputs).square().mean().backward()
+        loss = model(inputs).square().mean()
+        loss.backward()
         optimizer.step()
+        if track is not None:
+            track.record(loss=loss)
         steps_s.append(time.perf_counter() - began_s)
         began_s = time.perf_counter()
     return steps_s, waits_s
 
 
-def measure_step_overhead(width: int, blocks: int) -> str:
-    """Measure the time per step with `track`, divided by that without it."""
-    model, optimizer, loader = build_training(width, 4, 64, 24)
+def measure_step_overhead(width: int, blocks: int) -> dict[str, Any]:
+    """Return the mean seconds per step of each block, with and without `track`. Collective."""
+    model, optimizer, loader = build_training(width, 4, 64, WARMUP_STEPS + TIMED_STEPS)
     os.environ.pop("HPCTRAIN_OUT", None)  # each block has a run folder of its own
-    plain_s, tracked_s = [], []
+
+    def time_block(track: Any = None) -> float:
+        steps_s, _ = train(model, optimizer, loader, track)
+        return statistics.fmean(steps_s[WARMUP_STEPS:])
+
+    plain_s = []
+    tracked_s = []
     with tempfile.TemporaryDirectory() as folder:
         for block in range(blocks):
+            out = f"{folder}/{block}"
             for is_tracked in (block % 2 == 0, block % 2 == 1):
                 if is_tracked:
-                    with hpctrain.track(model, optimizer, loader=loader, out=f"{folder}/{block}"):
-                        tracked_s.append(statistics.fmean(train(model, optimizer, loader)[0][4:]))
+                    with hpctrain.track(model, optimizer, loader=loader, out=out) as track:
+                        tracked_s.append(time_block(track))
                 else:
-                    plain_s.append(statistics.fmean(train(model, optimizer, loader)[0][4:]))
-    ratios = [tracked / plain for tracked, plain in zip(tracked_s, plain_s, strict=True)]
-    low, middle, high = statistics.quantiles(ratios, n=4)
-    return (
-        f"plain DDP {statistics.median(plain_s) * 1e3:.1f} ms a step; with track {middle:.3f} "
-        f"times that (quartiles {low:.3f} and {high:.3f}, {blocks} pairs)"
-    )
+                    plain_s.append(time_block())
+    parameters = sum(parameter.numel() for parameter in model.parameters())
+    return {"parameters": parameters, "plain_s": plain_s, "tracked_s": tracked_s}
+
+
+def format_table(record: dict[str, Any]) -> str:
+    """Return the table of docs/benchmarks/overhead.md."""
+    rows = ["| Parameters | Plain DDP | With `track` | Ratio |", "|---|---|---|---|"]
+    for model in record["models"]:
+        pairs = zip(model["tracked_s"], model["plain_s"], strict=True)
+        mean, low, high = ratio_interval([tracked / plain for tracked, plain in pairs])
+        cells = [f"{model['parameters'] / 1e6:.2g} million"]
+        for key in ("plain_s", "tracked_s"):
+            cells.append(f"{1e3 * statistics.geometric_mean(model[key]):.1f} ms")
+        rows.append(f"| {' | '.join(cells)} | {mean:.2f} ({low:.2f} to {high:.2f}) |")
+    return "\n".join([*rows, "", format_setup(record)])
 
 
 def measure_checkpoint_cost(epochs: int) -> str:
@@ -90,18 +120,21 @@ def measure_checkpoint_cost(epochs: int) -> str:
 
 def main() -> None:
     """Run the measurement that the command line names."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("what", choices=["step", "save"])
-    parser.add_argument("--width", type=int, default=1024, help="of the four layers of `step`")
-    parser.add_argument("--blocks", type=int, default=20, help="pairs of blocks of `step`")
+    parser.add_argument("--widths", type=int, nargs="+", default=[256, 1024], help="of `step`")
+    parser.add_argument("--blocks", type=int, default=15, help="pairs of blocks of `step`")
     parser.add_argument("--epochs", type=int, default=1, help="of `save`")
     args = parser.parse_args()
     dist.init_process_group("gloo")
-    result = (
-        measure_step_overhead(args.width, args.blocks)
-        if args.what == "step"
-        else measure_checkpoint_cost(args.epochs)
-    )
+    if args.what == "step":
+        record = describe_setup() | {"ranks": dist.get_world_size()}
+        record["models"] = [measure_step_overhead(width, args.blocks) for width in args.widths]
+        result = format_table(record)
+        if dist.get_rank() == 0:
+            write_results(args.out, record)
+    else:
+        result = measure_checkpoint_cost(args.epochs)
     if dist.get_rank() == 0:
         print(result)
     dist.destroy_process_group()

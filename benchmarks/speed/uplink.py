@@ -1,15 +1,14 @@
 """Measure 4-bit gradients and rounds behind a weak uplink, with and without multi-leader groups.
 
-    python -m benchmarks.speed.uplink      (root, on a quiet machine)
+    python -m benchmarks.speed.uplink      (needs root)
 
-Eight virtual nodes hang on two switches, with links of 100 Mbit/s and an uplink of 10 Mbit/s. The
-model has 32 matrices of 181 x 181 and computes nothing. A time is the median of five exchanges, and
-the bytes are those that the uplink carried in one direction, including TCP's.
+Two switches connect eight virtual nodes, with links of 100 Mbit/s and an uplink of 10 Mbit/s. The
+model has 32 matrices of 181 x 181 and computes nothing. The bytes are those that the uplink carried
+in one direction, including TCP's, as the mean of five exchanges.
 """
 
 from __future__ import annotations
 
-import statistics
 import subprocess
 import sys
 import time
@@ -85,15 +84,13 @@ def run_rank() -> None:
     comm = mpi.start()
     for method in ("gradients", "rounds"):
         for groups in ("node", "nodes:4"):
-            exchange, seconds = make_exchange(comm, method, groups), []
+            exchange = make_exchange(comm, method, groups)
             exchange()
             announce("begins")
             for _ in range(REPEATS):
-                began = time.monotonic()
                 exchange()
                 comm.barrier()
-                seconds.append(time.monotonic() - began)
-            announce(f"{method}, groups = {groups}: {statistics.median(seconds):.2f} s")
+            announce(f"{method}, groups = {groups}")
 
 
 def main() -> None:

@@ -91,7 +91,7 @@ def test_a_step_hides_gradients_but_not_rounds():
 
 
 def test_groups_relieve_an_uplink_as_measured():
-    """benchmarks.speed.uplink gave 0.54 MB and 0.52 s with groups, and 2.21 MB without."""
+    """At ece11283, benchmarks.speed.uplink gave 0.54 MB and 0.52 s with groups, else 2.21 MB."""
     network = Network(NetworkLink(0.0, 12.5e6), NetworkLink(0.0, 1.25e6), 4)
     fc = forecast(Workload(10**6, 1e-9, 1), network, BY_NAME["int4"], 8, 0)
     assert fc.step_s == pytest.approx(0.52, rel=0.1)

@@ -1,28 +1,22 @@
-"""Measure the CPU time of a synchronization round and the peak memory, with two replicas.
+"""Measure the peak memory of a synchronization method, with two replicas.
 
-    mpirun -n 8 python benchmarks/speed/round_cost.py {dense,sparseloco,diloco,ortholoco,leader}
+    mpirun -n 8 python -m benchmarks.speed.round_memory {dense,sparseloco,diloco,ortholoco,leader}
 
-An MLP of 17 million parameters trains with AdamW, with a round after each step. The CPU time is the
-mean over the ranks in the median round. The peak is the mean over the ranks, and includes the
-interpreter, the evaluation, the checkpoint and the export. The script also runs on release 0.3.0.
+An MLP of 17 million parameters trains with AdamW, with a round after each step. The peak is the
+mean over the ranks, and includes the interpreter, the evaluation, the checkpoint and the export.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import resource
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.sync.rule import TrainingStepInfo
-from hpctrain.sync.rule_chain import RuleChain
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
@@ -59,31 +53,13 @@ def main() -> None:
     if RULES[method]:
         tree["exchange"]["scope"] = f"size:{comm.size // 2}"
         tree["sync"] = [RULES[method] | {"every": 1}]
-    seconds = []
-    run_rules = RuleChain.after_optimizer_step
-
-    def timed(chain: RuleChain, at: TrainingStepInfo) -> None:
-        comm.barrier()
-        began_s = time.process_time()
-        run_rules(chain, at)
-        seconds.append(time.process_time() - began_s)
-        comm.barrier()
-
-    with (
-        tempfile.TemporaryDirectory() as own,
-        patch.object(RuleChain, "after_optimizer_step", timed),
-    ):
+    with tempfile.TemporaryDirectory() as own:
         options = TrainCommandOptions(out=Path(comm.broadcast_json(own), "run"))
         run_training(ProcessGroupInfo(comm), load_config_from_dict(tree), options)
         peaks_kib = comm.allgather_json(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
-    round_s = np.median(np.mean(comm.allgather_json(seconds), 0))
     if comm.rank == 0:
         peak = np.mean(peaks_kib) * 1024 / N_PARAMS
-        result = {
-            "round_cpu_ms": round(1e3 * round_s, 1),
-            "peak_bytes_per_parameter": round(peak, 1),
-        }
-        print(json.dumps({method: result}))
+        print(f"{method}: {peak:.1f} bytes per parameter at the peak")
 
 
 if __name__ == "__main__":
