@@ -40,8 +40,6 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 DENSE, SPARSE = (ROOT / "configs" / f"gpt-{name}.toml" for name in ("dense", "sparse"))
-SHAKESPEARE = ["data.train=text/tinyshakespeare.txt", 'data.test=""']
-"""Overrides for a text that loads at once; the novels take several seconds on each rank."""
 
 
 class GptTask:

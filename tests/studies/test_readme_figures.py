@@ -1,22 +1,46 @@
-"""The tables on slow networks match the stored results."""
+"""The README's figures and the tables of the benchmark pages match the stored results."""
 
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from benchmarks.convergence import slow_links_report
-from benchmarks.speed import node_scaling
+from benchmarks.speed import custom_loop, node_scaling, sparse_exchange, track_cost
 from tests.cluster.cluster import ROOT
 
+SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
+OVERHEAD = ROOT / "docs/benchmarks/overhead.md"
 
-@pytest.mark.parametrize("page", ["README.md", "docs/benchmarks/slow-networks.md"])
-def test_the_headline_is_the_table_of_the_stored_results(page):
-    assert slow_links_report.format_table() in (ROOT / page).read_text()
+
+def test_the_headline_is_the_table_of_the_stored_results():
+    assert slow_links_report.format_table() in SLOW_NETWORKS.read_text()
+
+
+@pytest.mark.parametrize("method", ["OrthoLoCo", "4-bit DiLoCo", "DDP"])
+def test_the_readme_quotes_the_stored_times(method):
+    row = rf"^\| AdamW \| {method} \|.* (\d+ s) \|$"
+    (time,) = re.findall(row, slow_links_report.format_table(), re.M)
+    readme = " ".join((ROOT / "README.md").read_text().split())
+    assert f" {time} with {method}" in readme
+
+
+@pytest.mark.parametrize(
+    ("script", "results", "page"),
+    [
+        (track_cost, "track_cost.json", OVERHEAD),
+        (custom_loop, "own_loop.json", OVERHEAD),
+        (sparse_exchange, "sparse_exchange_1gbit.json", SLOW_NETWORKS),
+    ],
+)
+def test_a_table_of_times_is_that_of_the_stored_results(script, results, page):
+    record = json.loads((ROOT / "benchmarks/results" / results).read_text())
+    assert script.format_table(record) in page.read_text()
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():
     stored = json.loads((ROOT / "benchmarks/results/node_scaling.json").read_text())["methods"]
     results = {name: {int(n): row for n, row in rows.items()} for name, rows in stored.items()}
-    assert node_scaling.format_table(results, node_scaling.NODES) in node_scaling.PAGE.read_text()
+    assert node_scaling.format_table(results, node_scaling.NODES) in SLOW_NETWORKS.read_text()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import re
@@ -15,6 +16,10 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+import hpctrain
+from hpctrain.batch import Goodput
+from hpctrain.exchange import Dense, Topk
+from hpctrain.sync import OrthoLoCo
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 from tests.recorded import lines as logged_lines
@@ -22,11 +27,14 @@ from tests.tutorial_pages import full_example_commands
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "docs" / "examples" / "ddp.py"
-SNIPPETS = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
+README = (ROOT / "README.md").read_text()
+GUIDE = (ROOT / "docs/guides/methods-in-ddp-scripts.md").read_text()
+BLOCKS = re.findall(r"^```python\n(.*?)^```", GUIDE, re.S | re.M)
+SNIPPETS = [block for block in BLOCKS if "hpctrain.track(" in block]
 
 
 def without_the_lines_of_the_readme(script: str) -> str:
-    (diff,) = re.findall(r"^```diff\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
+    (diff,) = re.findall(r"^```diff\n(.*?)^```", README, re.S | re.M)
     assert len(re.findall(r"^\+", diff, re.M)) == 4
     for hunk in re.split(r"^@@.*\n", diff, flags=re.M):
         lines = [line or " " for line in hunk.splitlines()]
@@ -58,7 +66,7 @@ def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_p
 
 
 @pytest.mark.parametrize("snippet", SNIPPETS, ids=range(len(SNIPPETS)))
-def test_its_snippets_train_when_pasted_into_its_script(snippet, run_ranks, tmp_path):
+def test_the_snippets_of_the_guide_train_when_pasted_into_its_script(snippet, run_ranks, tmp_path):
     last_replaced = r"track\.record" if "track.epochs" in snippet else r"hpctrain\.track"
     before, after = re.split(rf"(?s)track = .*?{last_replaced}.*?\n", SCRIPT.read_text())
     (tmp_path / "train.py").write_text(before + snippet + after)
@@ -70,6 +78,23 @@ def test_its_snippets_train_when_pasted_into_its_script(snippet, run_ranks, tmp_
     assert steps[-1]["loss"] < steps[0]["loss"]
 
 
+def test_its_table_holds_arguments_of_track():
+    arguments = re.findall(r"^\| `(\w+)=(.+?)` \|", README, re.M)
+    assert arguments
+    classes = {kind.__name__: kind for kind in (Dense, Topk, OrthoLoCo, Goodput)}
+    for name, value in arguments:
+        assert name in inspect.signature(hpctrain.track).parameters
+        eval(value, classes)
+
+
+def test_its_output_is_worded_like_that_of_the_quickstart():
+    """The quickstart stops the same script at a fixed step, and its test compares the output."""
+    (output,) = re.findall(r"^```text\n(.*?)^```", README, re.S | re.M)
+    output = re.sub(r"step \d+", "step 125", output).replace("runs/a", "runs/resumed")
+    quickstart = (ROOT / "docs/getting-started/quickstart.md").read_text()
+    assert set(output.splitlines()) <= set(quickstart.splitlines())
+
+
 def test_its_script_imports_only_what_every_installation_has():
     imported = re.findall(r"^(?:from|import) (\w+)", SCRIPT.read_text(), re.M)
     assert set(imported) == {"torch", "hpctrain"}
@@ -77,7 +102,7 @@ def test_its_script_imports_only_what_every_installation_has():
 
 def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data_root):
     """Those of make are the first stages of .ci/run; tests/cluster builds images and submits."""
-    blocks = re.findall(r"^```sh\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
+    blocks = re.findall(r"^```sh\n(.*?)^```", README, re.S | re.M)
     commands = [shlex.split(line, comments=True) for line in "".join(blocks).splitlines()]
     assert commands[:3] == [["make", "demo"], ["make", "test"], [".", ".venv/bin/activate"]]
     (tmp_path / "docs").symlink_to(ROOT / "docs")
@@ -85,8 +110,11 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data
     monkeypatch.setenv("HPCTRAIN_DATA_MIRROR", data_root.as_uri())
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     for argv in [*commands[3:], *map(shlex.split, full_example_commands())]:
+        if "=" in argv[0]:
+            monkeypatch.setenv(*argv.pop(0).split("="))
         if argv[:2] == ["mpirun", "-n"]:
-            ended = run_ranks(int(argv[2]), "-m", *argv[3:], cwd=tmp_path)
+            assert argv[3:5] == ["--bind-to", "none"]  # or Open MPI gives each rank a single core
+            ended = run_ranks(int(argv[2]), "-m", *argv[5:], cwd=tmp_path)
         else:
             argv, target = (argv[:-2], argv[-1]) if ">" in argv else (argv, None)
             if argv[1] == "submit":
