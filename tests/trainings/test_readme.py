@@ -19,9 +19,9 @@ from torch import nn
 import hpctrain
 from hpctrain.batch import Goodput
 from hpctrain.exchange import Dense, Topk
-from hpctrain.sync import OrthoLoCo
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
+from hpctrain.sync import OrthoLoCo
 from tests.recorded import lines as logged_lines
 from tests.tutorial_pages import full_example_commands
 
