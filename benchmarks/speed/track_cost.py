@@ -1,7 +1,7 @@
 """Measures the overhead of `track` in a DDP script: step time, checkpoint pause and host memory.
 
-    tools/launch 2 -- hpctrain run --ddp python -m benchmarks.speed.track_cost step [--out FILE]
-    tools/launch 2 -- hpctrain run --ddp --out FOLDER python -m benchmarks.speed.track_cost save
+    tools/launch 2 -- hpctrain run --ddp -- python -m benchmarks.speed.track_cost step [--out FILE]
+    tools/launch 2 -- hpctrain run --ddp --out FOLDER -- python -m benchmarks.speed.track_cost save
 
 `step` alternates blocks of steps with and without `track` in one process, on the same model, and
 compares adjacent blocks. A tracked step records its loss, and writes no checkpoint. `save` trains
