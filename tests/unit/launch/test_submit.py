@@ -133,7 +133,9 @@ def test_an_edited_script_stays_as_it_is(submit):
     first = Path("runs/digits.job/job-001.sh")
     submit(*argv)
     stored = "runs/digits.job/config-001.toml"
-    assert files() == [stored, str(first)], "the same script is not written twice"
+    assert files() == [stored, str(first), "runs/digits.job/submissions.jsonl"], (
+        "the same script is not written twice"
+    )
     first.write_text(edited := first.read_text() + "# mine\n")
     submit(*argv)
     assert files() == [stored, str(first), "runs/digits.job/job-002.sh"]
@@ -173,7 +175,11 @@ def test_a_run_that_is_continued_keeps_its_configuration(submit):
 
 def test_the_run_folder_names_the_job(submit):
     submit(CONFIG, *SLURM, "--no-freeze", "--out", "elsewhere/trial-7")
-    assert files() == ["runs/trial-7.job/config-001.toml", "runs/trial-7.job/job-001.sh"]
+    assert files() == [
+        "runs/trial-7.job/config-001.toml",
+        "runs/trial-7.job/job-001.sh",
+        "runs/trial-7.job/submissions.jsonl",
+    ]
     code, _, err = submit(CONFIG, *SLURM, "--out", "elsewhere/my trial")
     assert (code, err) == (0, "")
     assert Path("runs/digits.job/job-001.sh").exists(), "no name for a job: the configuration's"
