@@ -133,12 +133,11 @@ def test_an_edited_script_stays_as_it_is(submit):
     first = Path("runs/digits.job/job-001.sh")
     submit(*argv)
     stored = "runs/digits.job/config-001.toml"
-    assert files() == [stored, str(first), "runs/digits.job/submissions.jsonl"], (
-        "the same script is not written twice"
-    )
+    times = "runs/digits.job/submissions.jsonl"
+    assert files() == [stored, str(first), times], "the same script is not written twice"
     first.write_text(edited := first.read_text() + "# mine\n")
     submit(*argv)
-    assert files() == [stored, str(first), "runs/digits.job/job-002.sh"]
+    assert files() == [stored, str(first), "runs/digits.job/job-002.sh", times]
     assert first.read_text() == edited
 
 
