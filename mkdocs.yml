@@ -43,6 +43,7 @@ nav:
       - GPUs: guides/gpus.md
       - Checkpoints and reproducibility: guides/checkpointing-and-fault-tolerance.md
       - Monitoring: guides/monitoring.md
+      - Profiling: guides/profiling.md
       - Troubleshooting and exit codes: guides/troubleshooting.md
   - Methods:
       - Choosing a method: methods/choosing.md

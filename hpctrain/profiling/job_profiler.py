@@ -53,6 +53,8 @@ class JobProfiler:
         self._attempt = folder.attempt
         self._rank = rank
         self._size = size
+        self.after_pause: Callable[[], None] = lambda: None
+        """Called between two steps, after a recording has been started or written."""
         self._found_code = 0
         """The request that rank 0 has taken, and that has not yet come back from an all-reduce."""
         self._agreed_code = 0
@@ -122,7 +124,9 @@ class JobProfiler:
         if self._request is None or not begins_step or self._n_steps < _STARTUP_STEPS:
             return
         try:
-            self._recording = self._recording or Recording(self.finish)
+            if self._recording is None:
+                self._recording = Recording(self.finish)
+                self.after_pause()
             self._recording.begin_step()
         except Exception as error:
             self.finish(str(error))
@@ -140,6 +144,7 @@ class JobProfiler:
             self._recording.end_step()
             if self._recording.n_steps > self._request.steps:  # the first one is a warm-up
                 self.finish("")
+                self.after_pause()
         elif self._steps_to_settle and not (self._writer and self._writer.is_alive()):
             self._steps_to_settle -= 1
 
@@ -170,6 +175,7 @@ class JobProfiler:
         self._recording = None
         self.finish("the job ended")
         profile_marks.distorts_times = False
+        self.after_pause = lambda: None  # a reference cycle would keep the model in memory
         if self._writer:
             self._writer.join(_WRITER_TIMEOUT_S)
 

@@ -23,9 +23,10 @@ import torch
 
 MAX_S = 60.0
 _MAX_GROWTH_BYTES = 256 << 20
-_GROWTH_COUNTS_AFTER_S = 10.0
-"""torch does not tell the number of events, so the growth of the process stands for it. On a CPU
-the activations grow it too, which must not end a short recording."""
+_GPU_GRACE_S = 3.0
+_CPU_GRACE_S = 10.0
+"""torch does not tell the number of events, so the growth of the process stands for it. Batches,
+and on a CPU the activations, grow it too, so the growth counts only after these times."""
 _CHECK_EVERY_S = 0.1
 _SIGNAL = signal.SIGURG
 _UNSAFE_MODULES = (
@@ -48,6 +49,7 @@ def limit_recording(stop: Callable[[], None]) -> Iterator[None]:
     """
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError("the training loop does not run in the main thread")
+    grace_s = _GPU_GRACE_S if torch.cuda.is_initialized() else _CPU_GRACE_S
     has_ended = threading.Event()
     is_exceeded = threading.Event()
     previous = signal.getsignal(_SIGNAL) or signal.SIG_DFL
@@ -63,7 +65,7 @@ def limit_recording(stop: Callable[[], None]) -> Iterator[None]:
         while not has_ended.wait(_CHECK_EVERY_S):
             elapsed_s = time.monotonic() - started_s
             has_grown = _resident_bytes() - start_bytes > _MAX_GROWTH_BYTES
-            if elapsed_s > MAX_S or (has_grown and elapsed_s > _GROWTH_COUNTS_AFTER_S):
+            if elapsed_s > MAX_S or (has_grown and elapsed_s > grace_s):
                 is_exceeded.set()
                 _thread.interrupt_main(_SIGNAL)
 

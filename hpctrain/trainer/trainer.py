@@ -57,6 +57,7 @@ class Trainer:
         activities = ctx.run_manager.activities
         activities.end_loading(ctx.device)
         profiler = ctx.run_manager.profiler
+        profiler.after_pause = lambda: activities.mark("outside_steps", ctx.clock.step)
         while not ctx.clock.done:
             note_step(ctx.clock.step)
             # Early stopping may have been decided before a resume.

@@ -152,6 +152,8 @@ class ResumeManager:
         self._was_complete = bool(comm.broadcast_json(is_complete))
         self._exit_stack = stack = lock.exit_stack
         self._run_manager = RunManager(comm, lock.run, config, walltime_s, stack, self._watchdog)
+        mark = self._run_manager.activities.mark
+        self._run_manager.profiler.after_pause = lambda: mark("outside_steps", self.position.step)
         self.warnings.load_earlier_warnings(folder)
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
