@@ -80,7 +80,7 @@ class QuantizedCollectives:
         self._hops = hops
 
     def allreduce(self, vector_K: Tensor) -> None:
-        """Sum a float32 vector in place, with the same bits on all ranks. Collective."""
+        """Sum a float32 vector in place, bitwise identically on all ranks. Collective."""
         quantized_allreduce(self._comm, self._codec, vector_K, self._hops)
 
     def reduce_scatter(self, vector_K: Tensor) -> None:

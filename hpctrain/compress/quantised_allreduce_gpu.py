@@ -35,7 +35,7 @@ class GpuQuantizedCollectives:
         self.allreduce(torch.zeros(size, dtype=torch.float32, device=device))
 
     def allreduce(self, vector_K: Tensor) -> None:
-        """Sum a float32 vector in place, with the same bits on all ranks. Collective."""
+        """Sum a float32 vector in place, bitwise identically on all ranks. Collective."""
         self.reduce_scatter(vector_K)
         self.all_gather(vector_K)
 

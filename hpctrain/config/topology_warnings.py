@@ -11,7 +11,7 @@ from functools import partial
 
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.exchange import Dense, ExchangeConfig, Topk
+from hpctrain.exchange import Dense, ExchangeConfig
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
@@ -136,16 +136,9 @@ def ineffective_exchange_warnings(
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
     if by_horovod and max(_count_group_members(ranks, by_horovod)) == 1:
         yield f"one rank per node: Horovod has no dense all-reduce to run here; {_MORE_RANKS}"
-    if not isinstance(exchange, Topk):
-        return
-    by_nccl = exchange.dense_backend == "auto" and not share_gpus
-    by_node = exchange.hierarchy and (on_cpu or by_nccl)
-    if by_node and max(_count_group_members(topology.node_of, replica_of)) == 1:
-        also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
-        yield (
-            "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
-            f"share one; set exchange.hierarchy = false{also} to use it between ranks"
-        )
+    warning = exchange.single_node_warning(on_cpu=on_cpu, share_gpus=share_gpus)
+    if warning and max(_count_group_members(topology.node_of, replica_of)) == 1:
+        yield warning
 
 
 def _useless_param_sync_warnings(

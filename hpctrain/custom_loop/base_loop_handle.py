@@ -16,7 +16,7 @@ from torch import nn
 
 from hpctrain.custom_loop import collectives, exit_code_tracking
 from hpctrain.custom_loop.dist_info import world_communicator
-from hpctrain.custom_loop.methods_line import confirm_methods
+from hpctrain.custom_loop.methods_line import confirm_methods, describe_rules
 from hpctrain.custom_loop.model_registration import (
     CheckpointedModel,
     find_grad_scaler,
@@ -295,6 +295,7 @@ class LoopHandle:
         handles = list(self._context.handles)
         abort_s = parse_duration_arg("track(abort_s=...)", abort_s)
         self.watchdog.update_timeouts(abort_s=abort_s)
+        rules_before_resume = describe_rules(self.model)
         manager = ResumeManager(
             self._comm,
             [handle.model for handle in handles],
@@ -313,7 +314,9 @@ class LoopHandle:
         )
         self._context.resume_manager = manager
         if self.rank == 0:
-            model = self.model if self.model.is_confirmed_by_track else None
+            # `reconcile` has printed its rules already, but a checkpoint may bring other settings.
+            has_changed = describe_rules(self.model) != rules_before_resume
+            model = self.model if self.model.is_confirmed_by_track or has_changed else None
             confirm_methods(model, arguments, self.size)
         if observer := self._context.observer:
             manager.observer = observer

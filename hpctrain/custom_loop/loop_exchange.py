@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Sequence, Set
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,7 @@ from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimi
 from hpctrain.custom_loop.residual_rollback import ResidualRollback
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.exchange import Auto, Dense, ExchangeConfig, Topk
+from hpctrain.exchange import Dense, ExchangeConfig
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
@@ -32,6 +32,7 @@ from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.pinned_memory import AsyncHostCopy
+from hpctrain.transport.tensor_collectives import LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
@@ -50,14 +51,11 @@ def choose_exchange_config(
     """
     on_host = all(parameter.device.type == "cpu" for parameter in model.parameters())
     config = requested or Dense(dense_backend="mpi" if on_host else "auto")
-    if isinstance(config, Auto):
-        names = {type(member).__name__ for member in unwrap_optimizers(optimizer)}
-        try:
-            config = config.for_loop(max(names - {"SGD"}, default="SGD"))
-        except ValueError as error:
-            raise UsageError(str(error)) from None
-    if isinstance(config, Topk) and "gives" not in config.model_fields_set:
-        config = config.model_copy(update={"gives": "gradient"})
+    names = {type(member).__name__ for member in unwrap_optimizers(optimizer)}
+    try:
+        config = cast("ExchangeConfig", config.for_loop(max(names - {"SGD"}, default="SGD")))
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     uses_lbfgs = any(isinstance(o, torch.optim.LBFGS) for o in unwrap_optimizers(optimizer))
     if uses_lbfgs and not config.exact:
         raise UsageError(
@@ -75,7 +73,7 @@ def choose_exchange_config(
 
 def warn_if_gradients_are_widened(model: nn.Module, config: ExchangeConfig) -> None:
     """Warn if a model that is mostly bfloat16 sends float32 without having asked for it. Local."""
-    if not isinstance(config, Dense) or config.wire_dtype != "native":
+    if not config.widens_bfloat16:
         return
     trained = [p for p in model.parameters() if p.requires_grad]
     n_bfloat16 = sum(p.numel() for p in trained if p.dtype == torch.bfloat16)
@@ -115,6 +113,8 @@ class LoopExchange:
         self._network_group = group
         self._aux_comm = comm.duplicate()
         self._config = config
+        self._pool = LazyCollectivesPool(comm)
+        """It outlives an exchange that is built again, so that NCCL connects only once."""
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
         self._residual_scale = self._read_loss_scale()
@@ -142,6 +142,7 @@ class LoopExchange:
         """Remove the gradient hooks; with `collective`, all ranks also end the communication."""
         if collective:
             self.exchange.close()
+            self._pool.close()
         else:
             self.exchange.remove_hooks()
 
@@ -204,6 +205,7 @@ class LoopExchange:
                 divisor=divisor,
                 run_sizing=self._bucket_sizing,
                 group=self._network_group,
+                pool=self._pool,
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))

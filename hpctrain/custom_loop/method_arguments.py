@@ -20,6 +20,10 @@ from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 RankGroups = str | list[list[int]]
 """The groups that scope "group" refers to, as in `topology.groups`."""
 
+NORM_WITH_SCALER = (
+    "reads the gradient's norm, which a GradScaler changes. Train in bfloat16, which needs no "
+    "scaler, or choose another rule"
+)
 _EXAMPLES = {
     "exchange": 'Dense(wire_dtype="int4") from hpctrain.exchange',
     "sync": "[Average(every=8)] from hpctrain.sync",
@@ -136,10 +140,7 @@ class DdpMethods:
         """Raise `UsageError` if a rule cannot run beside the script's `GradScaler`. Local."""
         for rule in self.rules:
             if scaler is not None and rule.reads_gradient_norm:
-                raise UsageError(
-                    f"{type(rule).__name__}(...) reads the gradient's norm, which a GradScaler "
-                    "changes. Train in bfloat16, which needs no scaler, or choose another rule"
-                )
+                raise UsageError(f"{type(rule).__name__}(...) {NORM_WITH_SCALER}")
 
     @classmethod
     def from_arguments(

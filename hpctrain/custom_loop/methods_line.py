@@ -18,8 +18,7 @@ def confirm_methods(
     if model and model.exchange_config:
         parts.append(f"exchange {_as_call(model.exchange_config)}")
     if model and model.synchronizer:
-        rules = model.synchronizer.rules.resolve(model.rule_configs)
-        parts.append(f"sync {', '.join(rule.describe() for rule in rules)}")
+        parts.append(f"sync {describe_rules(model)}")
     if model and model.replicas:
         parts.append(f"{model.replicas.n_replicas} replica(s)")
     if batch := measurement.get("batch"):
@@ -28,6 +27,14 @@ def confirm_methods(
         parts.append("gradient diversity")
     if parts:
         warn_user(f"methods on {n_ranks} rank(s): {'; '.join(parts)}")
+
+
+def describe_rules(model: CheckpointedModel) -> str:
+    """Return a model's rules with the settings that they use now, or "" without rules. Local."""
+    if model.synchronizer is None:
+        return ""
+    rules = model.synchronizer.rules.resolve(model.rule_configs)
+    return ", ".join(rule.describe() for rule in rules)
 
 
 def _as_call(config: Table) -> str:

@@ -213,7 +213,7 @@ class ReplicaHandle(LoopHandle):
         """Return the loss sum and its weight for this update. A loss lasts for one period.
 
         Raises:
-            UsageError: A rule elects a leader, and there is no such loss.
+            UsageError: A rule reads the loss, and there is no such loss.
         """
         self._updates_without_loss += 1
         if self._new_losses[1]:
@@ -223,8 +223,8 @@ class ReplicaHandle(LoopHandle):
         period = self._sync.election_period
         if period and self._updates_without_loss >= max(period, 2):
             raise UsageError(
-                "a leader is elected by the training loss, which only the loop knows, and the last "
-                f"{self._updates_without_loss} updates had none: {self._loss_remedy}"
+                "a rule such as Leader reads the training loss, which only the loop knows, and the "
+                f"last {self._updates_without_loss} updates had none: {self._loss_remedy}"
             )
         loss_sum, weight = self._latest_losses
         return loss_sum, max(weight, 1)

@@ -47,7 +47,16 @@ def add_rules_without_ddp(
     scopes = make_scope_resolver(peers, groups)
     pool = CollectivesPool(comm, flat.device, replica_group=layout.process_group)
     synchronizer = ReplicaSynchronizer(
-        rules, model, record.optimizer, flat, peers, replicas, scopes, shard_comm, pool=pool
+        rules,
+        model,
+        record.optimizer,
+        flat,
+        peers,
+        replicas,
+        scopes,
+        shard_comm,
+        pool=pool,
+        has_scaler=record.hooks.scaler is not None,
     )
     if isinstance(flat, FsdpShards):
         record.add_rules(synchronizer, None, layout.shard_comm.rank)

@@ -20,7 +20,7 @@ from hpctrain.config.topology_warnings import sync_traffic_warnings
 from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.method_arguments import RankGroups
+from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER, RankGroups
 from hpctrain.custom_loop.replica_average import ModelAverager, find_unequal
 from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
@@ -30,7 +30,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.optimiser.base import NoOpOptimizer
 from hpctrain.state import State, strip_wrapper_prefixes
-from hpctrain.sync import Average, Leader, RuleTable
+from hpctrain.sync import Average, RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
@@ -63,6 +63,7 @@ class ReplicaSynchronizer:
         scopes: Maps a scope to the group of each rank of `comm`.
         shard_comm: The ranks over which the model is sharded.
         pool: Provides NCCL for `comm` and `shard_comm`; by default a new one for `comm`.
+        has_scaler: True if a `GradScaler` scales the script's gradients.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class ReplicaSynchronizer:
         shard_comm: Communicator | None = None,
         *,
         pool: CollectivesPool | None = None,
+        has_scaler: bool = False,
     ) -> None:
         self._optimizer, self._shard_comm = optimizer, shard_comm
         self._known = {id(p): p for p in model.parameters() if p.requires_grad}
@@ -84,6 +86,7 @@ class ReplicaSynchronizer:
         self._model = model
         self._flat = flat
         self._comm = comm
+        self._has_scaler = has_scaler
         by_name = {strip_wrapper_prefixes(name): p for name, p in model.named_parameters()}
         self._positions: dict[torch.Tensor, int] = {by_name[n]: i for i, n in enumerate(flat.names)}
         self._position_by_id = {id(p): position for p, position in self._positions.items()}
@@ -116,12 +119,12 @@ class ReplicaSynchronizer:
         for warning in warnings if comm.rank == 0 and not (shard_comm and shard_comm.rank) else ():
             warn_user(f"warning: {warning}")
         self._norm: GradientNormTracker | None = None
-        if any(rule.reads_gradient_norm for rule in rules):
+        if not has_scaler and any(rule.may_have_need("reads_gradient_norm") for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
         self.rules.after_outermost_round = self._rates.compare
         self.rules.borrow_parameters = flat.borrow_parameters
-        has_custom_rule = any(type(rule).__module__ != RuleTable.__module__ for rule in rules)
-        if self._positions and (self.rules.keeps_weights or has_custom_rule):
+        needs_rebuild = any(rule.may_have_need("needs_rebuild") for rule in rules)
+        if self._positions and (self.rules.keeps_weights or needs_rebuild):
             vector_P = None if isinstance(flat, FsdpShards) or flat.has_bfloat16 else flat.params_P
             self.rules.watcher = WeightWatcher(list(self._positions), len(rules), vector_P)
             self._initial_checksums = self._checksum_weights()
@@ -131,9 +134,9 @@ class ReplicaSynchronizer:
         self._averager = ModelAverager(
             model, self._positions, comm, replicas, pool, shard_comm, own_buffers=own_buffers
         )
-        periods = [r.every for r in rules if isinstance(r, Leader) and r.score == "train_loss"]
+        periods = [rule.period(0.0) for rule in rules if rule.reads_loss]
         self.election_period = min(periods, default=0)
-        """The shortest period of a rule that elects a leader by the loss; 0 if there is none."""
+        """The shortest period of a rule that reads the loss, like `Leader`; 0 if there is none."""
         self.averages_every_step = list(rules) == [Average(every=1)]
         """True if the rules stand for synchronous training, so that no step may go unaveraged."""
         self.step = 0
@@ -313,7 +316,13 @@ class ReplicaSynchronizer:
 
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its shards."""
-        assert self._norm is not None
+        if self._has_scaler:  # a rule that declares this need has been refused at the start
+            raise UsageError(f"a rule {NORM_WITH_SCALER}")
+        if self._norm is None:
+            raise UsageError(
+                "a rule calls context.gradient_norm(), but its configuration class has "
+                "reads_gradient_norm = False. Set that to True"
+            )
         squares = torch.tensor(self._norm.squared_norm(), dtype=torch.float64, device="cpu")
         return math.sqrt(
             allreduce_tensor(self._shard_comm, squares) if self._shard_comm else squares

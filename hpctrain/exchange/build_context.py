@@ -10,6 +10,7 @@ from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
+from hpctrain.transport.tensor_collectives import LazyCollectivesPool, TensorCollectives
 
 if TYPE_CHECKING:
     from hpctrain.compress.error_feedback import PreTopkUpdateRule
@@ -46,6 +47,22 @@ class ExchangeContext:
     """The number of this rank's group in `topology.groups`, if the exchange sums inside groups."""
     seed: int = 0
     """The seed of a configured run, for random rounding."""
+    pool: LazyCollectivesPool | None = None
+    """Provides NCCL for `connect`; without it, tensors on GPUs pass through the host."""
+
+    def connect(self, subgroup: Communicator | None = None) -> TensorCollectives:
+        """Return collectives on tensors of the model's device or the CPU. Collective over `comm`.
+
+        Call it in `build`. hpctrain closes the connections after the exchange.
+
+        Args:
+            subgroup: This rank's part of a split of `comm`, such as `comm.node()`; by default all.
+        """
+        # On a duplicate, the exchange's messages cannot match those of the training loop.
+        comm = (subgroup or self.comm).duplicate()
+        if self.pool is None:
+            return TensorCollectives(comm)
+        return self.pool.connect(comm, self.flat.device)
 
     def gather_group_levels(self, shard: int | None, index: int) -> list[list[int]]:
         """Return the `levels` of `plan_hops` between the nodes. Collective over `comm`.

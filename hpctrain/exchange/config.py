@@ -78,6 +78,24 @@ class ExchangeSettings(KindConfig):
         """True if the all-reduce first sums inside each of `topology.groups`. Local."""
         return False
 
+    @property
+    def is_noop_alone(self) -> bool:
+        """True if the exchange need not be called in a replica of one rank. Local."""
+        return False
+
+    @property
+    def widens_bfloat16(self) -> bool:
+        """True if bfloat16 gradients travel as float32 although no key asks for that. Local."""
+        return False
+
+    def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
+        """Return the subgroups of `comm` that the exchange asks its NCCL reducer for. Local.
+
+        Under `track`, all ranks of the job must create them before any replica's `build`. Those of
+        `ExchangeContext.connect` need not be listed.
+        """
+        return ()
+
     def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
 
@@ -95,6 +113,31 @@ class ExchangeSettings(KindConfig):
     def caution(self, shapes: Sequence[torch.Size]) -> str:
         """Return a warning if the method has no effect on parameters of these shapes. Local."""
         return ""
+
+    def single_node_warning(self, *, on_cpu: bool, share_gpus: bool) -> str:
+        """Return a warning if the method has no effect among the ranks of one node. Local."""
+        return ""
+
+    def for_loop(self, optimiser: str) -> ExchangeSettings:
+        """Return the settings to use in a script whose optimizer has this class name. Local.
+
+        Raises:
+            ValueError: they do not suit that optimizer; the message says what is allowed.
+        """
+        return self
+
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return the job's number of model-sized residuals, to estimate a checkpoint. Local.
+
+        In `n_nodes`, a node counts once for each replica on it.
+        """
+        return 0
+
+    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+        """Return True if each residual has its own copy of the optimizer's moments. Local."""
+        return False
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
         """Check that this gradient communication method suits the training and optimizer settings.
@@ -181,6 +224,33 @@ class Dense(ExchangeTable):
     def sums_inside_groups(self) -> bool:
         """True for the quantized all-reduce. Local."""
         return bool(self.wire_bits)
+
+    @property
+    def is_noop_alone(self) -> bool:
+        """True unless the gradient is rounded, or a subclass builds another exchange. Local."""
+        return self.wire_dtype == "native" and type(self).build is Dense.build
+
+    @property
+    def widens_bfloat16(self) -> bool:
+        """True for the native format, which is that of the float32 gradient vector. Local."""
+        return self.wire_dtype == "native"
+
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return one per quantizing node, or one per rank if no replica spans nodes. Local."""
+        if not self.wire_bits:
+            return 0
+        return n_nodes if n_nodes > n_replicas else n_ranks
+
+    def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
+        """Return the groups within and across equal nodes, for the quantized all-reduce. Local."""
+        from hpctrain.exchange.dense_allreduce import find_quantization_groups
+
+        nodes = find_quantization_groups(comm)
+        if not self.wire_bits or len(set(map(len, nodes))) > 1:
+            return ()
+        return [*nodes, *zip(*nodes, strict=True)]
 
     def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
@@ -378,6 +448,22 @@ class TopkSettings(Scoped):
         named = self.dense_backend == "horovod"
         return list(zip(replica_of, node_of, strict=True)) if named else ()
 
+    def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
+        """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
+        from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
+
+        return find_summing_groups(self, comm)
+
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return one for each node or rank that selects elements. Local."""
+        return n_nodes if self.hierarchy else n_ranks
+
+    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+        """Return True if the optimizer runs before the selection. Local."""
+        return self.gives == "update"
+
     def require_host(self, *, on_host: bool) -> None:
         """Reject Horovod for gradients on GPUs, where NCCL sums within nodes. Local.
 
@@ -479,6 +565,23 @@ class Topk(TopkSettings):
             f"{largest}"
         )
 
+    def single_node_warning(self, *, on_cpu: bool, share_gpus: bool) -> str:
+        """Return a warning if the node's ranks sum their gradients before the selection. Local."""
+        by_nccl = self.dense_backend == "auto" and not share_gpus
+        if not (self.hierarchy and (on_cpu or by_nccl)):
+            return ""
+        also = ' and exchange.dense_backend = "auto"' if self.dense_backend == "horovod" else ""
+        return (
+            "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
+            f"share one; set exchange.hierarchy = false{also} to use it between ranks"
+        )
+
+    def for_loop(self, optimiser: str) -> Topk:
+        """Return these settings with "gradient" as the default of `gives`. Local."""
+        if "gives" in self.model_fields_set:
+            return self
+        return self.model_copy(update={"gives": "gradient"})
+
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that sums top-k sparsified gradients across ranks. Collective."""
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
@@ -558,6 +661,18 @@ class Auto(TopkSettings):
         """True if the quantized all-reduce may be chosen. Local."""
         return self.gives == "update"
 
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return the residuals of the method that this optimizer gets. Local."""
+        if self.uses_dense_allreduce(optimizer):
+            return Dense(wire_dtype="auto").count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
+        return super().count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
+
+    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+        """Return True if this optimizer gets top-k, and runs before the selection. Local."""
+        return super().keeps_moments(optimizer) and not self.uses_dense_allreduce(optimizer)
+
     def uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimizer, Sgd)
@@ -598,6 +713,12 @@ class PowerSgd(ExchangeTable):
         """Raise ValueError unless `train.dtype` is float32. Local."""
         check_dtype_is_float32(self.kind, train.dtype)
 
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return one per rank. Local."""
+        return n_ranks
+
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that all-reduces low-rank PowerSGD factors of gradients. Collective.
 
@@ -637,6 +758,12 @@ class Quantise(ExchangeTable):
         """Raise ValueError unless `train.dtype` is float32. Local."""
         check_dtype_is_float32(self.kind, train.dtype)
 
+    def count_residuals(
+        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+    ) -> int:
+        """Return one per rank. Local."""
+        return n_ranks
+
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that sums sign- or QSGD-quantized gradients across ranks. Collective.
 
@@ -675,6 +802,11 @@ class NoExchange(ExchangeSettings):
 
     gives: ClassVar[Literal["gradient"]] = "gradient"
     scope: ClassVar[Literal["rank"]] = "rank"
+
+    @property
+    def is_noop_alone(self) -> bool:
+        """True unless a subclass builds another exchange. Local."""
+        return type(self).build is NoExchange.build
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create a stand-in for the all-reduce that leaves each gradient on its own rank. Local."""

@@ -173,7 +173,7 @@ class DenseExchange(Exchange):
     def finish_on_gpu(self) -> torch.Tensor:
         """Do what `finish` does without waiting for the GPU, if `has_gpu_residual`. Collective.
 
-        The caller goes on with `apply(keep=True)`. After inf or NaN, the GPU keeps the earlier
+        The caller continues with `apply(keep=True)`. After inf or NaN, the GPU keeps the earlier
         residual by itself.
 
         Returns:

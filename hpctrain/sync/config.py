@@ -7,7 +7,7 @@ implementation's module describes the algorithm.
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 _INT4_BYTES = 0.5 + 2 / 256
 """Bytes per element of a 4-bit message, with its scales."""
+
+SavedVectors = list[tuple[int, int]]
+"""Pairs of a number of vectors of the model's size, and of how many copies of them differ."""
 
 BufferPolicy = Literal["mix", "own"]
 MomentumPolicy = Literal["keep", "mix", "reset"]
@@ -62,6 +65,17 @@ class RuleTable(KindConfig):
     """Treatment of the optimizer state in a synchronization round: keep it local, synchronize it
     like the parameters, or reset it to zero.
     """
+
+    reads_gradient_norm: ClassVar[bool] = False
+    """True if the rule calls `RuleContext.gradient_norm`. In a script, the norm costs a pass over
+    the gradient in every step, and is not available beside a `GradScaler`. See `may_have_need`.
+    """
+    needs_rebuild: ClassVar[bool] = False
+    """True if the rule must be built again when a script sets the weights before its first step.
+    A rule with `keeps_weights` always is. See `may_have_need`.
+    """
+    reads_loss: ClassVar[bool] = False
+    """True if the rule reads `TrainingStepInfo.loss_sum`, which a script must then record."""
 
     @model_validator(mode="after")
     def _check_period_schedule(self) -> RuleTable:
@@ -106,14 +120,27 @@ class RuleTable(KindConfig):
         """
         return False
 
-    @property
-    def reads_gradient_norm(self) -> bool:
-        """True if the synchronization method may need the gradient norm before clipping.
+    def may_have_need(self, name: Literal["reads_gradient_norm", "needs_rebuild"]) -> bool:
+        """Return False only if the class declares that its rule does not have this need. Local.
 
-        It reads the norm with `RuleContext.gradient_norm`. User-defined methods are assumed to need
-        it. Local.
+        A class that overrides `build` does not inherit a False, which was said of another rule.
         """
-        return type(self).__module__ != __name__
+        nearest = next(vars(cls) for cls in type(self).__mro__ if {name, "build"} & set(vars(cls)))
+        return name not in nearest or bool(getattr(self, name))
+
+    @property
+    def has_scheduled_period(self) -> bool:
+        """True if the period follows the learning rate as in `outer_schedule.py`. Local."""
+        return False
+
+    @property
+    def n_optional_vectors(self) -> int:
+        """Number of the `checkpoint_vectors` that a compact checkpoint leaves out. Local."""
+        return 0
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return the vectors that the rule saves, to estimate a checkpoint's size. Local."""
+        return []
 
     @property
     def sums_inside_groups(self) -> bool:
@@ -209,6 +236,8 @@ class Average(RuleTable):
     numeric `every` or `outer.lr`, a `schedule` or `adapt` then means "fixed".
     """
 
+    needs_rebuild = False
+
     @model_validator(mode="after")
     def _check_outer_optimizer(self) -> Average:
         if self.outer is not None and self.pull != 1.0:
@@ -281,12 +310,14 @@ class Average(RuleTable):
         return self.outer is not None
 
     @property
-    def reads_gradient_norm(self) -> bool:
-        """True if the parameter average needs each replica's gradient norm as a weight. Local.
+    def reads_gradient_norm(self) -> bool:  # type: ignore[override]
+        """True if the parameter average needs each replica's gradient norm as a weight. Local."""
+        return self.weights == "inverse_gradient_norm"
 
-        User-defined subclasses are assumed to need the norm too.
-        """
-        return self.weights == "inverse_gradient_norm" or super().reads_gradient_norm
+    @property
+    def n_optional_vectors(self) -> int:
+        """Number of vectors of an orthogonal outer step, other than its center. Local."""
+        return int(isinstance(self.outer, Orthogonal)) + int(self.is_scheduled)
 
     def require_dtype(self, dtype: str) -> None:
         """Raise `ValueError` if int4 communication is requested for a non-float32 model. Local."""
@@ -295,6 +326,15 @@ class Average(RuleTable):
                 f'[[sync]] wire_dtype = "int4" sends float32 updates and the model is {dtype}; '
                 'set train.dtype = "float32", or wire_dtype = "native"'
             )
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each group's start of the round and outer optimizer, if it keeps them. Local."""
+        if self.is_scheduled:
+            return [(3, n_groups)]
+        if self.outer:
+            return [(2, n_groups)]
+        keeps_start = self.adapt == "diversity" or self.wire_dtype == "int4"
+        return [(int(keeps_start), n_groups)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the local SGD rule that periodically averages the model replicas. Collective."""
@@ -336,6 +376,9 @@ class Leader(RuleTable):
     """Number of steps that the training loss is averaged over."""
     probe_samples: int = Field(default=256, ge=1)
     """Number of training samples held out as the probe batch."""
+
+    reads_gradient_norm = False
+    needs_rebuild = False
 
     @model_validator(mode="after")
     def _check_key_combinations(self) -> Leader:
@@ -382,6 +425,15 @@ class Leader(RuleTable):
         """
         return self.pull * lr / lr_base if self.pull_follows_lr and lr < lr_base else self.pull
 
+    @property
+    def reads_loss(self) -> bool:  # type: ignore[override]
+        """True if the leader is elected by the training loss. Local."""
+        return self.score == "train_loss"
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each replica's copy of the last leader, which only `drip` needs. Local."""
+        return [(int(self.drip > 0.0), n_replicas)]
+
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous Leader SGD rule. Collective."""
         from hpctrain.sync.leader import build_leader_sgd_rule
@@ -406,6 +458,12 @@ class Elastic(RuleTable):
     messages.
     """
 
+    reads_gradient_norm = False
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each group's center variable. Local."""
+        return [(1, n_groups)]
+
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous elastic averaging rule. Collective."""
         from hpctrain.sync.elastic_averaging import AsyncElasticAveragingRule, ElasticAveragingRule
@@ -425,6 +483,8 @@ class Downpour(RuleTable):
     asynchronous: Literal[True] = True
     """Always true: DOWNPOUR has no synchronous form."""
 
+    reads_gradient_norm = False
+
     @property
     def counts_from_start(self) -> bool:
         """Always True: DOWNPOUR's update is the whole parameter change since its last push.
@@ -432,6 +492,10 @@ class Downpour(RuleTable):
         That includes changes which other synchronization methods made in between.
         """
         return True
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each group's parameter server. Local."""
+        return [(1, n_groups)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the rule that runs DOWNPOUR, asynchronous parameter-server SGD. Collective."""
@@ -459,6 +523,9 @@ class Gossip(RuleTable):
     """Number of rounds between two measurements of the consensus distance, each of which costs an
     all-reduce; 0 = never. metrics.jsonl shows the latest value.
     """
+
+    reads_gradient_norm = False
+    needs_rebuild = False
 
     @field_validator("matrix")
     @classmethod
@@ -507,6 +574,8 @@ class FedAware(RuleTable):
     length: Literal["mean", "unit"] = "mean"
     """Scale of the step with form = "direction": the mean norm of the replicas' updates, or 1."""
 
+    reads_gradient_norm = False
+
     def caution(self, partition: str) -> str:
         """Return a warning unless the moving average is off (docs/benchmarks/studies.md)."""
         if self.alpha == 1.0:
@@ -515,6 +584,10 @@ class FedAware(RuleTable):
             "with its default alpha, FedAWARE was 11 points less accurate than averaging in our "
             'study, and 3 points with alpha = 1; set that, or use kind = "average"'
         )
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each replica's start of the round and moving average. Local."""
+        return [(2, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the rule that combines the model replicas' updates by FedAWARE. Collective."""
@@ -555,6 +628,8 @@ class Qsparse(RuleTable):
     replica with a spike cannot move the model further than a typical replica can.
     """
 
+    reads_gradient_norm = False
+
     @property
     def counts_from_start(self) -> bool:
         """Always True: Qsparse's update is the whole parameter change since the last sync.
@@ -586,6 +661,10 @@ class Qsparse(RuleTable):
     def describe(self) -> str:
         """Return a one-line description, with the top-k density, for the startup banner. Local."""
         return f"{super().describe()} (top-k of {100 * self.density:.3g} % by a sparse all-gather)"
+
+    def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
+        """Return each group's start of the round and each replica's residual. Local."""
+        return [(1, n_groups), (1, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the Qsparse-local-SGD rule. Collective.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,7 @@ from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
-from hpctrain.transport.tensor_collectives import CollectivesPool
+from hpctrain.transport.tensor_collectives import CollectivesPool, LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
@@ -59,12 +60,18 @@ def make_rank_group_resolver(run: Run, comm: Communicator) -> ScopeResolver:
 
 
 def build_exchange_and_optimizer(
-    run: Run, comm: Communicator, flat: FlatModel, scopes: ScopeResolver, sizing: BucketSizing
+    run: Run,
+    comm: Communicator,
+    flat: FlatModel,
+    scopes: ScopeResolver,
+    sizing: BucketSizing,
+    connections: ExitStack,
 ) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimizer]:
     """Build the optimizer and the object that reduces gradients across ranks.
 
     The ranks are first divided into replicas, which are groups that reduce their gradients together
-    and so hold identical parameters; that layout is returned too. Collective.
+    and so hold identical parameters; that layout is returned too. Closing `connections` ends the
+    exchange's collectives on tensors. Collective.
 
     Raises:
         HpctrainError: The exchange does not fit these ranks.
@@ -81,6 +88,8 @@ def build_exchange_and_optimizer(
     for regularizer in run.regulariser:
         if regularizer.draws_on_device:
             check_same_gpu_model(replicas.replica_comm, device, regularizer.kind)
+    pool = LazyCollectivesPool(replicas.replica_comm)
+    connections.callback(pool.close)
     context = ExchangeContext(
         flat,
         replicas.replica_comm,
@@ -90,6 +99,7 @@ def build_exchange_and_optimizer(
         run_sizing=sizing,
         group=scopes("group")[comm.rank] if run.exchange.sums_inside_groups else None,
         seed=run.seed,
+        pool=pool,
     )
     with warn_if_slow("connecting the ranks to exchange gradients"):
         if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):

@@ -149,6 +149,7 @@ def build_or_resume_trainer(
         watchdog.close()
         ctx.collectives.close()
         exchange.close()
+        ctx.exchange_connections.close()
         ctx.loader.close()
         data.close()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
@@ -94,9 +94,10 @@ class TrainingContext:
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
         self.device, scopes = flat.params_P.device, make_rank_group_resolver(config, comm)
         self._bucket_sizing = self._choose_bucket_sizing(scopes(config.exchange.scope))
+        self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config, comm, flat, scopes, self._bucket_sizing
+                config, comm, flat, scopes, self._bucket_sizing, self.exchange_connections
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)

@@ -27,7 +27,7 @@ from hpctrain.transport.half_allreduce import tensor_as_uint8
 from hpctrain.transport.pinned_memory import empty_host_buffer
 
 BACKEND_ENV = "HPCTRAIN_SYNC_BACKEND"
-"""Environment variable; "mpi" keeps synchronization rounds away from NCCL."""
+"""Environment variable; "mpi" keeps synchronization rounds and custom exchanges away from NCCL."""
 _STAGED_ELEMENTS = 1 << 24
 _RENDEZVOUS_TIMEOUT_S = 1800.0
 _WATCHDOG_LEAD_S = 60.0
@@ -193,6 +193,7 @@ class CollectivesPool:
         device: The device of this rank's tensors.
         allows_nccl: False if the user has chosen MPI.
         replica_group: The process group of DDP or FSDP. It may be borrowed, like the default group.
+        staging: Says who copies what through the host, in the warning that NCCL cannot run.
 
     Raises:
         UsageError: HPCTRAIN_SYNC_BACKEND has an unknown value.
@@ -205,6 +206,7 @@ class CollectivesPool:
         *,
         allows_nccl: bool = True,
         replica_group: dist.ProcessGroup | None = None,
+        staging: str = "synchronization rounds copy the parameters",
     ) -> None:
         self._replica_group = replica_group
         self.device = device
@@ -216,7 +218,7 @@ class CollectivesPool:
             self._uses_nccl = not obstacle
             if obstacle and comm.rank == 0 and not comm.is_simulated:
                 warn_user(
-                    f"warning: synchronization rounds copy the parameters through host memory, "
+                    f"warning: {staging} through host memory, "
                     f"because {obstacle}. Set {BACKEND_ENV}=mpi if that is intended"
                 )
 
@@ -235,6 +237,35 @@ class CollectivesPool:
         """Destroy the NCCL groups. Collective."""
         while self._groups:
             self._groups.popitem()[1].close()
+
+
+class LazyCollectivesPool:
+    """Creates a `CollectivesPool` at its first use, since most exchanges need none.
+
+    Attributes:
+        replica_group: See `CollectivesPool`.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._pool: CollectivesPool | None = None
+        self.replica_group: dist.ProcessGroup | None = None
+
+    def connect(self, comm: Communicator, device: torch.device) -> TensorCollectives:
+        """Return the collectives of `comm`. Collective over all ranks of the pool."""
+        if self._pool is None:
+            self._pool = CollectivesPool(
+                self._comm,
+                device,
+                replica_group=self.replica_group,
+                staging="the exchange copies its tensors",
+            )
+        return self._pool.connect(comm)
+
+    def close(self) -> None:
+        """Destroy the NCCL groups. Collective."""
+        if self._pool is not None:
+            self._pool.close()
 
 
 def _list_members(group: dist.ProcessGroup) -> list[int]:
@@ -280,7 +311,7 @@ def _create_process_group(comm: Communicator) -> Any:
     try:
         store = nccl_reducer.create_tcp_store(comm, _RENDEZVOUS_TIMEOUT_S)
     except RendezvousTimeoutError as error:
-        remedy = f"With {BACKEND_ENV}=mpi, synchronization rounds do without NCCL"
+        remedy = f"With {BACKEND_ENV}=mpi, rounds and custom exchanges do without NCCL"
         raise RendezvousTimeoutError(f"{error}. {remedy}") from error
     # PyTorch's default is left to the watchdog, because NCCL would count from the first rank.
     chosen_s = chosen_timeout_s()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-for name in ("rig", "exchanges", "rules", "policies", "regularisers", "custom_method"):
+MODULES = ("rig", "exchanges", "rules", "policies", "regularisers", "custom_method", "entry_points")
+for name in MODULES:
     pytest.register_assert_rewrite(f"contract.{name}")  # so that a failure shows its numbers
 
 

@@ -1,4 +1,4 @@
-"""Contract checks for a user-defined method: those of the built-in ones, and a resumed run."""
+"""Contract checks for a user-defined method: those of the built-in ones, and whole trainings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from contract import exchanges, policies, regularisers, rules
+from contract import entry_points, exchanges, policies, regularisers, rules
 from contract.rig import ExchangeCase, ExchangeRig
 from hpctrain.batch import AdaptiveTable, BatchTable
 from hpctrain.config.loader import load_config, load_config_from_dict
@@ -49,8 +49,8 @@ RUN: dict[str, Any] = {
 }
 
 
-def collect_checks(kind: str, keys: str) -> dict[str, Check]:
-    """Return all contract checks that apply to a user-defined method, by name.
+def load_method(kind: str, keys: str) -> tuple[str, Any, dict[str, Any]]:
+    """Return a user-defined method's section, its settings, and a configuration that uses it.
 
     Args:
         kind: The configuration class, as "module:Class".
@@ -75,7 +75,17 @@ def collect_checks(kind: str, keys: str) -> dict[str, Check]:
         tree |= {"exchange": {"kind": "none"}}
     run = load_config_from_dict(tree).run
     config = getattr(run, section)[0] if is_list else getattr(run, section)
+    return section, config, tree
+
+
+def collect_checks(kind: str, keys: str) -> dict[str, Check]:
+    """Return the checks on threads that apply to the method of `load_method`, by name."""
+    section, config, tree = load_method(kind, keys)
     checks = {"resumed": partial(resumed_run_matches_uninterrupted, tree)}
+    if section in ("exchange", "sync"):
+        checks["configured_run_on_gpu"] = partial(entry_points.check_configured_run, tree, config)
+    if entry_points.fits_scripts(config):
+        checks["attach_or_reconcile"] = partial(entry_points.check_loop_without_ddp, config)
     if section == "exchange":
         row = make_exchange_case(config)
         for number, check in enumerate(exchanges.CHECKS):

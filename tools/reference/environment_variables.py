@@ -27,7 +27,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "nodes connect to rank 0 to start NCCL or `torch.distributed`. By default, each node tries "
         "the host name of rank 0 and then the IPv4 addresses of rank 0.",
         "HPCTRAIN_SYNC_BACKEND": "Set it to `mpi` if NCCL cannot connect your nodes. "
-        "Synchronization rounds on GPUs then pass through host memory. The default is `auto`.",
+        "Synchronization rounds and custom exchanges on GPUs then pass "
+        "through host memory. The default is `auto`.",
         "HPCTRAIN_HEARTBEAT_TIMEOUT": "The time for which a rank may be unresponsive before "
         "hpctrain aborts the run, such as `90` (seconds) or `30m`. The default is 90 seconds, and "
         "`0` disables the limit. Increase the limit if your code holds the GIL during one long "

@@ -24,7 +24,6 @@ from hpctrain.analysis.plan.network import Network
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
 from hpctrain.config.run_config import Run
-from hpctrain.sync.config import Average
 from hpctrain.sync.outer_schedule import next_period
 
 MODEL_ERROR = 0.25
@@ -206,7 +205,7 @@ def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
     if not run.sync:
         return 1.0
     rule = run.sync[0]
-    if not (isinstance(rule, Average) and rule.has_scheduled_period):
+    if not rule.has_scheduled_period:
         return rule.period(0.0)
     part_steps = steps / len(lr_decay)
     periods = [next_period((part + 0.5) * part_steps, lr, 1.0) for part, lr in enumerate(lr_decay)]

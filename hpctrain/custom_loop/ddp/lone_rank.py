@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
+from hpctrain.exchange import ExchangeConfig
 
 
 def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bool:
@@ -16,7 +16,7 @@ def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bo
     # A static graph fails under `no_sync`. Gradients beside their buckets would take more memory.
     if ddp.static_graph or ddp.gradient_as_bucket_view:
         return False
-    return type(config) is NoExchange or (type(config) is Dense and config.wire_dtype == "native")
+    return config.is_noop_alone
 
 
 @contextmanager

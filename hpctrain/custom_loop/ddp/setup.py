@@ -19,10 +19,7 @@ from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import warn_user
-from hpctrain.exchange import Dense, ExchangeConfig, NoExchange
-from hpctrain.exchange.config import TopkSettings
-from hpctrain.exchange.dense_allreduce import find_quantization_groups
-from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
+from hpctrain.exchange import ExchangeConfig, NoExchange
 from hpctrain.state import State
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.transport.communicator import Communicator
@@ -75,7 +72,15 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
             comm, flat.device, allows_nccl=allows_nccl, replica_group=groups.find(torch_ranks)
         )
         synchronizer = ReplicaSynchronizer(
-            methods.rules, model, record.optimizer, flat, comm, layout, scopes, pool=pool
+            methods.rules,
+            model,
+            record.optimizer,
+            flat,
+            comm,
+            layout,
+            scopes,
+            pool=pool,
+            has_scaler=record.hooks.scaler is not None,
         )
         record.add_rules(synchronizer, flat)
         by_rule = synchronizer.rules.sync_group_indices
@@ -127,14 +132,8 @@ def list_nccl_groups(
         replica: The ranks of this rank's replica.
         torch_ranks: Their ranks in torch.distributed, in which the result is given too.
     """
-    groups = [torch_ranks]
-    if isinstance(config, Dense) and config.wire_bits:
-        nodes = [[torch_ranks[rank] for rank in node] for node in find_quantization_groups(replica)]
-        if len(set(map(len, nodes))) == 1:
-            groups += [*nodes, *map(list, zip(*nodes, strict=True))]
-    if isinstance(config, TopkSettings):
-        groups += [[torch_ranks[r] for r in node] for node in find_summing_groups(config, replica)]
-    return _gather_groups(comm, groups)
+    subgroups = [[torch_ranks[rank] for rank in group] for group in config.nccl_groups(replica)]
+    return _gather_groups(comm, [torch_ranks, *subgroups])
 
 
 def _needs_comm_hook(ddp: DistributedDataParallel, methods: DdpMethods) -> bool:
@@ -142,7 +141,7 @@ def _needs_comm_hook(ddp: DistributedDataParallel, methods: DdpMethods) -> bool:
     if not methods.rules or torch_compat.ddp_comm_hooks(ddp):  # an earlier training's hook stays
         return True
     if methods.exchange is not None:
-        return type(methods.exchange) is not NoExchange
+        return not (methods.exchange.scope == "rank" and methods.exchange.is_noop_alone)
     # A resume cannot restore the buckets of a static graph, and DDP's all-reduce would be in flight
     # while SyncBatchNorm uses another process group.
     return ddp.static_graph or any(isinstance(m, nn.SyncBatchNorm) for m in ddp.modules())

@@ -18,7 +18,7 @@ from hpctrain.errors import ConfigError
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/development/add-a-method.md").read_text()
-(VOTE,) = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
+EXAMPLES = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
 OTHERS = (ROOT / "docs" / "examples" / "methods.py").read_text()
 TREE = {
     "data": {"kind": "digits"},
@@ -39,7 +39,7 @@ def user_module(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
     """The page's examples as one module that Python finds."""
     module = types.ModuleType("mine")
     monkeypatch.setitem(sys.modules, "mine", module)
-    exec(compile(VOTE, "mine.py", "exec"), vars(module))
+    exec(compile("\n".join(EXAMPLES), "mine.py", "exec"), vars(module))
     exec(compile(OTHERS, "mine.py", "exec"), vars(module))
     return module
 
@@ -49,8 +49,12 @@ def tree_with(where: str) -> dict:
     return TREE | none | {where: METHODS[where]}
 
 
+def test_the_examples_are_short():
+    assert max(len(example.splitlines()) for example in EXAMPLES) <= 50
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["mine:Halfway", "mine:Doubling", "mine:Lasso"])
+@pytest.mark.parametrize("kind", ["mine:Lookahead", "mine:Halfway", "mine:Doubling", "mine:Lasso"])
 def test_the_contract_holds_for_the_examples(kind):
     for check in collect_checks(kind, "").values():
         check()
@@ -60,8 +64,9 @@ def test_the_contract_holds_for_the_examples(kind):
 def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
     argv = re.search(r"^python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
     assert argv is not None
-    (tmp_path / "mine.py").write_text(VOTE)
+    (tmp_path / "mine.py").write_text("\n".join(EXAMPLES))
     command = [*argv[1].split(), str(ROOT / argv[2]), *argv[3].split(), f"--keys={argv[4]}"]
+    command += ["-k", "not launched"]  # tests/trainings/test_documented_methods.py starts faster
     done = subprocess.run(
         [sys.executable, *command, "-q", "-p", "no:cacheprovider"],
         cwd=tmp_path,

@@ -16,7 +16,7 @@ from hpctrain.exchange import Dense
 from hpctrain.runs import environment_info
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.runs.status_text import format_status
-from hpctrain.sync import Average
+from hpctrain.sync import Average, OrthoLoCo
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -117,3 +117,20 @@ def test_one_line_confirms_the_methods(tmp_path, capsys, start, method, expected
     run_threads(2, program)
     (line,) = (line for line in capsys.readouterr().err.splitlines() if "methods on 2" in line)
     assert expected in line
+
+
+def test_reconcile_confirms_the_rule_that_a_resumed_run_keeps(tmp_path, capsys):
+    def program(comm, rule, epochs):
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.AdamW(model.parameters())
+        with hpctrain.reconcile(model, optimizer, rule, comm=comm) as handle:
+            handle.track(out=tmp_path)
+            for _ in handle.epochs(epochs):
+                model(torch.ones(1)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    run_threads(2, lambda comm: program(comm, OrthoLoCo(rule="fixed"), 1))
+    run_threads(2, lambda comm: program(comm, OrthoLoCo(), 2))
+    lines = [line for line in capsys.readouterr().err.splitlines() if "methods on 2" in line]
+    assert lines[-1] == lines[0]
