@@ -12,7 +12,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.moved_names import MovedNameFinder
+from hpctrain.compat.moved_names import MovedNameFinder
 
 __version__ = "0.5.0.dev0"
 __all__ = [

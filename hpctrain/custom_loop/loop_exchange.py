@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
+from hpctrain.compat.renamed_methods import alias_renamed_methods
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.residual_rollback import ResidualRollback
@@ -26,7 +27,6 @@ from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
 from hpctrain.models.flat import FlatModel
-from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator

@@ -19,7 +19,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.config_base import Table
 from hpctrain.custom_loop import model_registration, multi_optimizer
 from hpctrain.custom_loop.base_loop_handle import (

@@ -28,7 +28,7 @@ import numpy as np
 import torch.multiprocessing
 from torch.utils.data import Dataset
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.data.per_sample_seeding import temporary_seed
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.data.worker_signals import STOP_SIGNALS, stop_signals_blocked

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
+from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError
 from hpctrain.optimiser.param_shard import ParameterShard
-from hpctrain.renamed_methods import AcceptsReleasedNames
 from hpctrain.state import State
 
 

@@ -38,7 +38,7 @@ from torch import Tensor, nn
 from torch.utils import dlpack
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
 from hpctrain.models.memory_format import is_channels_last, view_flat_as_weight

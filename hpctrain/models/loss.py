@@ -22,7 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.models.complex_tensors import view_complex128_as_real
 from hpctrain.models.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.data.spec import Spec
 from hpctrain.models.compile_and_recompute import force_eager_mode

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import is_dtensor, local_shard
 

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, Protocol
 import torch
 from torch import Tensor, nn
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import pinned_copy

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from hpctrain.renamed_methods import AcceptsReleasedNames, alias_renamed_methods
+from hpctrain.compat.renamed_methods import AcceptsReleasedNames, alias_renamed_methods
 from hpctrain.state import State
 
 

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.models import vector_ops
 from hpctrain.models.complex_tensors import view_as_real_if_complex

@@ -30,9 +30,9 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import torch
 from torch import Tensor
 
+from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.models import vector_ops
-from hpctrain.renamed_methods import AcceptsReleasedNames
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
+from hpctrain.compat.renamed_methods import alias_renamed_methods
 from hpctrain.errors import ConfigError
-from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.state import State
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.optimizer_guard import OptimizerGuard

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from hpctrain.compat.renamed_methods import alias_renamed_methods
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
@@ -24,7 +25,6 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
-from hpctrain.renamed_methods import alias_renamed_methods
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig

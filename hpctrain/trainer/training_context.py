@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain import torch_compat
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.clock import TrainingClock
+from hpctrain.compat import torch_compat
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import config_to_toml

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import optimizer as torch_optimizer
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.launch import torch_distributed_env
 from hpctrain.transport.launcher_env import detect_launcher_from_env

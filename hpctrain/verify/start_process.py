@@ -15,7 +15,7 @@ def main(module: str) -> None:
     gc.disable()
     import torch
 
-    from hpctrain import torch_compat
+    from hpctrain.compat import torch_compat
 
     # Otherwise each forked replay imports the compiler for its first optimizer. The import may
     # query the GPU driver, which must not happen before a fork or the script's choice of GPUs.

@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 import hpctrain
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.data.per_sample_seeding import WorkerSeedingIndex
 from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
 from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim import Optimizer
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.base_loop_handle import LoopHandle
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.collectives import hash_tensors
 from hpctrain.custom_loop.grad_sync import second_order_gradients
 from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpctrain.compat.torch_compat import tensor_version
 from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
 from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
 from hpctrain.custom_loop.grad_sync.residual_transfer import (
@@ -28,7 +29,6 @@ from hpctrain.models.checksum import combined_tensor_checksum
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.state import State
-from hpctrain.torch_compat import tensor_version
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
 
 Counts = tuple[int, int]

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping
 from functools import partial
 
-from hpctrain import torch_compat
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState

@@ -17,7 +17,7 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.data.worker_signals import IgnoreStopSignals
 from hpctrain.state import Counter, State

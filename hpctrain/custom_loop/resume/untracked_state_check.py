@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer, lr_scheduler, swa_utils
 
-from hpctrain import torch_compat
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from hpctrain.cli.profile_run import profile
+from hpctrain.compat.torch_compat import is_profiler_enabled
 from hpctrain.errors import BackendError, DataError, UsageError
 from hpctrain.profiling import client, job_profiler, recording_limit, request
 from hpctrain.profiling.flops import count_flops
@@ -18,7 +19,6 @@ from hpctrain.profiling.request import ProfileRequest, write_request
 from hpctrain.profiling.trace import read_trace
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import RunStatus
-from hpctrain.torch_compat import is_profiler_enabled
 from hpctrain.trainer import stop_request
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import TrafficCounter

@@ -50,9 +50,7 @@ LAYERS = [
     "config_base",
     "units",
     "errors",
-    "torch_compat",
-    "moved_names",
-    "renamed_methods",
+    "compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 

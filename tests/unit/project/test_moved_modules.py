@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.moved_names import MOVED
+from hpctrain.compat.moved_names import MOVED
 
 PATHS = {
     f"hpctrain.{old}": f"hpctrain.{new}"

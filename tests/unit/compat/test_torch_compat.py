@@ -21,9 +21,9 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, get_worker_info
 
-from hpctrain import torch_compat as compat
+from hpctrain.compat import torch_compat as compat
 
-PACKAGE = Path(compat.__file__).parent
+PACKAGE = Path(compat.__file__).parents[1]
 
 
 def current_frames():
