@@ -22,7 +22,7 @@ from torch import Tensor
 from hpctrain.config.run_config import Run
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Sam
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.trainer.rng_state import RngState

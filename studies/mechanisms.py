@@ -39,8 +39,8 @@ from hpctrain.compress.quantiser import Quantizer
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Noise
 from hpctrain.transport.threads import run_threads
 

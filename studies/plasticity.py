@@ -42,11 +42,11 @@ from benchmarks.machine import describe_machine
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.gradient_diversity import effective_rank, from_sums
 from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.optimiser.base import Optimiser
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Spectral, Wasserstein
 from hpctrain.regularise.regularisers import RegularizerChain
 from hpctrain.trainer.rng_state import RngState

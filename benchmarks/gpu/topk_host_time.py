@@ -26,7 +26,7 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from tests.fake_communicator import FakeCommunicator
 
 WIDTH = 2048

@@ -68,8 +68,8 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
 
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.exchange.build_context import ExchangeContext
-    from hpctrain.models.flat import FlatModel
     from hpctrain.optimiser.base import NoOpOptimizer
+    from hpctrain.params.flat import FlatModel
     from hpctrain.transport.dense_reducer import make_dense_reducer
 
     config = TypeAdapter(ExchangeConfig).validate_python(section)

@@ -23,7 +23,7 @@ from benchmarks.speed.harness import python_module
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import OrthoLoCo
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.replica_layout import ReplicaLayout

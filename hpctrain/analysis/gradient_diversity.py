@@ -14,11 +14,11 @@ from typing import Any
 
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity
 from hpctrain.noise.full_dataset_diversity import measure_diversity, measure_effective_rank
 from hpctrain.noise.gradient_diversity import GradientDiversity, PerSampleGradientStats
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
+from hpctrain.params.flat import FlatModel
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
 from hpctrain.trainer.device_setup import choose_device, set_thread_count

@@ -23,11 +23,11 @@ from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.clock import TrainingClock
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.control_allreduce import SummedStepStats
 

@@ -21,7 +21,7 @@ from hpctrain.custom_loop.model_registration import (
 )
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.models.state_serialization import deserialize
+from hpctrain.params.state_serialization import deserialize
 from hpctrain.state import CONTENT, State
 from hpctrain.transport.communicator import Communicator
 

@@ -19,7 +19,7 @@ from hpctrain.callbacks import lightning_checkpoint as checkpoint
 from hpctrain.callbacks.framework_base import deserialize_state_dict
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
-from hpctrain.models.state_serialization import serialize
+from hpctrain.params.state_serialization import serialize
 from hpctrain.state import State
 
 COMPONENT_NAME = "lightning"

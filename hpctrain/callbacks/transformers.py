@@ -31,7 +31,7 @@ from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.state_serialization import deserialize
+from hpctrain.params.state_serialization import deserialize
 from hpctrain.runs.checkpoint import restore
 from hpctrain.sync import SyncConfig
 from hpctrain.transport.communicator import Communicator

@@ -20,8 +20,8 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
 from hpctrain.compat import torch_compat
-from hpctrain.models import stateful_objects
-from hpctrain.models.checksum import checksum_each_tensor
+from hpctrain.params import stateful_objects
+from hpctrain.params.checksum import checksum_each_tensor
 
 _SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)

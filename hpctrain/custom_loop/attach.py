@@ -34,8 +34,8 @@ from hpctrain.custom_loop.rng import SameRngInOptimizerStep
 from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters
 from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm, warn_if_batch_norm_stays_local
+from hpctrain.params.dtensor import is_dtensor, reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
 

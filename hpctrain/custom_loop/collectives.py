@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 
 from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, optimizer_params, unwrap_optimizers
 from hpctrain.errors import UsageError
-from hpctrain.models.complex_tensors import view_as_real_if_complex
-from hpctrain.models.memory_format import match_optimizer_state_strides
-from hpctrain.models.state_serialization import deserialize, serialize
 from hpctrain.optimiser import weight_copies
+from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.memory_format import match_optimizer_state_strides
+from hpctrain.params.state_serialization import deserialize, serialize
 from hpctrain.transport.communicator import Communicator
 
 

@@ -26,7 +26,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator

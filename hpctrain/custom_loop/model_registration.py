@@ -15,15 +15,15 @@ from torch.nn.parallel import DistributedDataParallel
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.custom_loop.updates.unapplied_check import UnappliedGradDetector
-from hpctrain.models import dtensor
-from hpctrain.models.dtensor import is_dtensor
+from hpctrain.params import dtensor
+from hpctrain.params.dtensor import is_dtensor
 from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.custom_loop.loop_exchange import LoopExchange
     from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer
     from hpctrain.exchange import ExchangeConfig
-    from hpctrain.models.flat import FlatModel
+    from hpctrain.params.flat import FlatModel
     from hpctrain.sync import RuleTable
     from hpctrain.sync.replica_layout import ReplicaLayout
 
@@ -170,7 +170,7 @@ class CheckpointedModel:
 
     def checkpoint_states(self, name: str) -> dict[str, State]:
         """Return the state of the model, its exchange and its rules, by component. Collective."""
-        from hpctrain.models.module_state import get_module_state  # `attach` alone does not need it
+        from hpctrain.params.module_state import get_module_state  # `attach` alone does not need it
 
         rules = self.synchronizer and self.synchronizer.state()  # first: it may complete a round
         parts = {f"model.{name}": get_module_state(self.user_model)}
@@ -199,7 +199,7 @@ class CheckpointedModel:
         Raises:
             ConfigError: The checkpoint belongs to another model or method.
         """
-        from hpctrain.models.module_state import load_module_state
+        from hpctrain.params.module_state import load_module_state
 
         if self.flat:
             self.flat.take_layout(parts[f"model.{name}"].counters)

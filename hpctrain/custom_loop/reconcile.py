@@ -31,9 +31,9 @@ from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
 from hpctrain.custom_loop.rng import seed_per_rank
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.errors import UsageError
-from hpctrain.models import dtensor
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.fsdp_shards import FsdpShards
+from hpctrain.params import dtensor
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync import RuleTable, SyncConfig
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg

@@ -26,10 +26,10 @@ from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
 from hpctrain.custom_loop.replica_backup import ReplicaBackup
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.models import dtensor
-from hpctrain.models.complex_tensors import view_as_real_if_complex
-from hpctrain.models.memory_format import is_channels_last
-from hpctrain.models.state_serialization import serialize
+from hpctrain.params import dtensor
+from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.memory_format import is_channels_last
+from hpctrain.params.state_serialization import serialize
 from hpctrain.state import strip_wrapper_prefixes
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout

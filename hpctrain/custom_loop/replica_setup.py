@@ -11,9 +11,9 @@ from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import warn_user
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync import RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator

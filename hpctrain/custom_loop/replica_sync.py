@@ -24,11 +24,11 @@ from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER, RankGroups
 from hpctrain.custom_loop.replica_average import ModelAverager, find_unequal
 from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.models.checksum import checksum_each_tensor
-from hpctrain.models.dtensor import is_dtensor, local_shard
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.optimiser.base import NoOpOptimizer
+from hpctrain.params.checksum import checksum_each_tensor
+from hpctrain.params.dtensor import is_dtensor, local_shard
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver

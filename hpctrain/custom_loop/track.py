@@ -32,7 +32,7 @@ from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
 from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups, separate_saved_objects
 from hpctrain.custom_loop.model_registration import find_grad_scaler
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.models.dtensor import reshard_fsdp2_parameters
+from hpctrain.params.dtensor import reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -248,7 +248,7 @@ def open_loop_handle(
         if methods and has_sharded_replicas:
             from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
             from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
-            from hpctrain.models.fsdp_shards import FsdpShards
+            from hpctrain.params.fsdp_shards import FsdpShards
 
             methods.check_scaler(scaler)
             add_rules_without_ddp(record, FsdpShards(inner), methods.rules, methods.groups, ranks)

@@ -10,7 +10,7 @@ from torch import nn
 
 from hpctrain.errors import UsageError
 from hpctrain.exchange.buckets import GradientBucket
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 
 
 class ReadyBuckets:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
 from hpctrain.transport.tensor_collectives import LazyCollectivesPool, TensorCollectives
 

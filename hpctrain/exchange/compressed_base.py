@@ -10,7 +10,7 @@ from torch import Tensor
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.config_constraints import check_dtype_is_float32
-from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 from hpctrain.transport.communicator import Communicator
 

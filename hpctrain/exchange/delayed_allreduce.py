@@ -26,7 +26,7 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
-from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer

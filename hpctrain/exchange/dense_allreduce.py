@@ -28,8 +28,8 @@ from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.bucket_sizing import BucketSizing, Method
 from hpctrain.exchange.buckets import GradientBucket, make_buckets, split_large_buckets
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import Communicator, DenseReducer
 from hpctrain.transport.dense_reducer import horovod_step_metrics

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpctrain.exchange.base import Exchange
-from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.params.flat import FlatModel, all_finite
 
 
 class NoCommunicationExchange(Exchange):

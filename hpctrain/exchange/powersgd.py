@@ -44,9 +44,9 @@ from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRankFactors, choose_factor_rank
 from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
-from hpctrain.models import vector_ops
-from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.models.memory_format import view_weight_as_matrix
+from hpctrain.params import vector_ops
+from hpctrain.params.flat import FlatModel, all_finite
+from hpctrain.params.memory_format import view_weight_as_matrix
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 

@@ -40,8 +40,8 @@ import torch
 
 from hpctrain.compress.quantiser import Quantizer
 from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
-from hpctrain.models import vector_ops
-from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.params import vector_ops
+from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 

@@ -1,12 +1,9 @@
-"""Built-in models, and utilities for parameters, losses and model state.
+"""Built-in models, their losses, and the building of a configured model.
 
 `config.py` has one configuration class per `model.kind`, whose `build(spec)` returns the module. A
 model is built for the data that it will see (`Spec`) and rejects data that it does not fit. Its
 initial values depend only on torch's global seed: the caller seeds torch, then calls `build`. They
 are drawn in float32 and converted afterwards in a float64 run, so both start from the same point.
-
-`flat.py` keeps the parameters in one flat vector, `loss.py` computes per-sample losses, and
-`module_state.py` saves and restores a module.
 """
 
 from __future__ import annotations

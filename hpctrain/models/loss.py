@@ -26,7 +26,7 @@ from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.complex_tensors import find_complex_tensors
+from hpctrain.params.complex_tensors import find_complex_tensors
 
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.memory_format import ChannelsLast
+from hpctrain.params.memory_format import ChannelsLast
 
 if TYPE_CHECKING:
     from hpctrain.models.config import Resnet20

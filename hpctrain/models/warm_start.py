@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.module_state import unwrapped_state_dict
+from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.state import strip_wrapper_prefixes
 
 _MAX_LISTED_NAMES = 3

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.data.spec import Samples, Spec
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise.gradient_diversity import GradientDiversity, effective_rank, from_sums
 from hpctrain.noise.per_sample_gradients import PerSample, PerSampleGradients, SampleLoss
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
 

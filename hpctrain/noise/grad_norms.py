@@ -21,11 +21,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hpctrain.models import vector_ops
-from hpctrain.models.complex_tensors import view_as_real_if_complex
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.optimizer_metric import OptimizerMetric
+from hpctrain.params import vector_ops
+from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.flat import FlatModel
 
 
 @dataclass(frozen=True)

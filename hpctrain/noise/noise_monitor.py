@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from hpctrain.data.loader import MicroBatches, RankBatch
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.data_skew import within_rank_grad_variance
 from hpctrain.noise.estimator_choice import NoiseEstimatorKind
 from hpctrain.noise.grad_norms import GradNormMeter, SquaredGradNormSums
@@ -23,6 +22,7 @@ from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.optimizer_metric import WARMUP_STEPS, OptimizerMetric
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.pinned_memory import AsyncHostCopy

@@ -27,9 +27,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hpctrain.models import vector_ops
-from hpctrain.models.complex_tensors import view_as_real_if_complex
-from hpctrain.models.flat import FlatModel
+from hpctrain.params import vector_ops
+from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.flat import FlatModel
 
 FLOOR = 0.01
 """Smallest second moment of an element, as a fraction of the mean over its tensor."""

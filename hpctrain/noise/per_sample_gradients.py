@@ -33,7 +33,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
-from hpctrain.models.complex_tensors import view_as_real_if_complex
+from hpctrain.params.complex_tensors import view_as_real_if_complex
 
 SampleLoss = Callable[[nn.Module, BatchData, BatchData], Tensor]
 """A function from (module, inputs (B, ...), targets (B, ...)) to the (B,) per-sample losses."""

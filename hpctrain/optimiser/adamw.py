@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 
 _GroupKey = tuple[float, float, float]

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 

@@ -14,9 +14,9 @@ from pydantic import Field, field_validator, model_validator
 from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 
 if TYPE_CHECKING:
-    from hpctrain.models.flat import FlatModel
     from hpctrain.optimiser.base import Optimiser
     from hpctrain.optimiser.param_shard import ParameterShard
+    from hpctrain.params.flat import FlatModel
 
 _ADAM_CLASSES = tuple(f"torch.optim:{name}" for name in ("Adam", "AdamW", "NAdam", "RAdam"))
 """The optimizer classes whose second moments can be read."""

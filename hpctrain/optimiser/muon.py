@@ -27,10 +27,10 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.optimizer_metric import SecondMoment, second_moment_from_momentum
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 

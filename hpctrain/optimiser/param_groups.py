@@ -9,12 +9,12 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
 from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimizer
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.models import vector_ops
+from hpctrain.params import vector_ops
 from hpctrain.state import FlatVectorLayout, StridedRange
 from hpctrain.transport.communicator import Communicator
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from torch.optim.sgd import sgd
 
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params.flat import FlatModel
 
 
 class SgdOptimizer(Optimiser):

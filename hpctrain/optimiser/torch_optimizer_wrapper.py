@@ -12,12 +12,12 @@ from torch import Tensor
 
 from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import match_optimizer_state_strides
 from hpctrain.noise.optimizer_metric import SecondMoment, read_torch_second_moment
 from hpctrain.optimiser import weight_copies
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.muon import check_params_suit_muon
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.memory_format import match_optimizer_state_strides
 from hpctrain.state import Counter, Placed, State
 
 _PLACEHOLDER_LR = 1e-3

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hpctrain.models.dtensor import local_shard
+from hpctrain.params.dtensor import local_shard
 
 _TORCH_STATE = re.compile(
     r"step|step_size|momentum_buffer|(max_)?exp_avg(_sq)?|exp_inf|square_avg|grad_avg|acc_delta|"

@@ -14,7 +14,7 @@ from pydantic import Field
 from hpctrain.config_base import KindConfig, TaggedConfigUnion
 
 if TYPE_CHECKING:
-    from hpctrain.models.flat import FlatModel
+    from hpctrain.params.flat import FlatModel
     from hpctrain.regularise.regularisers import Regulariser
 
 

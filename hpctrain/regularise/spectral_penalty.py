@@ -34,8 +34,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.memory_format import view_weight_as_matrix
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.memory_format import view_weight_as_matrix
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.state import Placed, State
 

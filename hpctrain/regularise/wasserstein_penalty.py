@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.state import Placed, State
 

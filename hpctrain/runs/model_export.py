@@ -52,7 +52,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
     """Return the model that `export_model` writes, with the same errors. Local."""
     import torch
 
-    from hpctrain.models.module_state import FSDP1_KEY, unpack_extra_state
+    from hpctrain.params.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.checkpoint import restore
     from hpctrain.runs.saved_model import SavedModel
 
@@ -94,7 +94,7 @@ def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     """
     from safetensors import SafetensorError
 
-    from hpctrain.models.complex_tensors import view_complex128_as_real
+    from hpctrain.params.complex_tensors import view_complex128_as_real
     from hpctrain.runs.checkpoint.snapshot import write_safetensors
     from hpctrain.runs.saved_model import SavedModel
 

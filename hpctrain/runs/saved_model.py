@@ -19,9 +19,9 @@ from torch import Tensor, nn
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError, warn_user
-from hpctrain.models.module_state import unwrapped_state_dict
 from hpctrain.models.output_probe import OutputProbe, record_probe
-from hpctrain.models.state_serialization import deserialize, serialize
+from hpctrain.params.module_state import unwrapped_state_dict
+from hpctrain.params.state_serialization import deserialize, serialize
 
 _METADATA_KEY = "hpctrain"
 _MAX_METADATA_BYTES = 90_000_000

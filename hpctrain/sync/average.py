@@ -44,7 +44,7 @@ from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
 from hpctrain.compress.quantised_allreduce import QuantizedCollectives
 from hpctrain.compress.quantised_allreduce_gpu import GpuQuantizedCollectives
 from hpctrain.errors import NonFinite
-from hpctrain.models import vector_ops
+from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
 from hpctrain.sync.outer_optimiser import Nesterov, SlowMo

@@ -30,7 +30,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
-from hpctrain.models import vector_ops
+from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.rule import PeriodicRule, RuleContext, TrainingStepInfo
 

@@ -34,8 +34,8 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
-from hpctrain.models import vector_ops
-from hpctrain.models.flat import all_finite
+from hpctrain.params import vector_ops
+from hpctrain.params.flat import all_finite
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Leader
 from hpctrain.sync.leader_election_score import (

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import local_shard
 from hpctrain.optimiser.weight_copies import is_torch_optimizer, moving_weight_copies
+from hpctrain.params.dtensor import local_shard
 
 _SAMPLED_PARAMETERS = 8
 _SAMPLED_ELEMENTS = 1024

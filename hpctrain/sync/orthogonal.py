@@ -33,8 +33,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.models import vector_ops
 from hpctrain.optimiser.muon import apply_muon_update
+from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State, shard_bounds
 from hpctrain.sync import outer_schedule
 from hpctrain.sync.average import LocalSgdRule

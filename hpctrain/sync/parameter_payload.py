@@ -23,10 +23,10 @@ from torch import Tensor
 
 from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError
-from hpctrain.models import vector_ops
-from hpctrain.models.complex_tensors import view_as_real_if_complex
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.fsdp_shards import FsdpShards
+from hpctrain.params import vector_ops
+from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.state import State
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
 from hpctrain.transport.communicator import Communicator

@@ -38,8 +38,8 @@ from hpctrain.compress.topk_by_chunk import (
 )
 from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.errors import NonFinite
-from hpctrain.models import vector_ops
-from hpctrain.models.flat import all_finite
+from hpctrain.params import vector_ops
+from hpctrain.params.flat import all_finite
 from hpctrain.state import State
 from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.sync.sparse_messages import SparseMessage, SparseRound

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.replica_group import ReplicaGroup

@@ -32,7 +32,7 @@ from torch import Tensor
 
 from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError, NonFinite
-from hpctrain.models import vector_ops
+from hpctrain.params import vector_ops
 from hpctrain.state import State
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.payload_shard import PayloadShard

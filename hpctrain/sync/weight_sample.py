@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.models.dtensor import local_shard, shard_addresses
-from hpctrain.models.memory_format import is_channels_last
+from hpctrain.params.dtensor import local_shard, shard_addresses
+from hpctrain.params.memory_format import is_channels_last
 from hpctrain.state import Placed, State
 
 _MAX_STRIDE = 251

@@ -21,10 +21,10 @@ from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel
-from hpctrain.models.fsdp_shards import FsdpShards
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig

@@ -21,7 +21,7 @@ from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError, warn_user
-from hpctrain.models.complex_tensors import find_complex_tensors
+from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.runs.data_description import write_data_description

@@ -24,12 +24,12 @@ from hpctrain.data.spec import DataSets
 from hpctrain.errors import warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
-from hpctrain.models.complex_tensors import cast_module
-from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import check_class_labels
-from hpctrain.models.module_state import saved_order
 from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
 from hpctrain.models.warm_start import load_initial_weights
+from hpctrain.params.complex_tensors import cast_module
+from hpctrain.params.flat import FlatModel
+from hpctrain.params.module_state import saved_order
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder

@@ -29,13 +29,13 @@ from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
 from hpctrain.models.compile_and_recompute import force_eager_mode
-from hpctrain.models.ema import EmaWeights
-from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
+from hpctrain.params.ema import EmaWeights
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise.regularisers import RegularizerChain
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import warn_if_slow

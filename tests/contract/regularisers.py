@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import nn
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import RegulariserTable
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.state import State

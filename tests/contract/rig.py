@@ -16,8 +16,8 @@ from torch import nn
 
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import OptimiserConfig, Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from hpctrain.compress.int4 import Int4Codec
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo
 from hpctrain.sync.config import RuleTable

@@ -12,8 +12,8 @@ from torch import nn
 from hpctrain import attach, reconcile, track
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
-from hpctrain.models.fsdp_shards import FsdpShards
-from hpctrain.models.module_state import get_module_state
+from hpctrain.params.fsdp_shards import FsdpShards
+from hpctrain.params.module_state import get_module_state
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
 from hpctrain.sync import Average, DiLoCo, Leader, OrthoLoCo, Qsparse, SparseLoCo

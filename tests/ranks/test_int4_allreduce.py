@@ -9,7 +9,7 @@ from contract.rig import ShapedParameters
 from hpctrain.exchange.buckets import make_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.nccl_reducer import NcclReducer
 
 SHAPES = ((40, 90), (6,), (70, 11), (3,))

@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves
 
 import hpctrain
 from hpctrain.exchange import Dense, NoExchange
-from hpctrain.models.dtensor import is_dtensor, local_shard
+from hpctrain.params.dtensor import is_dtensor, local_shard
 from hpctrain.sync import OrthoLoCo, RuleTable
 from hpctrain.sync.rule import PeriodicRule
 from hpctrain.sync.weight_watcher import WeightWatcher

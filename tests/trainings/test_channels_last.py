@@ -13,7 +13,7 @@ from torch import nn
 from hpctrain import attach, reconcile, track
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, Elastic
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions

@@ -25,10 +25,10 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError, NonFinite, UsageError
 from hpctrain.models import Logistic
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise import full_dataset_diversity as census
 from hpctrain.noise import glm
 from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
+from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator

@@ -15,8 +15,8 @@ from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.config.run_config import Run
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
-from hpctrain.models.complex_tensors import cast_module
 from hpctrain.models.output_probe import OutputProbe, preserve_generators
+from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.data_description import DataDescription, read_data_description
 from hpctrain.runs.find_runs import suggest_nearby_runs

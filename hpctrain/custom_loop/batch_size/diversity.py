@@ -23,11 +23,11 @@ from torch import Tensor, nn
 
 from hpctrain.custom_loop.model_registration import fsdp2_modules
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
-from hpctrain.models.dtensor import is_dtensor
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums
+from hpctrain.params.dtensor import is_dtensor
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain.models.flat import FlatModel, alias_with_own_storage
+from hpctrain.params.flat import FlatModel, alias_with_own_storage
 
 
 class DdpFlatModel(FlatModel):

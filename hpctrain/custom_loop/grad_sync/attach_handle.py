@@ -25,7 +25,7 @@ from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import combined_tensor_checksum
+from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
 
 _MAX_CHECK_INTERVAL = 1024

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.compat import torch_compat
-from hpctrain.models import vector_ops
+from hpctrain.params import vector_ops
 
 
 class GradientNormTracker:

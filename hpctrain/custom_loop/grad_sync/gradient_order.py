@@ -8,7 +8,7 @@ from itertools import count
 import numpy as np
 from torch import Tensor
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 

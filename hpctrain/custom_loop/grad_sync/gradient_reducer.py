@@ -25,9 +25,9 @@ from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.checksum import combined_tensor_checksum
-from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.params.checksum import combined_tensor_checksum
+from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
 

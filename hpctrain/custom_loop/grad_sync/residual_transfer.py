@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.exchange.base import Exchange
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
 

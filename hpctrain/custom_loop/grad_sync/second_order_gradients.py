@@ -21,7 +21,7 @@ from torch.autograd.function import once_differentiable
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.collectives import allreduce_tensor, equal_on_all_ranks
 from hpctrain.errors import UsageError
-from hpctrain.models.checksum import combined_tensor_checksum
+from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
 
 _PerParameter = Sequence[Tensor | None]

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.models.complex_tensors import view_as_real_if_complex
+from hpctrain.params.complex_tensors import view_as_real_if_complex
 from hpctrain.transport.communicator import Communicator
 
 

@@ -12,7 +12,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.custom_loop.loader.delivery_probe import DeliveryProbe
-from hpctrain.models.stateful_objects import get_object_state, restore_object_state
+from hpctrain.params.stateful_objects import get_object_state, restore_object_state
 from hpctrain.state import Placed, State
 
 if TYPE_CHECKING:

@@ -27,7 +27,7 @@ from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.data.per_sample_seeding import WorkerSeedingIndex, temporary_seed
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
-from hpctrain.models.state_serialization import serialize
+from hpctrain.params.state_serialization import serialize
 
 _DATASET_ATTRS = frozenset({"dataset", "data_source"})
 _NESTED_ATTRS = frozenset({"sampler", "batch_sampler", "base_dataloader"})

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.updates.unapplied_check import evenly_spaced_parameters
-from hpctrain.models.checksum import checksum_each_tensor
-from hpctrain.models.dtensor import local_shard
+from hpctrain.params.checksum import checksum_each_tensor
+from hpctrain.params.dtensor import local_shard
 from hpctrain.trainer import stop_request
 
 SIGNAL_TIMEOUT_S = {stop_request.TERM: 15.0, stop_request.USR1: 45.0, stop_request.INT: 45.0}

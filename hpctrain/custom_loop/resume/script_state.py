@@ -23,10 +23,10 @@ from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
-from hpctrain.models import stateful_objects
-from hpctrain.models.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates
-from hpctrain.models.memory_format import match_optimizer_state_strides
-from hpctrain.models.module_state import UNSAVED_KEY, describe_reordering, get_module_state
+from hpctrain.params import stateful_objects
+from hpctrain.params.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates
+from hpctrain.params.memory_format import match_optimizer_state_strides
+from hpctrain.params.module_state import UNSAVED_KEY, describe_reordering, get_module_state
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import FROM_RANK_0, State, strip_wrapper_prefixes

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from hpctrain.custom_loop.collectives import load_received_state_dict
-from hpctrain.models import state_serialization, stateful_objects
-from hpctrain.models.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
-from hpctrain.models.module_state import UNSAVED_KEY, get_module_state, load_module_state
-from hpctrain.models.state_serialization import deserialize, serialize, serialized_dtensor_shapes
+from hpctrain.params import state_serialization, stateful_objects
+from hpctrain.params.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
+from hpctrain.params.module_state import UNSAVED_KEY, get_module_state, load_module_state
+from hpctrain.params.state_serialization import deserialize, serialize, serialized_dtensor_shapes
 from hpctrain.state import CONTENT, Placed, State
 
 

@@ -20,8 +20,8 @@ from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
-from hpctrain.models.dtensor import local_shard
-from hpctrain.models.state_serialization import serialize
+from hpctrain.params.dtensor import local_shard
+from hpctrain.params.state_serialization import serialize
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
 _MAX_SEARCH_DEPTH = 4

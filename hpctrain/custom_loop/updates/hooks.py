@@ -29,7 +29,7 @@ from torch.utils.hooks import RemovableHandle
 from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.updates.pending_gradients import PendingGradients
-from hpctrain.models.memory_format import match_optimizer_state_strides
+from hpctrain.params.memory_format import match_optimizer_state_strides
 
 
 class Event(enum.Enum):

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.collectives import grad_as_dense_real
-from hpctrain.models.dtensor import local_shard
+from hpctrain.params.dtensor import local_shard
 
 
 class GradientStamp:

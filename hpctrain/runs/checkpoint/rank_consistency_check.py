@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import torch
 
-from hpctrain.models.checksum import checksum_each_tensor
+from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import DataError
-from hpctrain.models.vector_ops import iter_blocks
+from hpctrain.params.vector_ops import iter_blocks
 from hpctrain.runs.checkpoint import flat_vectors
 from hpctrain.runs.checkpoint.flat_vectors import PieceSum, parse_flat_vector_layout
 from hpctrain.runs.checkpoint.shared_reads import SharedReads

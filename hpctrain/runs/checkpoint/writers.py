@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from xxhash import xxh3_64_hexdigest
 
-from hpctrain.models.checksum import checksum_each_tensor
+from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.state import EXTRA, LOCAL, Placed, State
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.topology import Topology

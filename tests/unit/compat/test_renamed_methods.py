@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from hpctrain.exchange import Exchange
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise.regularisers import Regulariser, RegularizerChain
 from hpctrain.state import State
 from hpctrain.sync import Average

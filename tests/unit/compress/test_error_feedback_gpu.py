@@ -13,8 +13,8 @@ from hpctrain.compress.topk_select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 
 N, K = 2_000, 20

@@ -19,7 +19,7 @@ from hpctrain.compress.quantised_allreduce import quantized_allreduce
 from hpctrain.compress.slice_routes import plan_hops
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import shard_bounds
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.tensor_collectives import NcclCollectives

@@ -11,7 +11,7 @@ from torch import nn
 from hpctrain import attach
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 
 

@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 from hpctrain import attach, reconcile, track
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.custom_loop.replica_setup import add_rules_without_ddp
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo, Elastic, Gossip, Leader, OrthoLoCo, SparseLoCo
 from hpctrain.sync.optimizer_guard import OptimizerGuard
 from hpctrain.trainer.entrypoint import run_training

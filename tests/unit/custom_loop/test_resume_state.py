@@ -18,8 +18,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.custom_loop.resume.state_adapters import DictAsStateful, StateDictCheckpointer
 from hpctrain.errors import ConfigError
-from hpctrain.models import checksum
-from hpctrain.models.module_state import get_module_state, load_module_state
+from hpctrain.params import checksum
+from hpctrain.params.module_state import get_module_state, load_module_state
 from hpctrain.runs.checkpoint import manifest, tensor_reader
 from hpctrain.runs.checkpoint.snapshot import CheckpointHostBuffers
 from hpctrain.runs.model_export import export_model

@@ -12,7 +12,7 @@ from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Delayed
 from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 from tests.fake_gpu import one_gpu
 

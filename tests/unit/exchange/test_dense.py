@@ -10,7 +10,7 @@ from torch import nn
 from hpctrain.exchange import Dense
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.dense_allreduce import DenseExchange, make_dense_buckets
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import ThreadReducer, run_threads
 
 SIZES = [1, 2, 3, 4, 8]

@@ -17,8 +17,8 @@ from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.exchange.topk.compression_groups import KINDS
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.threads import run_threads
 from tests.fake_gpu import one_gpu

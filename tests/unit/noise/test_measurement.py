@@ -12,7 +12,6 @@ from torch import nn
 
 from hpctrain.data.loader import MicroBatches, RankBatch
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.gradient_sketches import (
     SKETCH_SIZE,
@@ -27,6 +26,7 @@ from hpctrain.noise.noise_monitor import (
 )
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.seeded_draws import draw_once_per_seed
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads

@@ -12,13 +12,13 @@ from pydantic import TypeAdapter
 from torch import nn
 
 from hpctrain.data.loader import MicroBatches, RankBatch
-from hpctrain.models.flat import FlatModel
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.optimiser import OptimiserConfig
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 

@@ -9,8 +9,8 @@ from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 
 TABLES = TypeAdapter(OptimiserConfig)
@@ -339,7 +339,7 @@ def test_torchs_compiler_is_not_imported():
     code = """
 import sys
 import torch
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
 for table in (Sgd(momentum=0.9), AdamW()):
     table.build(FlatModel(torch.nn.Linear(3, 2))).step(0.1)

@@ -11,7 +11,6 @@ from torch import nn
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
 from hpctrain.optimiser.muon import (
     _DAMPED_COEFFICIENTS,
@@ -19,6 +18,7 @@ from hpctrain.optimiser.muon import (
     _newton_schulz,
     apply_muon_update,
 )
+from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

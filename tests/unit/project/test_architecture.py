@@ -42,6 +42,7 @@ LAYERS = [
     "batch",
     "noise",
     "models",
+    "params",
     "data",
     "compress",
     "transport",

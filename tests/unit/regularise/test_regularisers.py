@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import topk_exchange
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regulariser, RegularizerChain
 from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation

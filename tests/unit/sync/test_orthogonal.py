@@ -15,7 +15,7 @@ from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import ConfigError, NonFinite
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Orthogonal, OrthoLoCo, orthogonal
 from hpctrain.sync.config import expand_preset

@@ -12,7 +12,7 @@ from contract.rules import Lossless
 from torch import nn
 
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Orthogonal, OrthoLoCo, outer_schedule
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.hidden_matrices import find_hidden_matrices

@@ -13,8 +13,8 @@ from torch import nn
 
 from hpctrain.custom_loop import replica_backup
 from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import muon
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (
     Average,
     DiLoCo,

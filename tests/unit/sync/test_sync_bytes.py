@@ -11,7 +11,7 @@ from torch import nn
 
 from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.sparse_codec import HEADER_BYTES
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (
     Average,
     Downpour,

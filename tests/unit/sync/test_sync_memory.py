@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
 from hpctrain.sync.leader_election_score import TrainLossElectionScore
 from hpctrain.sync.parameter_payload import FlatParameterPacker

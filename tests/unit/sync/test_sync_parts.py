@@ -14,7 +14,7 @@ from torch import nn
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import CompactDataset
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, FedAware, Leader
 from hpctrain.sync.fedaware import min_norm_convex_weights
 from hpctrain.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed
 from hpctrain.sync.weight_watcher import WeightWatcher
 from tests.fake_gpu import GPU, one_gpu

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from hpctrain.models.complex_tensors import view_complex128_as_real
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.complex_tensors import view_complex128_as_real
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 
 

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError
-from hpctrain.models.dtensor import is_dtensor, local_shard
+from hpctrain.params.dtensor import is_dtensor, local_shard
 
 _JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
@@ -142,7 +142,7 @@ def _restore_objects(value: Any, current: Any) -> Any:
     if isinstance(value, _SavedObjectPlaceholder):
         if value.kind == "skipped":
             return current
-        from hpctrain.models import stateful_objects
+        from hpctrain.params import stateful_objects
 
         name, state = value.content
         if (live_state := stateful_objects.get_object_state(current)) is None:
@@ -226,7 +226,7 @@ class _JsonStateEncoder:
         skipped too if errors are being collected.
         """
         if self.objects:
-            from hpctrain.models import stateful_objects
+            from hpctrain.params import stateful_objects
 
             if stateful_objects.is_excluded_from_checkpoint(value) or id(value) in self._enclosing:
                 return {"skipped": None}

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.models.ema import EmaWeights
-from hpctrain.models.flat import FlatModel
+from hpctrain.params.ema import EmaWeights
+from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads

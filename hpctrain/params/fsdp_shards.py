@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.models.dtensor import local_shard, reshard_fsdp2_parameters, shard_addresses
-from hpctrain.models.rank_consistency_check import check_shapes_match_on_ranks
+from hpctrain.params.dtensor import local_shard, reshard_fsdp2_parameters, shard_addresses
+from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks
 from hpctrain.state import strip_wrapper_prefixes
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.tensor_collectives import TensorCollectives
@@ -50,7 +50,7 @@ class FsdpShards:
     @property
     def buffers(self) -> dict[str, Tensor]:
         """The module's persistent buffers, by name."""
-        from hpctrain.models.module_state import persistent_buffers
+        from hpctrain.params.module_state import persistent_buffers
 
         return persistent_buffers(self.module)
 

@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.models import vector_ops
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.params import vector_ops
+from hpctrain.params.flat import FlatModel
 
 LONG = 30_000_001
 """A length at which torch's norm of normally distributed values is 0.2 % too small."""

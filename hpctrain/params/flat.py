@@ -40,9 +40,9 @@ from torch.utils.hooks import RemovableHandle
 
 from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError
-from hpctrain.models import vector_ops
-from hpctrain.models.memory_format import is_channels_last, view_flat_as_weight
-from hpctrain.models.rank_consistency_check import check_shapes_match_on_ranks
+from hpctrain.params import vector_ops
+from hpctrain.params.memory_format import is_channels_last, view_flat_as_weight
+from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks
 from hpctrain.state import CHANNELS_LAST, ORDER, Counter, State, strip_wrapper_prefixes
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
@@ -469,7 +469,7 @@ class FlatModel:
     @property
     def buffers(self) -> dict[str, Tensor]:
         """The module's persistent buffers, such as running statistics, by name."""
-        from hpctrain.models.module_state import persistent_buffers
+        from hpctrain.params.module_state import persistent_buffers
 
         named = persistent_buffers(self.module).items()
         return dict(sorted(named, key=lambda item: self._saved_place(item[0])))
@@ -504,7 +504,7 @@ class FlatModel:
 
     def state(self) -> State:
         """Return the module's parameters, buffers and memory layout for a checkpoint. Local."""
-        from hpctrain.models.module_state import get_module_state
+        from hpctrain.params.module_state import get_module_state
 
         state = get_module_state(self.module)
         return State(state.tensors, state.counters | self.layout)
@@ -515,7 +515,7 @@ class FlatModel:
         Raises:
             ConfigError: The checkpoint belongs to another model.
         """
-        from hpctrain.models.module_state import load_module_state
+        from hpctrain.params.module_state import load_module_state
 
         self.take_layout(state.counters)
         try:

@@ -16,9 +16,9 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.models.complex_tensors import view_complex128_as_real
-from hpctrain.models.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
-from hpctrain.models.state_serialization import deserialize, serialize
+from hpctrain.params.complex_tensors import view_complex128_as_real
+from hpctrain.params.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
+from hpctrain.params.state_serialization import deserialize, serialize
 from hpctrain.state import EXTRA, ORDER, Placed, State, strip_wrapper_prefixes
 
 FSDP1_KEY = "fsdp1"

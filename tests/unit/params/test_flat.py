@@ -14,10 +14,10 @@ from torch._inductor.utils import tensor_is_aligned
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Gpt, Resnet20
-from hpctrain.models import flat as flat_model
 from hpctrain.models.compile_and_recompute import compile_layers
-from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.params import flat as flat_model
+from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import RankError, run_threads
 
 
