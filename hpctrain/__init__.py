@@ -77,6 +77,6 @@ def __dir__() -> list[str]:
 sys.meta_path.insert(0, MovedNameFinder())
 
 # A scheduler may send SIGUSR1 while the script is still importing.
-importlib.import_module("hpctrain.trainer.stop_request").catch_sigusr1_during_import()
+importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_import()
 # Records the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.env_vars")

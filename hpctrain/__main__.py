@@ -8,7 +8,7 @@ import sys
 
 def main() -> None:
     """Run the `hpctrain` command-line program and exit with its documented exit code."""
-    from hpctrain.trainer.stop_request import catch_early_sigusr1
+    from hpctrain.control.stop_request import catch_early_sigusr1
 
     catch_early_sigusr1()
     from hpctrain.cli.main import run_command_line

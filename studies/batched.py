@@ -20,12 +20,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from hpctrain.config.run_config import Run
+from hpctrain.control.rng_state import RngState
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Sam
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
-from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 

@@ -39,6 +39,7 @@ from torch import Tensor, nn
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
+from hpctrain.control.rng_state import RngState
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
@@ -49,7 +50,6 @@ from hpctrain.optimiser.base import Optimiser
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularise import Spectral, Wasserstein
 from hpctrain.regularise.regularisers import RegularizerChain
-from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from hpctrain.config.loader import load_config
-from hpctrain.trainer import stop_request
+from hpctrain.control import stop_request
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads

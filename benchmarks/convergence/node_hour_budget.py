@@ -23,8 +23,8 @@ from benchmarks.machine import describe_machine
 from hpctrain.batch.batch_size_controller import NextBatchSizeDecision
 from hpctrain.clock import TrainingClock
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control import stop_request
 from hpctrain.runs.node_hours import NodeHourMeter
-from hpctrain.trainer import stop_request
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions

@@ -40,9 +40,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control import stop_request
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.trainer import stop_request
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,

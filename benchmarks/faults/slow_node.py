@@ -24,8 +24,8 @@ import torch
 from torch import nn
 
 from benchmarks.faults.harness.results_file import save_results
+from hpctrain.control.loss_spike_detection import LossSpikeDetector, LossSpikeReporter
 from hpctrain.data.sources.digits import _read_digits
-from hpctrain.trainer.loss_spike_detection import LossSpikeDetector, LossSpikeReporter
 from hpctrain.transport.topology import Topology
 
 ROOT = Path(__file__).resolve().parents[2]

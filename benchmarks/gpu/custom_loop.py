@@ -25,10 +25,10 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import hpctrain
 from hpctrain.batch import NormTest
+from hpctrain.control import control_plane, stop_request
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import SparseLoCo
-from hpctrain.trainer import control_plane, stop_request
 from hpctrain.transport import mpi
 
 EPOCHS = 2

@@ -34,10 +34,10 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 
 import hpctrain
 from benchmarks.gpu.models import VOCABULARY, build_gpt
+from hpctrain.control.device_setup import choose_device
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.sync import DiLoCo, Leader, SparseLoCo
-from hpctrain.trainer.device_setup import choose_device
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.nccl_reducer import init_torch_distributed

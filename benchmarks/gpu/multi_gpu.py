@@ -16,8 +16,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import hpctrain
+from hpctrain.control.device_setup import choose_device
 from hpctrain.doctor.gpu_speed import benchmark_device
-from hpctrain.trainer.device_setup import choose_device
 from hpctrain.transport import mpi
 
 WIDTH, STEPS = 256, 10

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.config.loader import LoadedConfig
+from hpctrain.control.device_setup import choose_device, set_thread_count
+from hpctrain.control.rng_state import RngState
 from hpctrain.errors import ConfigError
 from hpctrain.noise import full_dataset_diversity
 from hpctrain.noise.full_dataset_diversity import measure_diversity, measure_effective_rank
@@ -21,8 +23,6 @@ from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
-from hpctrain.trainer.device_setup import choose_device, set_thread_count
-from hpctrain.trainer.rng_state import RngState
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load_data
 
 

@@ -54,8 +54,8 @@ def run(
 
     Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """
+    from hpctrain.control.stop_request import block_sigusr1_until_import
     from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
-    from hpctrain.trainer.stop_request import block_sigusr1_until_import
     from hpctrain.transport.compile_caches import use_private_compile_caches
     from hpctrain.units import parse_duration_option
 

@@ -44,7 +44,7 @@ def format_launch_command(ranks: int | str) -> str:
 
 def warn_about_idle_cores(comm: Communicator) -> None:
     """Warn on rank 0 if the launcher's CPU binding leaves cores of the node idle. Collective."""
-    from hpctrain.trainer.cpu_affinity import find_cpu_affinity
+    from hpctrain.control.cpu_affinity import find_cpu_affinity
 
     if (warning := find_cpu_affinity(comm).idle_cores_warning) and comm.rank == 0:
         warn_user(warning)
@@ -119,6 +119,6 @@ def device() -> torch.device:
         BackendError: At least one rank does not have a dedicated GPU. The error is raised on all
             ranks.
     """
-    from hpctrain.trainer.device_setup import choose_device
+    from hpctrain.control.device_setup import choose_device
 
     return choose_device("auto", world_communicator())

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.topology_warnings import sync_traffic_warnings
+from hpctrain.control.build_exchange_and_sync import build_sync_rules
 from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
@@ -35,7 +36,6 @@ from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.sync.weight_watcher import WeightWatcher
-from hpctrain.trainer.build_exchange_and_sync import build_sync_rules
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.tensor_collectives import CollectivesPool

@@ -18,12 +18,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import warn_user
-from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 

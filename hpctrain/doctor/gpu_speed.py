@@ -54,7 +54,7 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
     """
     import torch
 
-    from hpctrain.trainer.device_setup import choose_device
+    from hpctrain.control.device_setup import choose_device
     from hpctrain.transport.backend_selection import choose_allreduce_backend
 
     try:

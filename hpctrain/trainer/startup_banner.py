@@ -16,6 +16,8 @@ from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import check_completed_run_settings, load_checkpoint_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import idle_rank_warnings, ineffective_comm_warnings
+from hpctrain.control.cpu_affinity import CpuAffinity
+from hpctrain.control.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.data.map_dataset import TorchDatasetAdapter
@@ -31,8 +33,6 @@ from hpctrain.runs.progress_display import ProgressDisplay, format_batch_split
 from hpctrain.runs.resume_warnings import add_resume_warning
 from hpctrain.runs.status import read_status
 from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
-from hpctrain.trainer.cpu_affinity import CpuAffinity
-from hpctrain.trainer.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.clock import ProgressSnapshot
+from hpctrain.control.control_plane import ReducedStepStats
 from hpctrain.data.loader import RankBatch
 from hpctrain.data.nested_batch import BatchData
 from hpctrain.errors import DataError, NonFinite
@@ -30,7 +31,6 @@ from hpctrain.models.loss import count_loss_targets, is_loss_per_token_or_pixel,
 from hpctrain.noise.noise_monitor import StepGradNormMeasurement
 from hpctrain.sync.rule import TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
-from hpctrain.trainer.control_plane import ReducedStepStats
 from hpctrain.trainer.step_logger import StepLogger
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport import profile_marks

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from hpctrain.batch.policy import Decision
+from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.data.loader import RankBatch
 from hpctrain.errors import NonFinite
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
-from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
 from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner

@@ -18,6 +18,14 @@ import torch
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_class_labels
 from hpctrain.config.run_config import Run
+from hpctrain.control.cpu_affinity import find_cpu_affinity
+from hpctrain.control.device_setup import (
+    apply_tf32_and_determinism,
+    choose_device,
+    set_thread_count,
+)
+from hpctrain.control.rng_state import RngState
+from hpctrain.control.run_manager import RunManager
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts
 from hpctrain.data.spec import DataSets
@@ -34,14 +42,6 @@ from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.state import State
-from hpctrain.trainer.cpu_affinity import find_cpu_affinity
-from hpctrain.trainer.device_setup import (
-    apply_tf32_and_determinism,
-    choose_device,
-    set_thread_count,
-)
-from hpctrain.trainer.rng_state import RngState
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.trainer.startup_banner import log_run_start
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext

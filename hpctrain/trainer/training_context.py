@@ -21,6 +21,17 @@ from hpctrain.compat import torch_compat
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import config_to_toml
+from hpctrain.control.anomaly_monitor import AnomalyMonitor
+from hpctrain.control.build_exchange_and_sync import (
+    build_exchange_and_optimizer,
+    build_sync_rules,
+    make_comparison_loss_fn,
+    make_rank_group_resolver,
+    split_off_comparison_samples,
+)
+from hpctrain.control.control_plane import ControlPlane
+from hpctrain.control.rng_state import RngState
+from hpctrain.control.run_manager import RunManager
 from hpctrain.data.fingerprint import fingerprint_data
 from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.non_iid_partition import partition_dataset
@@ -44,18 +55,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
-from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
-from hpctrain.trainer.build_exchange_and_sync import (
-    build_exchange_and_optimizer,
-    build_sync_rules,
-    make_comparison_loss_fn,
-    make_rank_group_resolver,
-    split_off_comparison_samples,
-)
-from hpctrain.trainer.control_plane import ControlPlane
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
-from hpctrain.trainer.rng_state import RngState
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.communicator import Communicator

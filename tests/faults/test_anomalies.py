@@ -12,7 +12,8 @@ from torch import nn
 
 import hpctrain
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.trainer import slow_node_detection, train_step
+from hpctrain.control import slow_node_detection
+from hpctrain.trainer import train_step
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads

@@ -23,13 +23,13 @@ from hpctrain.analysis.critical_batch_result import (
 from hpctrain.analysis.critical_batch_search import find_critical_batch, lr_scale_factor
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.control.stop_request import StopRequestWatcher
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.noise import noise_history
 from hpctrain.noise.grad_norms import GradNormMeter
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.manifest import hash_file, step_folder_name
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.stop_request import StopRequestWatcher
 from hpctrain.trainer.train_step import BlockingStepRunner
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

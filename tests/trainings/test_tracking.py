@@ -15,10 +15,10 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset
 
 from hpctrain import attach, share
+from hpctrain.control.stop_request import process_start_time_s
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
 from hpctrain.runs.status_text import format_status
-from hpctrain.trainer.stop_request import process_start_time_s
 from hpctrain.transport.threads import RankError, run_threads
 
 EPOCHS, N = 4, 30

@@ -12,8 +12,8 @@ from benchmarks.convergence.batch.target import Point, smoothed_loss
 from benchmarks.convergence.threaded_run import train_on_threads
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control import stop_request as signals
 from hpctrain.runs.metrics.jsonl import read_jsonl
-from hpctrain.trainer import stop_request as signals
 from hpctrain.trainer.trainer import Trainer
 
 Tree = dict[str, Any]

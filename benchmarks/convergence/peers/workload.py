@@ -21,11 +21,11 @@ from torch import Tensor
 
 from benchmarks.convergence.peers.target import Target
 from hpctrain.config.loader import load_config
+from hpctrain.control.rng_state import RngState
 from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimiser import AdamW, Sgd
-from hpctrain.trainer.rng_state import RngState
 from hpctrain.transport.threads import run_threads
 
 

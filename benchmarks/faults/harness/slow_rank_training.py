@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
+from hpctrain.control import slow_node_detection
 from hpctrain.sync import Average
-from hpctrain.trainer import slow_node_detection
 
 BATCH_LOCAL = 16
 SYNC_RULES: dict[str, list[dict[str, Any]]] = {

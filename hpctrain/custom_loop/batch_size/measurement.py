@@ -15,6 +15,7 @@ from torch.amp.grad_scaler import GradScaler
 from hpctrain.batch import Decision
 from hpctrain.batch.scaling_efficiency import optimal_batch_size
 from hpctrain.batch.step_time_model import StepTimeEstimator
+from hpctrain.control.control_plane import REDUCE_EVERY_STEPS
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.diversity import LoopDiversityMonitor
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
@@ -23,7 +24,6 @@ from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.state import State
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import StepStatsAllreduce, SummedStepStats

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from hpctrain.control import stop_request
 from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.updates.unapplied_check import evenly_spaced_parameters
 from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.params.dtensor import local_shard
-from hpctrain.trainer import stop_request
 
 SIGNAL_TIMEOUT_S = {stop_request.TERM: 15.0, stop_request.USR1: 45.0, stop_request.INT: 45.0}
 """Seconds that a stop signal waits for the next optimizer step. By default SLURM kills a job 30 s

@@ -8,6 +8,7 @@ from functools import partial
 
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
+from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
@@ -17,7 +18,6 @@ from hpctrain.errors import warn_user
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.state import State, Stateful
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
 
 log = logging.getLogger(__name__)

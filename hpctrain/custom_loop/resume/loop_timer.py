@@ -13,9 +13,9 @@ from typing import Any
 
 from torch import nn
 
+from hpctrain.control.activity_timer import ActivityTimer
 from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
-from hpctrain.trainer.activity_timer import ActivityTimer
 
 
 class LoopTimer:

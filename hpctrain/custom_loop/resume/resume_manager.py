@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
+from hpctrain.control import stop_request
+from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop import exit_code_tracking
 from hpctrain.custom_loop.collectives import broadcast_object
 from hpctrain.custom_loop.env_vars import WALLTIME_VAR
@@ -45,8 +47,6 @@ from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.status import read_status
 from hpctrain.state import Stateful
-from hpctrain.trainer import stop_request
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.failure_detection.failure_reports import note_step

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from hpctrain.clock import ProgressSnapshot
+from hpctrain.control.control_plane import REDUCE_EVERY_STEPS
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.metric_logging import MetricLogger
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.errors import warn_user
 from hpctrain.runs.config import RecordConfig
 from hpctrain.runs.metrics.run_logger import RunLogger
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:

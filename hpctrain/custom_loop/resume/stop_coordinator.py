@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
+from hpctrain.control import stop_request
+from hpctrain.control.control_plane import StopRequestAllreducer
+from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.resume.grad_accumulation import GradAccumulationMonitor
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings
-from hpctrain.trainer import stop_request
-from hpctrain.trainer.control_plane import StopRequestAllreducer
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import MaxReducedFlags, StepStatsAllreduce
 

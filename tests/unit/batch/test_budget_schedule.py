@@ -10,6 +10,7 @@ import pytest
 
 from hpctrain.batch.budget_lr_schedule import NodeHourBudgetLrSchedule
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control import stop_request
 from hpctrain.errors import ConfigError
 from hpctrain.runs.node_hours import (
     ALLOCATION_ENV,
@@ -19,7 +20,6 @@ from hpctrain.runs.node_hours import (
     read_used_node_seconds,
     sum_node_seconds,
 )
-from hpctrain.trainer import stop_request
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions

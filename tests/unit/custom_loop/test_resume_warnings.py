@@ -7,11 +7,11 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler, swa_utils
 
+from hpctrain.control import stop_request
 from hpctrain.custom_loop.resume import grad_accumulation
 from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings, read_resume_warnings
 from hpctrain.runs.status_text import format_status
-from hpctrain.trainer import stop_request
 from hpctrain.transport.threads import run_threads
 from tests.resuming import Script, assert_exact, mlp, run
 

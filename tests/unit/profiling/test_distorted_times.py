@@ -4,11 +4,11 @@ import pytest
 
 from hpctrain.batch.budget_lr_schedule import NodeHourBudgetLrSchedule
 from hpctrain.batch.step_time_model import StepTimeEstimator
+from hpctrain.control.anomaly_monitor import AnomalyMonitor
+from hpctrain.control.stop_request import StopRequestWatcher
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.noise.noise_history import NoiseMeasurementThrottle
-from hpctrain.trainer.anomaly_monitor import AnomalyMonitor
-from hpctrain.trainer.stop_request import StopRequestWatcher
 from hpctrain.transport import profile_marks
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads

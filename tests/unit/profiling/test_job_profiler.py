@@ -12,6 +12,7 @@ import torch
 
 from hpctrain.cli.profile_run import profile
 from hpctrain.compat.torch_compat import is_profiler_enabled
+from hpctrain.control import stop_request
 from hpctrain.errors import BackendError, DataError, UsageError
 from hpctrain.profiling import client, job_profiler, recording_limit, request
 from hpctrain.profiling.flops import count_flops
@@ -19,7 +20,6 @@ from hpctrain.profiling.request import ProfileRequest, write_request
 from hpctrain.profiling.trace import read_trace
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import RunStatus
-from hpctrain.trainer import stop_request
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.communicator_base import time_communication

@@ -14,14 +14,14 @@ import hpctrain
 from hpctrain.analysis.report.html_page import render_html_report
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.cli.run_status import describe_runs
+from hpctrain.control import activity_timer, run_manager
+from hpctrain.control.activity_timer import ActivityTimer
 from hpctrain.errors import NewerFormatError, UsageError
 from hpctrain.runs.account import job_records
 from hpctrain.runs.account.account_text import format_account
 from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.node_hours import JobNodeUsage
-from hpctrain.trainer import activity_timer, run_manager
-from hpctrain.trainer.activity_timer import ActivityTimer
 from hpctrain.transport.threads import run_threads
 
 RELEASED = Path(__file__).parents[2] / "released"

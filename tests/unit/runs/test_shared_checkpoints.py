@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from hpctrain.clock import ProgressSnapshot
+from hpctrain.control.run_manager import RunManager
 from hpctrain.errors import DataError
 from hpctrain.runs.checkpoint import flat_vectors, manifest, tensor_reader, writers
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
@@ -23,7 +24,6 @@ from hpctrain.runs.config import CheckpointConfig
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.run_manager import RunManager
 from hpctrain.transport.threads import run_threads
 
 N = 23

@@ -10,10 +10,7 @@ import pytest
 import torch
 
 from hpctrain.config_base import Train
-from hpctrain.errors import BackendError
-from hpctrain.launch.restart.command import answer_job_script
-from hpctrain.state import Placed, State
-from hpctrain.trainer.device_setup import (
+from hpctrain.control.device_setup import (
     apply_tf32_and_determinism,
     check_same_gpu_model,
     choose_device,
@@ -21,7 +18,10 @@ from hpctrain.trainer.device_setup import (
     set_thread_count,
     suggest_gpu_speedups,
 )
-from hpctrain.trainer.rng_state import RngState
+from hpctrain.control.rng_state import RngState
+from hpctrain.errors import BackendError
+from hpctrain.launch.restart.command import answer_job_script
+from hpctrain.state import Placed, State
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.threads import RankError, run_threads

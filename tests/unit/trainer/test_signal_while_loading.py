@@ -11,7 +11,7 @@ import pytest
 
 LAUNCHED = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "1"}
 SEND_SIGUSR1 = "import os, signal; os.kill(os.getpid(), signal.SIGUSR1)\n"
-PRINT_REASON = """from hpctrain.trainer.stop_request import StopRequestWatcher, describe_stop_reason
+PRINT_REASON = """from hpctrain.control.stop_request import StopRequestWatcher, describe_stop_reason
 print(describe_stop_reason(StopRequestWatcher().poll_stop_reason(0)))"""
 SET_HANDLER = "import signal; signal.signal(signal.SIGUSR1, lambda *_: print('mine'))\n"
 

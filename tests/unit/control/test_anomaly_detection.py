@@ -7,8 +7,8 @@ import math
 import numpy as np
 import pytest
 
-from hpctrain.trainer.loss_spike_detection import LossSpikeDetector, LossSpikeReporter
-from hpctrain.trainer.slow_node_detection import (
+from hpctrain.control.loss_spike_detection import LossSpikeDetector, LossSpikeReporter
+from hpctrain.control.slow_node_detection import (
     WINDOW_STEPS,
     RankSpeed,
     SlowNodeDetector,

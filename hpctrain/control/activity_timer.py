@@ -16,9 +16,9 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 
+from hpctrain.control.stop_request import process_start_time_s
 from hpctrain.runs.account.attempt_times import Activity, AttemptTimes, CheckpointTime
 from hpctrain.runs.account.job_records import find_submission_time_s
-from hpctrain.trainer.stop_request import process_start_time_s
 from hpctrain.transport.control_allreduce import SummedStepStats
 
 Span = Activity | Literal["input", "control"]

@@ -9,8 +9,8 @@ from trained import trained
 from hpctrain import read
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control.control_plane import REDUCE_EVERY_STEPS, ControlPlane
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.control_plane import REDUCE_EVERY_STEPS, ControlPlane
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.control import cpu_affinity
+from hpctrain.control.cpu_affinity import find_cpu_affinity
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
-from hpctrain.trainer import cpu_affinity
-from hpctrain.trainer.cpu_affinity import find_cpu_affinity
 from hpctrain.transport.threads import run_threads
 
 ALL = set(range(8))

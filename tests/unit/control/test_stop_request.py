@@ -14,17 +14,17 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.errors import UsageError
-from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.stop_request import (
+from hpctrain.control import stop_request as signals
+from hpctrain.control.stop_request import (
     StopRequestWatcher,
     describe_stop_reason,
     walltime_safety_margin_s,
 )
+from hpctrain.errors import UsageError
 
 CHILD = """
 import sys, time
-from hpctrain.trainer.stop_request import StopRequestWatcher, describe_stop_reason
+from hpctrain.control.stop_request import StopRequestWatcher, describe_stop_reason
 with StopRequestWatcher() as stop:
     print("ready", flush=True)
     while not (code := stop.poll_stop_reason(0.0)):
@@ -65,7 +65,7 @@ def test_a_signal_before_training_is_remembered():
     """hpctrain notes SIGUSR1 from its first line on; this one comes while it loads torch."""
     program = """
 import os, signal, sys
-import hpctrain.trainer.stop_request as signals
+import hpctrain.control.stop_request as signals
 signals.catch_early_sigusr1()
 os.kill(os.getpid(), signal.SIGUSR1)
 with signals.StopRequestWatcher() as stop:

@@ -14,9 +14,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from hpctrain.trainer import slow_node_detection
-from hpctrain.trainer.loss_spike_detection import HighLoss, LossSpikeDetector, LossSpikeReporter
-from hpctrain.trainer.slow_node_detection import RankSpeed, SlowNodeDetector, SpeedWindow
+from hpctrain.control import slow_node_detection
+from hpctrain.control.loss_spike_detection import HighLoss, LossSpikeDetector, LossSpikeReporter
+from hpctrain.control.slow_node_detection import RankSpeed, SlowNodeDetector, SpeedWindow
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 

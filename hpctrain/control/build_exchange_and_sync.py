@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from hpctrain.compat.renamed_methods import alias_renamed_methods
+from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.exchange.base import Exchange
@@ -35,7 +36,6 @@ from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ra
 from hpctrain.sync.rule import RuleContext
 from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.rule_order import check_groups_nested
-from hpctrain.trainer.device_setup import check_same_gpu_model
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
 from hpctrain.transport.network_hierarchy import HardwareHierarchy

@@ -18,9 +18,9 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from hpctrain.control.stop_request import describe_stop_reason
 from hpctrain.state import Placed, State
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.stop_request import describe_stop_reason
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import (
     MaxReducedFlags,

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
+from hpctrain.control.activity_timer import ActivityTimer, begin_attempt_times
+from hpctrain.control.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
 from hpctrain.profiling.job_profiler import JobProfiler
 from hpctrain.runs.account.account_text import format_account
@@ -39,8 +41,6 @@ from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.state import State
-from hpctrain.trainer.activity_timer import ActivityTimer, begin_attempt_times
-from hpctrain.trainer.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 

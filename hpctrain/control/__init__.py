@@ -1,0 +1,9 @@
+"""What the built-in training loop and custom training loops share.
+
+- `run_manager.py` owns the run folder, checkpoints and metrics.
+- `stop_request.py` handles SIGUSR1, SIGTERM, the walltime limit and the STOP file.
+- `control_plane.py` all-reduces losses, stop requests and checkpoint progress.
+- `anomaly_monitor.py` warns of slow nodes and loss spikes.
+- `activity_timer.py` measures where the node-hours go.
+- `device_setup.py` and `build_exchange_and_sync.py` prepare a rank's device and its methods.
+"""
