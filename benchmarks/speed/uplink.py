@@ -20,7 +20,7 @@ from torch import nn
 
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.speed.harness import python_module
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel

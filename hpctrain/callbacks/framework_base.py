@@ -14,11 +14,11 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.custom_loop.base_loop_handle import communicator_or_world, get_training_services
-from hpctrain.custom_loop.method_arguments import DdpMethods
-from hpctrain.custom_loop.model_registration import (
+from hpctrain.custom_loop.checkpointed_model import (
     find_ddp_wrapper,
     find_grad_scaler,
 )
+from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.params.state_serialization import deserialize

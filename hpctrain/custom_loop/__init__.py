@@ -13,12 +13,13 @@ returns a `LoopHandle` (`base_loop_handle.py`) for collectives, metrics and the 
   exchange, rules and an adaptive batch size. The handles of `attach` and `reconcile` have a `track`
   too.
 
-Six subpackages implement them:
+These subpackages implement them:
 
 - `batch_size`: the measurement of gradient diversity, and the adaptive batch size.
 - `ddp`: the communication hook and the replicas behind `track(..., exchange=, sync=)`.
 - `grad_sync`: the autograd hooks and the gradient reducer behind `attach`.
 - `loader`: `DataLoader` wrappers that split batches across ranks and resume inside an epoch.
+- `replicas`: the synchronization rounds behind `reconcile` and `track(..., sync=)`.
 - `resume`: checkpointing, stopping, restoring and metrics logging behind `track`.
 - `updates`: the hooks on the optimizers, whose events all the others subscribe to.
 

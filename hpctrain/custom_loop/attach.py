@@ -22,13 +22,13 @@ from hpctrain.custom_loop.base_loop_handle import (
     finish_previous_training,
     get_training_services,
 )
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.dist_info import warn_about_idle_cores
 from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
 from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
-from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import as_single_optimizer
 from hpctrain.custom_loop.rng import SameRngInOptimizerStep
 from hpctrain.custom_loop.watchdog import SyncPoint

@@ -15,13 +15,13 @@ from weakref import WeakKeyDictionary, WeakMethod
 from torch import nn
 
 from hpctrain.custom_loop import collectives, exit_code_tracking
-from hpctrain.custom_loop.dist_info import world_communicator
-from hpctrain.custom_loop.methods_line import confirm_methods, describe_rules
-from hpctrain.custom_loop.model_registration import (
+from hpctrain.custom_loop.checkpointed_model import (
     CheckpointedModel,
     find_grad_scaler,
     unwrap_model,
 )
+from hpctrain.custom_loop.dist_info import world_communicator
+from hpctrain.custom_loop.methods_line import confirm_methods, describe_rules
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
-from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage

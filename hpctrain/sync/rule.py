@@ -17,7 +17,7 @@ Each parameter has its own learning rate (`TrainingStepInfo.lr_by_parameter`).
     An outer optimizer takes no step for a parameter whose rate was 0 throughout the round.
 
 Rounds synchronize only the payload. A script's final average covers the whole `state_dict`, except
-for buffers = "own" and what DDP ignores (`custom_loop/replica_average.py`).
+for buffers = "own" and what DDP ignores (`custom_loop/replicas/average.py`).
 """
 
 from __future__ import annotations

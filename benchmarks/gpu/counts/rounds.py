@@ -15,7 +15,7 @@ from torch import Tensor
 from benchmarks.gpu.counts import job as job_module
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.state import shard_bounds
 from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, RuleTable, SparseLoCo, orthogonal
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices

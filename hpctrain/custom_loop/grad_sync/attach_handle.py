@@ -13,11 +13,11 @@ from torch.optim import Optimizer
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.base_loop_handle import LoopHandle
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
 from hpctrain.custom_loop.rng import broadcast_new_parameters

@@ -21,12 +21,12 @@ import torch
 from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop import exit_code_tracking
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.collectives import broadcast_object
 from hpctrain.custom_loop.env_vars import WALLTIME_VAR
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import add_first_batch
 from hpctrain.custom_loop.loader.uneven_length_check import UnevenLoaderLengthCheck
-from hpctrain.custom_loop.model_registration import CheckpointedModel
 from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_position import LoopPosition

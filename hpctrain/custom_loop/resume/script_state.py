@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.loader import wrappers
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
-from hpctrain.custom_loop.model_registration import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer

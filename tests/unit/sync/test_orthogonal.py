@@ -13,7 +13,7 @@ from torch import nn
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config.topology_warnings import job_layout_warnings
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds

@@ -11,7 +11,7 @@ import torch
 from contract.rules import Lossless
 from torch import nn
 
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Orthogonal, OrthoLoCo, outer_schedule
 from hpctrain.sync.config import expand_preset

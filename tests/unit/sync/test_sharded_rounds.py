@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.custom_loop import replica_backup
-from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas import backup as replica_backup
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
 from hpctrain.optimiser import muon
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (

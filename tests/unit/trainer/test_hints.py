@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import hpctrain
 from hpctrain.cli.main import app
 from hpctrain.config.loader import load_config
-from hpctrain.custom_loop import replica_sync
+from hpctrain.custom_loop.replicas import synchronizer as replica_sync
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.exchange import Topk
 from hpctrain.launch import torch_distributed_env

@@ -21,7 +21,7 @@ from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.custom_loop.loop_exchange import LoopExchange
-    from hpctrain.custom_loop.replica_sync import ReplicaSynchronizer
+    from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.params.flat import FlatModel
     from hpctrain.sync import RuleTable

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.custom_loop.base_loop_handle import LoopHandle
-from hpctrain.custom_loop.model_registration import CheckpointedModel
+from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.counter import UpdateCounter
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE, SyncPoint

@@ -24,7 +24,7 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
-from hpctrain.custom_loop.replica_backup import ReplicaBackup
+from hpctrain.custom_loop.replicas.backup import ReplicaBackup
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.params import dtensor
 from hpctrain.params.complex_tensors import view_as_real_if_complex

@@ -22,8 +22,8 @@ from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
 from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER, RankGroups
-from hpctrain.custom_loop.replica_average import ModelAverager, find_unequal
-from hpctrain.custom_loop.replica_learning_rates import ReplicaLearningRates
+from hpctrain.custom_loop.replicas.average import ModelAverager, find_unequal
+from hpctrain.custom_loop.replicas.learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.optimiser.base import NoOpOptimizer
 from hpctrain.params.checksum import checksum_each_tensor
