@@ -21,8 +21,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
-from hpctrain.compress.quantised_allreduce import CombinedRequest
+from hpctrain.compress.int4.allreduce import CombinedRequest
+from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from tests.fake_gpu import on_gpu

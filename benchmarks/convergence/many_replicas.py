@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.faults.harness.runner import describe_checkout
-from hpctrain.compress.int4 import NumbaInt4Codec
+from hpctrain.compress.int4.codec import NumbaInt4Codec
 from hpctrain.config.loader import load_config
 from hpctrain.data.sources import text
 from hpctrain.data.spec import DataSets

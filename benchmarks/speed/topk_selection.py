@@ -23,8 +23,8 @@ import torch
 from benchmarks.figures import create_panels, draw_bars, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.select import TopkSelector
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -1,5 +1,4 @@
-"""Gradient compression: top-k selection, quantization, low-rank factors and error feedback.
+"""Gradient compression: `topk/`, `int4/`, sign and QSGD quantization, and low-rank factors.
 
-These are the building blocks of the exchanges in `hpctrain.exchange`. Top-k selection is in
-`topk_select.py` (CPU) and `topk_select_gpu.py` (GPU), the residual in `error_feedback.py`.
+These are the building blocks of the exchanges in `hpctrain.exchange`.
 """

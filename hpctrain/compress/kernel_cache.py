@@ -67,6 +67,6 @@ def _cache_folder() -> Path:
         features = ""
     target = [numba.config.CPU_NAME, numba.config.CPU_FEATURES, llvm.get_host_cpu_name(), features]
     digest = hashlib.sha256(repr([numba.__version__, *target]).encode())
-    for source in sorted(Path(__file__).parent.glob("*.py")):  # kernels inline their constants
+    for source in sorted(Path(__file__).parent.rglob("*.py")):  # kernels inline their constants
         digest.update(source.read_bytes())
     return private_cache_dir(os.environ) / f"kernels-{digest.hexdigest()[:16]}"

@@ -45,14 +45,14 @@ class NumbaKernelSpec:
 # At its limit the kernel saves 0.8 ms in each step.
 INT4 = NumbaKernelSpec(
     "4-bit quantization",
-    "hpctrain.compress.int4_numba",
+    "hpctrain.compress.int4.codec_numba",
     1 << 14,
     "takes over 20 times as long, which can double the time of a training step",
 )
 # At its limit the kernel saves 0.1 ms in each step.
 TOPK = NumbaKernelSpec(
     "top-k selection",
-    "hpctrain.compress.topk_select_numba",
+    "hpctrain.compress.topk.select_numba",
     1 << 18,
     "takes about twice as long, and four times as long by chunk",
 )

@@ -2,7 +2,7 @@
 
     dense_allreduce.py      bucketed all-reduce during backward, as in DDP
     int4_allreduce.py       the same in 4 bits per element, with error feedback
-    topk/                   top-k sparsification; it selects in hpctrain/compress/topk_select.py
+    topk/                   top-k sparsification; it selects in hpctrain/compress/topk/select.py
     powersgd.py             low-rank compression
     quantise.py             sign and QSGD quantization
     delayed_allreduce.py    all-reduce whose result is applied some steps later

@@ -13,7 +13,7 @@ from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseRe
 from hpctrain.transport.tensor_collectives import LazyCollectivesPool, TensorCollectives
 
 if TYPE_CHECKING:
-    from hpctrain.compress.error_feedback import PreTopkUpdateRule
+    from hpctrain.compress.topk.error_feedback import PreTopkUpdateRule
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class ExchangeContext:
         the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is
         only error feedback. `parties` is the number of compression groups.
         """
-        from hpctrain.compress.error_feedback import PreTopkUpdateRule
+        from hpctrain.compress.topk.error_feedback import PreTopkUpdateRule
 
         if gives == "gradient":
             return PreTopkUpdateRule(feedback=feedback)

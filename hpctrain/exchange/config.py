@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from hpctrain.compress.sparse_codec import SparseEncoding
+    from hpctrain.compress.topk.sparse_codec import SparseEncoding
     from hpctrain.exchange.base import Exchange
     from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
@@ -528,7 +528,7 @@ class TopkSettings(Scoped):
     @property
     def coding(self) -> SparseEncoding:
         """The number formats in which the indices and values of top-k elements are sent."""
-        from hpctrain.compress.sparse_codec import SparseEncoding
+        from hpctrain.compress.topk.sparse_codec import SparseEncoding
 
         return SparseEncoding(self.index, self.values)
 

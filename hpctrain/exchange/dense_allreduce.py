@@ -102,7 +102,7 @@ def _build_quantized_reducer(
         if reducer:
             reducer.close()
     if fused:
-        from hpctrain.compress.int4_fused import warn_of_unused_kernels
+        from hpctrain.compress.int4.fused_codec import warn_of_unused_kernels
 
         warn_of_unused_kernels(
             context.comm,

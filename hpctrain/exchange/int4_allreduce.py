@@ -12,7 +12,7 @@ Both directions are quantized, and all ranks end with bitwise identical gradient
 the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
 with `optimizer.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
 not rounded. With `topology.groups`, a slice is summed inside each group of nodes on its way to the
-owner, and its leader there keeps the error of that sum (`compress/slice_routes.py`).
+owner, and its leader there keeps the error of that sum (`compress/int4/slice_routes.py`).
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
 part, and three quantized copies of it. A GPU gradient passes through host memory.
@@ -31,16 +31,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress import quantised_allreduce as quantized
-from hpctrain.compress.error_feedback import ResidualBuffers
-from hpctrain.compress.int4 import Bfloat16Codec, Codec, make_int4_codec
-from hpctrain.compress.int4_quantization_levels import CHUNK
-from hpctrain.compress.quantised_allreduce import (
+from hpctrain.compress.int4 import allreduce as quantized
+from hpctrain.compress.int4.allreduce import (
     BucketMessages,
     CombinedRequest,
     split_into_rank_slices,
 )
-from hpctrain.compress.slice_routes import plan_hops
+from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, make_int4_codec
+from hpctrain.compress.int4.levels import CHUNK
+from hpctrain.compress.int4.slice_routes import plan_hops
+from hpctrain.compress.topk.error_feedback import ResidualBuffers
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state

@@ -22,10 +22,10 @@ from collections.abc import Generator, Sequence
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_device import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
-from hpctrain.compress.int4_fused import choose_fused_or_torch
-from hpctrain.compress.int4_quantization_levels import CHUNK
-from hpctrain.compress.slice_routes import plan_hops
+from hpctrain.compress.int4.device_codec import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
+from hpctrain.compress.int4.fused_codec import choose_fused_or_torch
+from hpctrain.compress.int4.levels import CHUNK
+from hpctrain.compress.int4.slice_routes import plan_hops
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model

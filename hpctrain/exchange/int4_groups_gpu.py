@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_device import DeviceCodec
-from hpctrain.compress.slice_routes import Hop
-from hpctrain.compress.slice_routes_gpu import GpuHop
+from hpctrain.compress.int4.device_codec import DeviceCodec
+from hpctrain.compress.int4.slice_routes import Hop
+from hpctrain.compress.int4.slice_routes_gpu import GpuHop
 from hpctrain.transport.communicator import TwoLevelGpuCollectives
 
 

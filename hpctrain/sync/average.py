@@ -39,10 +39,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import make_int4_codec
-from hpctrain.compress.int4_gpu_codec import GpuInt4Codec
-from hpctrain.compress.quantised_allreduce import QuantizedCollectives
-from hpctrain.compress.quantised_allreduce_gpu import GpuQuantizedCollectives
+from hpctrain.compress.int4.allreduce import QuantizedCollectives
+from hpctrain.compress.int4.allreduce_gpu import GpuQuantizedCollectives
+from hpctrain.compress.int4.codec import make_int4_codec
+from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
 from hpctrain.errors import NonFinite
 from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State

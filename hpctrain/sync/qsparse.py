@@ -30,13 +30,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.topk_by_chunk import (
+from hpctrain.compress.topk.by_chunk import (
     add_change,
     add_change_and_select_by_chunk,
     select_topk_by_chunk_on_gpu,
     unselected_norm_sq,
 )
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.errors import NonFinite
 from hpctrain.params import vector_ops
 from hpctrain.params.flat import all_finite

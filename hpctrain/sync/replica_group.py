@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.slice_routes import Hop, plan_hops
+from hpctrain.compress.int4.slice_routes import Hop, plan_hops
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync.hierarchical_allreduce import AllReduce, HierarchicalAllreduce
 from hpctrain.transport.communicator import AsyncMailbox, Communicator

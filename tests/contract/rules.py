@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.compress.int4 import Int4Codec
+from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.optimiser import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds

@@ -18,7 +18,7 @@ from contract.rig import (
     gradient,
     summed_gradient,
 )
-from hpctrain.compress.sparse_codec import SparseEncoding
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
 from hpctrain.optimiser import AdamW, Sgd

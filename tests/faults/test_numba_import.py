@@ -74,7 +74,7 @@ without_numba("attach")
 
 int4 = Dense(wire_dtype="int4")
 run_threads(2, lambda comm: train(lambda *given: hpctrain.attach(*given, int4, comm)))
-assert "hpctrain.compress.int4_numba" in sys.modules
+assert "hpctrain.compress.int4.codec_numba" in sys.modules
 """
 
 

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.gpu import topk_host_time
 from benchmarks.gpu.counts.job import Job
 from benchmarks.gpu.counts.topk import count_step
-from hpctrain.compress.sparse_codec import SparseMessageBuffer
+from hpctrain.compress.topk.sparse_codec import SparseMessageBuffer
 
 JOB = Job(layers=1, width=512, vocabulary=1024)
 ONE_BUCKET = 256.0

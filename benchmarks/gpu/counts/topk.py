@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
-from hpctrain.compress.sparse_codec import seal_messages
+from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import sparse_collectives_gpu

@@ -5,7 +5,7 @@
     residual_m <- acc_m - sent_m
     w <- w - sum over nodes of sent_m
 
-The selection itself is in `hpctrain/compress/topk_select.py` (on GPUs, `topk_select_gpu.py`).
+The selection itself is in `hpctrain/compress/topk/select.py` (on GPUs, `topk/select_gpu.py`).
 
 The ranks of a node first sum their gradients in shared memory or over NCCL, and each then works on
 its shard of the sum. 1-D and small parameters are all-reduced densely.
@@ -18,8 +18,8 @@ its shard of the sum. 1-D and small parameters are all-reduced densely.
     disjoint_partition_topk.py    the collective "exclusive"
     sparse_collectives_gpu.py     the same three, with their arithmetic on a GPU
     dense_sums_gpu.py             the sums over NCCL
-    compress/error_feedback.py    residual, momentum, weight decay and clipping
-    compress/sparse_codec.py      the wire format
+    compress/topk/error_feedback.py    residual, momentum, weight decay and clipping
+    compress/topk/sparse_codec.py      the wire format
 
 A new sparse collective subclasses `SparseCollective` and is listed in `compression_groups.KINDS`.
 An exchange that is not top-k goes into the parent package, `hpctrain.exchange`.

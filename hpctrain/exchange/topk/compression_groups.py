@@ -16,9 +16,13 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import torch
 
-from hpctrain.compress.adam_second_moment import AdamHyperparams, AdamSecondMoment
-from hpctrain.compress.error_feedback import ErrorFeedback
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback, numpy_to_device
+from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
+from hpctrain.compress.topk.error_feedback import ErrorFeedback
+from hpctrain.compress.topk.error_feedback_gpu import (
+    AnyErrorFeedback,
+    GpuErrorFeedback,
+    numpy_to_device,
+)
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums

@@ -17,8 +17,8 @@ from collections.abc import Generator
 import numpy as np
 import torch
 
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange.topk.compression_groups import GradientShard
 from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator

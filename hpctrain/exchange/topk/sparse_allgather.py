@@ -20,9 +20,13 @@ from dataclasses import dataclass
 import numpy as np
 from torch import Tensor
 
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
-from hpctrain.compress.topk_select import NO_ENTRIES, TopkSelector
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.select import NO_ENTRIES, TopkSelector
+from hpctrain.compress.topk.sparse_codec import (
+    SparseEncoding,
+    SparseMessageHeader,
+    split_into_slots,
+)
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 

@@ -22,21 +22,21 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
-from hpctrain.compress.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-    read_headers,
-    seal_messages,
-)
-from hpctrain.compress.sparse_codec_gpu import GpuSparseCodec
-from hpctrain.compress.topk_select import TopkSelector
-from hpctrain.compress.topk_select_gpu import (
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.select_gpu import (
     SparseRows,
     find_topk_indices,
     select_topk_row,
     take_nonzero_rows,
 )
+from hpctrain.compress.topk.sparse_codec import (
+    SparseEncoding,
+    SparseMessageHeader,
+    read_headers,
+    seal_messages,
+)
+from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.sparse_allgather import (
     CombinedHeader,

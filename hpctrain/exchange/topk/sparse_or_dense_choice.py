@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import SparseEncoding
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.compression_groups import KINDS, TopkGradientShards
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.density_cost_model import Compressor, StepTimeCostModel

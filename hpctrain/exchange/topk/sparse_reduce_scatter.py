@@ -22,9 +22,13 @@ from collections.abc import Generator, Iterator, Sequence
 
 import numpy as np
 
-from hpctrain.compress.error_feedback_gpu import AnyErrorFeedback
-from hpctrain.compress.sparse_codec import SparseEncoding, SparseMessageHeader, split_into_slots
-from hpctrain.compress.topk_select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.compress.topk.sparse_codec import (
+    SparseEncoding,
+    SparseMessageHeader,
+    split_into_slots,
+)
 from hpctrain.exchange.topk.sparse_allgather import CombinedHeader, SparseCollective
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator

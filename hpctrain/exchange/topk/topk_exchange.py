@@ -1,6 +1,6 @@
 """`TopkExchange`: runs one step of top-k sparsification, from backward hooks to the update.
 
-The elements are selected in `hpctrain/compress/topk_select.py`.
+The elements are selected in `hpctrain/compress/topk/select.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets

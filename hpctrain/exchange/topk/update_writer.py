@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 import torch
 
-from hpctrain.compress.error_feedback_gpu import numpy_to_device
+from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.exchange.topk.compression_groups import GradientShard
 from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from hpctrain.compress import int4_fused
-from hpctrain.compress.int4 import Int4Codec
-from hpctrain.compress.int4_quantization_levels import CHUNK, THRESHOLDS
+from hpctrain.compress.int4 import fused_codec as int4_fused
+from hpctrain.compress.int4.codec import Int4Codec
+from hpctrain.compress.int4.levels import CHUNK, THRESHOLDS
 from tests.fake_gpu import one_gpu
 from tests.fake_gpu_nccl import with_nccl
 from tests.unit.compress.test_int4_fused import CPU, train

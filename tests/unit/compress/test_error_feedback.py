@@ -7,8 +7,8 @@ from itertools import product
 import numpy as np
 import pytest
 
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.select import TopkSelector
 
 N, BLOCK = 230, 64
 RULES = [
@@ -26,7 +26,7 @@ NAMED = {"argvalues": RULES, "ids": lambda r: (
 
 
 class Textbook:
-    """The formulas of `compress/error_feedback.py` in float64."""
+    """The formulas of `compress/topk/error_feedback.py` in float64."""
 
     def __init__(self, rule: PreTopkUpdateRule) -> None:
         self.rule = rule

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress import int4_numba
-from hpctrain.compress.int4 import Bfloat16Codec, Int4Codec, NumbaInt4Codec, make_int4_codec
-from hpctrain.compress.int4_quantization_levels import CHUNK
+from hpctrain.compress.int4 import codec_numba as int4_numba
+from hpctrain.compress.int4.codec import Bfloat16Codec, Int4Codec, NumbaInt4Codec, make_int4_codec
+from hpctrain.compress.int4.levels import CHUNK
 
 
 def read_back(x):

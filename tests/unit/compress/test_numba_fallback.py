@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.compress.int4 import make_int4_codec
+from hpctrain.compress.int4.codec import make_int4_codec
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress.adam_second_moment import AdamHyperparams, AdamSecondMoment
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 
 SIZES = [70, 40, 30]
 WHERE = [slice(0, 70), slice(70, 110), slice(110, 140)]

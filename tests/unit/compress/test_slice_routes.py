@@ -13,10 +13,10 @@ from contract.rules import int4_round_trip
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.compress import quantised_allreduce_gpu
-from hpctrain.compress.int4 import Int4Codec
-from hpctrain.compress.quantised_allreduce import quantized_allreduce
-from hpctrain.compress.slice_routes import plan_hops
+from hpctrain.compress.int4 import allreduce_gpu as quantised_allreduce_gpu
+from hpctrain.compress.int4.allreduce import quantized_allreduce
+from hpctrain.compress.int4.codec import Int4Codec
+from hpctrain.compress.int4.slice_routes import plan_hops
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpctrain.compress.sparse_codec import (
+from hpctrain.compress.topk.select import SparseEntries
+from hpctrain.compress.topk.sparse_codec import (
     HEADER_BYTES,
     CorruptMessageError,
     IndexFormat,
@@ -19,7 +20,6 @@ from hpctrain.compress.sparse_codec import (
     SparseMessageHeader,
     ValueFormat,
 )
-from hpctrain.compress.topk_select import SparseEntries
 
 INDEX: tuple[IndexFormat, ...] = get_args(IndexFormat)
 VALUE: tuple[ValueFormat, ...] = get_args(ValueFormat)

@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress.sparse_codec import (
+from hpctrain.compress.topk.select import SparseEntries
+from hpctrain.compress.topk.select_gpu import take_nonzero_rows
+from hpctrain.compress.topk.sparse_codec import (
     CorruptMessageError,
     SparseEncoding,
     SparseMessageHeader,
@@ -14,9 +16,7 @@ from hpctrain.compress.sparse_codec import (
     seal_messages,
     split_into_slots,
 )
-from hpctrain.compress.sparse_codec_gpu import GpuSparseCodec
-from hpctrain.compress.topk_select import SparseEntries
-from hpctrain.compress.topk_select_gpu import take_nonzero_rows
+from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
 
 N = 200_000
 CAPACITY = 21

@@ -7,10 +7,12 @@ import pytest
 import torch
 from contract import rules
 
-from hpctrain.compress import kernel_threads, topk_select, topk_select_numba
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk_by_chunk import add_change_and_select_by_chunk
-from hpctrain.compress.topk_select import TopkSelector
+from hpctrain.compress import kernel_threads
+from hpctrain.compress.topk import select as topk_select
+from hpctrain.compress.topk import select_numba as topk_select_numba
+from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.sync import Qsparse, qsparse
 from hpctrain.transport.threads import run_threads
 

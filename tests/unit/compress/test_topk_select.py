@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from hpctrain.compress import topk_select
-from hpctrain.compress.topk_select import BLOCK_ELEMENTS, TopkSelector
+from hpctrain.compress.topk import select as topk_select
+from hpctrain.compress.topk.select import BLOCK_ELEMENTS, TopkSelector
 from hpctrain.errors import ConfigError
 
 KERNELS = ["numpy", "numba"]

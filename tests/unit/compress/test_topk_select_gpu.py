@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.compress.topk_select import TopkSelector
-from hpctrain.compress.topk_select_gpu import select_topk_row
+from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.select_gpu import select_topk_row
 
 
 def heavy_tailed(n: int, seed: int = 0) -> torch.Tensor:

@@ -11,7 +11,7 @@ from contract.rig import SHAPES, ShapedParameters
 from contract.topk import TINY
 
 from hpctrain import attach
-from hpctrain.compress.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange

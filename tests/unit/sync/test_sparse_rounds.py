@@ -5,7 +5,7 @@ import pytest
 import torch
 from contract import rules
 
-from hpctrain.compress.topk_by_chunk import select_topk_by_chunk
+from hpctrain.compress.topk.by_chunk import select_topk_by_chunk
 from hpctrain.errors import ConfigError
 from hpctrain.sync import Average, Downpour, Elastic, Gossip, Leader, Nesterov, Qsparse
 from hpctrain.sync.qsparse import auto_outer_lr

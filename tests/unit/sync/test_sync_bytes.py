@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
-from hpctrain.compress.sparse_codec import HEADER_BYTES
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.topk.sparse_codec import HEADER_BYTES
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (
     Average,

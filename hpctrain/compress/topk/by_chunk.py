@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.kernel_threads import map_over_ranges
-from hpctrain.compress.topk_select import BLOCK_ELEMENTS, SparseEntries
+from hpctrain.compress.topk.select import BLOCK_ELEMENTS, SparseEntries
 
 _GPU_BLOCK_ELEMENTS = 1 << 25
 
@@ -85,7 +85,7 @@ def add_change_and_select_by_chunk(
         add_change(residual_N, decay, center_N, params_N)
         picked = select_topk_by_chunk(residual_N, chunk, density)
         return picked, unselected_norm_sq(residual_N, picked)
-    from hpctrain.compress.topk_select_numba import add_change_and_select
+    from hpctrain.compress.topk.select_numba import add_change_and_select
 
     unselected_sq_C = np.empty(-(-len(residual_N) // chunk))
 

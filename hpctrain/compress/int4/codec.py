@@ -27,8 +27,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress import int4_quantization_levels as levels
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.int4 import levels
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import INT4, choose_numba_or_numpy
 
@@ -133,7 +133,7 @@ class NumbaInt4Codec(Int4Codec):
     kernel = "numba"
 
     def __init__(self) -> None:
-        from hpctrain.compress import int4_numba
+        from hpctrain.compress.int4 import codec_numba as int4_numba
 
         self._kernels = int4_numba
 

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.error_feedback import ErrorFeedback, PreTopkUpdateRule, ResidualBuffers
-from hpctrain.compress.topk_select import SparseEntries, TopkSelector
-from hpctrain.compress.topk_select_gpu import SparseRows, select_topk_row
+from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
+from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule, ResidualBuffers
+from hpctrain.compress.topk.select import SparseEntries, TopkSelector
+from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_row
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 

@@ -1,4 +1,4 @@
-"""Constants of the 4-bit quantization format of `int4.py`.
+"""Constants of the 4-bit quantization format of `int4/codec.py`.
 
 A code stands for the level d (A + B |d|), where d is the code minus `ZERO_CODE`.
 """

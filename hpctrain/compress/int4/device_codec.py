@@ -1,8 +1,8 @@
 """The arithmetic of a quantized all-reduce on the gradient's device, in torch operations.
 
 A rank's part of a bucket consists of P slices of N elements, one for each group of ranks. N is a
-multiple of the chunk size. A message is a row of B bytes in the format of `int4.py`. Everything is
-local, and nothing waits for the device.
+multiple of the chunk size. A message is a row of B bytes in the format of `codec.py`. Everything
+is local, and nothing waits for the device.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import THRESHOLDS_T, dequantize_chunks, quantize_chunks
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.int4.codec import THRESHOLDS_T, dequantize_chunks, quantize_chunks
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 
 
 class DeviceCodec(Protocol):

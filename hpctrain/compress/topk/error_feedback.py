@@ -39,8 +39,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.topk_select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
+from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
+from hpctrain.compress.topk.select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
 from hpctrain.transport.communicator import AsyncOpHandle
 
 _Handles = Sequence[AsyncOpHandle]

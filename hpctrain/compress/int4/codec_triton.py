@@ -1,4 +1,4 @@
-"""Triton kernels for the 4-bit format of `int4.py`; `int4_fused.py` launches them.
+"""Triton kernels for the 4-bit format of `int4/codec.py`; `int4/fused_codec.py` launches them.
 
 Program (i, p) handles `ROWS` chunks of slice p, from chunk i * ROWS on. Every slice has `n_chunks`
 chunks. Values are added in the order of the CPU codec.
@@ -10,7 +10,7 @@ once, and the code that is checked at startup is the code that trains.
 import triton
 import triton.language as tl
 
-from hpctrain.compress import int4_quantization_levels as levels
+from hpctrain.compress.int4 import levels
 
 CHUNK = tl.constexpr(levels.CHUNK)
 HALVINGS = tl.constexpr(levels.CHUNK.bit_length() - 1)

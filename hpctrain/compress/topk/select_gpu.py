@@ -1,6 +1,6 @@
 """Exact top-k selection on a GPU, with static shapes so that the host never synchronizes.
 
-It selects the same elements as `topk_select.py`, which is much faster on a CPU. Zeros are never
+It selects the same elements as `topk/select.py`, which is much faster on a CPU. Zeros are never
 selected; padding takes their place.
 """
 

@@ -1,4 +1,4 @@
-"""The 4-bit all-reduce of `quantised_allreduce.py` over NCCL, without copies to the host.
+"""The 4-bit all-reduce of `int4/allreduce.py` over NCCL, without copies to the host.
 
 Slices, chunks and routes are those of the host, so only the order of the additions differs. The P
 slices form the rows of a matrix, which is processed in blocks of columns. All work is queued on the
@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_device import Int4DeviceCodec
-from hpctrain.compress.int4_quantization_levels import CHUNK
-from hpctrain.compress.slice_routes import Hop
-from hpctrain.compress.slice_routes_gpu import GpuHop
+from hpctrain.compress.int4.device_codec import Int4DeviceCodec
+from hpctrain.compress.int4.levels import CHUNK
+from hpctrain.compress.int4.slice_routes import Hop
+from hpctrain.compress.int4.slice_routes_gpu import GpuHop
 from hpctrain.state import shard_bounds
 from hpctrain.transport.tensor_collectives import TensorCollectives
 

@@ -12,8 +12,8 @@ import math
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_device import DeviceCodec, Int4DeviceCodec
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.compress.int4.device_codec import DeviceCodec, Int4DeviceCodec
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.errors import warn_user
 from hpctrain.transport.communicator import Communicator
 
@@ -58,11 +58,11 @@ class FusedInt4Codec:
 
 
 def launch(name: str, shape: torch.Size, *arguments: Tensor | float) -> None:
-    """Launch a kernel of `int4_triton.py` over messages of `shape`, (rows, bytes). Local.
+    """Launch a kernel of `int4/codec_triton.py` over messages of `shape`, (rows, bytes). Local.
 
     Each tensor argument is contiguous, and is either read once or written once.
     """
-    kernel = getattr(importlib.import_module("hpctrain.compress.int4_triton"), name)
+    kernel = getattr(importlib.import_module("hpctrain.compress.int4.codec_triton"), name)
     n_chunks = shape[1] // _CHUNK_BYTES
     grid = (-(-n_chunks // CHUNKS_PER_PROGRAM), shape[0])
     kernel[grid](*arguments, n_chunks, ROWS=CHUNKS_PER_PROGRAM, **COMPILER_OPTIONS)

@@ -16,14 +16,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpctrain.compress.sparse_codec import (
+from hpctrain.compress.topk.select_gpu import SparseRows
+from hpctrain.compress.topk.sparse_codec import (
     BLOCK_BITS,
     COUNT_WORD,
     FINITE_WORD,
     SCALE_WORD,
     SparseEncoding,
 )
-from hpctrain.compress.topk_select_gpu import SparseRows
 
 _BLOCK = 1 << BLOCK_BITS
 _EXPONENT_MASK = 0x7F800000

@@ -1,4 +1,4 @@
-"""numba kernels of top-k selection (`topk_select.py`, `topk_by_chunk.py`) and of sparse rounds.
+"""numba kernels of top-k selection (`topk/select.py`, `topk/by_chunk.py`) and of sparse rounds.
 
 A cache-sized part of a vector is accumulated and then searched at once, so the vector passes
 through memory only once. Magnitudes are compared as integers: the bits of non-negative floats sort

@@ -27,7 +27,7 @@ from typing import Literal
 import numpy as np
 import torch
 
-from hpctrain.compress.topk_select import SparseEntries
+from hpctrain.compress.topk.select import SparseEntries
 
 IndexFormat = Literal["uint32", "block16", "none"]
 ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "none"]

@@ -1,4 +1,4 @@
-"""numba kernels for 4-bit quantization, bitwise equal to the torch functions in `int4.py`.
+"""numba kernels for 4-bit quantization, bitwise equal to the torch functions in `int4/codec.py`.
 
 Each kernel passes over memory once. It assembles a chunk in a buffer on the stack, which the
 compiler knows to overlap with nothing, so that all inner loops are vectorized. A message is given
@@ -17,8 +17,8 @@ from numba import boolean, carray, float32, int32, int64, types, uint8, uintp, v
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from hpctrain.compress import int4_quantization_levels as levels
-from hpctrain.compress.int4_quantization_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.int4 import levels
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.kernel_cache import inlined, kernel
 
 _THRESHOLDS = tuple(map(np.float32, levels.THRESHOLDS))

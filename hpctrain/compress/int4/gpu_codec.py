@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import THRESHOLDS_T, Int4Codec, dequantize_chunks, quantize_chunks
-from hpctrain.compress.int4_quantization_levels import CHUNK
+from hpctrain.compress.int4.codec import THRESHOLDS_T, Int4Codec, dequantize_chunks, quantize_chunks
+from hpctrain.compress.int4.levels import CHUNK
 
 _BLOCK_CHUNKS = 1 << 15
 """Chunks that are processed at a time, which bounds the temporaries."""

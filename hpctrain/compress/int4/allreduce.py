@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
-from hpctrain.compress.int4 import Codec
-from hpctrain.compress.slice_routes import Hop, plan_hops
+from hpctrain.compress.int4.codec import Codec
+from hpctrain.compress.int4.slice_routes import Hop, plan_hops
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 

@@ -160,7 +160,7 @@ def _add_and_find_above_threshold(
     x_N: np.ndarray, terms: ScaledSum, threshold: float
 ) -> tuple[np.ndarray, np.ndarray]:
     """Write a sum to `x_N`, and return the indices and values of its top-k candidates."""
-    from hpctrain.compress.topk_select_numba import add_and_find_above
+    from hpctrain.compress.topk.select_numba import add_and_find_above
 
     arguments = x_N, terms.base_N, terms.step_N, terms.factor, threshold
     parts = map_over_ranges(functools.partial(add_and_find_above, *arguments), len(x_N), 1)
@@ -244,6 +244,6 @@ def make_threshold_scan(kernel: Literal["numpy", "numba"], block: int) -> Thresh
     """
     if kernel == "numpy":
         return NumpyThresholdScan(block)
-    from hpctrain.compress.topk_select_numba import NumbaThresholdScan
+    from hpctrain.compress.topk.select_numba import NumbaThresholdScan
 
     return NumbaThresholdScan(block)
