@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests import isolation, leaks
+from tests.support import isolation, leaks
 
 pytest_plugins = ["tests.warm_start.plugin"]
 

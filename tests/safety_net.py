@@ -40,7 +40,7 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadCommunicator, run_threads
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 BASE: dict[str, Any] = {
     "data": {"kind": "digits"},

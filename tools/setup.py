@@ -48,7 +48,7 @@ HOROVOD_SOURCES = [
     ROOT / "hpctrain/launch/install" / name for name in ("horovod_build.py", "horovod-build.txt")
 ]
 NO_HOROVOD = "no horovod"
-"""Key of the stamp that records why Horovod is missing; tests/needs.py reads it."""
+"""Key of the stamp that records why Horovod is missing; tests/support/needs.py reads it."""
 CHECKOUT = "checkout"
 """Key of the stamp that records which checkout the environment was created for."""
 TRAINING_STAGES = ("environment", "torch", "hpctrain")

@@ -16,7 +16,7 @@ from hpctrain.control import stop_request
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs" / "gpt-sparse.toml"
 STOPS = (333, 666, 999, 1333, 1666)

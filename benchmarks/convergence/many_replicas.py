@@ -33,7 +33,7 @@ from hpctrain.sync.rule_chain import NamedSyncRule
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 ROOT = Path(__file__).resolve().parents[2]
 LOG = ROOT / "benchmarks/results/many_replicas.jsonl"

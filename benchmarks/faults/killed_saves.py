@@ -26,7 +26,7 @@ from hpctrain.runs.checkpoint import writers
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 RANKS = 8
 FORK = multiprocessing.get_context("fork")

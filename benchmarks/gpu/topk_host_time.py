@@ -27,7 +27,7 @@ from torch.overrides import TorchFunctionMode
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
-from tests.fake_communicator import FakeCommunicator
+from tests.support.fake_communicator import FakeCommunicator
 
 WIDTH = 2048
 PARAMETERS = (50_304 + WIDTH + 24 * 12 * WIDTH) * WIDTH

@@ -15,7 +15,7 @@ from tests.cluster.images.account import builder
 from tests.cluster.site import Site, last_step, status
 from tests.cluster.slurm import ENDED, Slurm
 from tests.cluster.test_slurm import at_once
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 
 def hand_to_user(site: Site) -> None:

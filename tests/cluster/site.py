@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.cluster.slurm import Slurm
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = """

@@ -11,7 +11,7 @@ from tests.cluster.cluster import Cluster
 from tests.cluster.images.build import Image, image
 from tests.cluster.site import ROOT, Site, reach, status
 from tests.cluster.slurm import Slurm
-from tests.recorded import lines, losses
+from tests.support.recorded import lines, losses
 
 # The image is built where the cache has none of this state of the project: minutes.
 pytestmark = pytest.mark.timeout(1500)

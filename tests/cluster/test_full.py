@@ -18,9 +18,9 @@ from tests.cluster.container_jobs import finish, hand_to_user, preempt
 from tests.cluster.images.build import image, install_wheel
 from tests.cluster.site import Site, reach
 from tests.cluster.slurm import Slurm
-from tests.full_run import activity
-from tests.recorded import lines
-from tests.tutorial_pages import full_example_commands
+from tests.support.full_run import activity
+from tests.support.recorded import lines
+from tests.support.tutorial_pages import full_example_commands
 
 pytestmark = [pytest.mark.data, pytest.mark.timeout(2400)]
 

@@ -14,7 +14,7 @@ from tests.cluster.cluster import Cluster
 from tests.cluster.conftest import refuse
 from tests.cluster.site import Site, last_step, reach, status
 from tests.cluster.slurm import Slurm
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 LATE_S = 5.0
 

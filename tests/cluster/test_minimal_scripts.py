@@ -18,7 +18,7 @@ from tests.cluster.site import ROOT, Site, last_step, reach, status
 from tests.cluster.slurm import Slurm
 from tests.cluster.test_pbs import DRAIN
 from tests.cluster.test_slurm import at_once
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 STEPS = 60
 SLURM_SCRIPT = str(ROOT / "jobs/minimal-slurm.sh")

@@ -18,7 +18,7 @@ from tests.cluster.cluster import ROOT, Cluster, ClusterError, missing
 from tests.cluster.conftest import refuse
 from tests.cluster.plan import HEAD, Plan
 from tests.cluster.site import Site
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 
 @pytest.mark.smoke

@@ -14,7 +14,7 @@ from tests.cluster.cluster import Cluster, missing
 from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import Site, last_step, status
 from tests.cluster.test_minimal_scripts import PBS_SCRIPT, prepare
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 pytestmark = pytest.mark.timeout(400)
 SLOW_S = 1.5

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.cluster import Cluster, ClusterError
 from tests.cluster.site import Site, last_step, reach, status
 from tests.cluster.slurm import ENDED, Slurm
-from tests.recorded import lines, losses
+from tests.support.recorded import lines, losses
 
 STEPS = 60
 SLOW_S = 0.2

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests import tutorial_pages as pages
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
+from tests.support import tutorial_pages as pages
 
 
 @pytest.mark.timeout(600)

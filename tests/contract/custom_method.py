@@ -23,7 +23,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
-from tests.trained import trained
+from tests.support.trained import trained
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -14,10 +14,10 @@ from contract.custom_method import load_method
 from contract.entry_points import assert_similar
 from hpctrain.exchange import NoExchange
 from hpctrain.transport import mpi
-from tests.fake_gpu import GPU
-from tests.fake_gpu_ddp import one_gpu_with_ddp
-from tests.framework_imports import import_frameworks
 from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, vector
+from tests.support.fake_gpu import GPU
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
+from tests.support.framework_imports import import_frameworks
 from tests.trainings import library_methods_script as libraries
 
 

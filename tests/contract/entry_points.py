@@ -23,11 +23,11 @@ from hpctrain.sync import RuleTable
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
-from tests.framework_imports import SCRIPT_ENV
-from tests.needs import framework_params
-from tests.trained import Trained
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.framework_imports import SCRIPT_ENV
+from tests.support.needs import framework_params
+from tests.support.trained import Trained
 
 DDP_ENTRY_POINTS = ["track", *framework_params("lightning", "transformers")]
 STEPS = 34

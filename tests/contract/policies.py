@@ -9,7 +9,13 @@ from collections.abc import Iterator
 
 from hpctrain.batch import BatchTable, Decision, PolicyInputs
 from hpctrain.noise.noise_scale_estimate import GroupSums
-from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
+from tests.support.batch_inputs import (
+    make_inputs,
+    make_noise,
+    make_times,
+    one_size_times,
+    restore_policy,
+)
 
 N_DECISIONS = 200
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 ROOT = Path(__file__).resolve().parents[2]
 HANGS_S = 300.0

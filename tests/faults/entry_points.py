@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import hpctrain
-from tests.framework_imports import import_frameworks
+from tests.support.framework_imports import import_frameworks
 
 FAULT, HOME = os.environ["FAULT"], Path(os.environ["GUARDS_HOME"])
 RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])

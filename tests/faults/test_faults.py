@@ -23,8 +23,8 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
-from tests.needs import why_no_horovod
-from tests.recorded import lines, losses
+from tests.support.needs import why_no_horovod
+from tests.support.recorded import lines, losses
 
 CALM = '[model]\nkind = "misbehaving:calm"\n[model.args]\njitter_s = 0.005\n'
 

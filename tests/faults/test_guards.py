@@ -19,8 +19,8 @@ from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
 from hpctrain.transport.failure_detection.failure_reports import read_reports
 from tests.faults.conftest import HPCTRAIN, ROOT
-from tests.needs import framework_params
-from tests.recorded import lines
+from tests.support.needs import framework_params
+from tests.support.recorded import lines
 
 CALLBACKS = framework_params("lightning", "transformers")
 SCRIPTS = ["attach", "reconcile", "track", *CALLBACKS]

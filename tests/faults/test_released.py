@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from tests.faults.conftest import ROOT, Jobs
-from tests.recorded import losses
 from tests.released.arithmetic import rounds_alike
+from tests.support.recorded import losses
 
 RELEASED = ROOT / "tests" / "released"
 

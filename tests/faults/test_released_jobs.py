@@ -15,10 +15,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_fakes import LAUNCHER, FakePrograms
 from pbs_fake import Pbs
 
-from tests.isolation import system_path
+from tests.support.isolation import system_path
+from tests.support.job_fakes import LAUNCHER, FakePrograms
 
 JOBS = Path(__file__).parents[1] / "released" / "3d784f8" / "jobs"
 SCRIPT = "runs/job.job/job-001.sh"

@@ -9,7 +9,6 @@ import sys
 from dataclasses import replace
 
 import pytest
-from job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
 
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
@@ -17,6 +16,7 @@ from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import get_process_start_ticks
 from hpctrain.runs.status_text import format_status
+from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
 from tests.unit.launch.test_submit_endings import JOB, SLURM
 
 RUNS_PROBES = LAUNCHER.replace("    hpctrain)", '    bash) exec "$@" ;;\n    hpctrain)')

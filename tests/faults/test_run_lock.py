@@ -10,7 +10,7 @@ from benchmarks.faults import lock_races
 from hpctrain.runs import status_text
 from hpctrain.runs.status import read_status
 from tests.faults.conftest import HANGS_S, Job, Jobs, wait_for_steps
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 ELSEWHERE = (sys.executable, str(Path(__file__).with_name("elsewhere.py")))
 LONG = """

@@ -11,8 +11,8 @@ import pytest
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from tests.golden_run import MLP, step_losses
-from tests.needs import HOROVOD
+from tests.support.golden_run import MLP, step_losses
+from tests.support.needs import HOROVOD
 
 TREE: dict[str, Any] = MLP | {"lr": {"kind": "adascale", "base": 0.05, "reference_batch": 8}}
 TREE["train"] = {"epochs": 1}

@@ -8,7 +8,7 @@ from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.runs.checkpoint.manifest import step_folder_name
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from tests.golden_run import MLP, step_losses
+from tests.support.golden_run import MLP, step_losses
 
 
 def test_the_first_calibration_branch_reproduces_the_run(comm, rank_tmp_path):

@@ -11,7 +11,7 @@ from contract.custom_loops import LOOPS, assert_matches_single_process
 from benchmarks.correctness.example_scripts import SCRIPTS, relative_weight_distance
 from hpctrain.compat import torch_compat
 from hpctrain.exchange import Dense
-from tests.needs import needs_horovod
+from tests.support.needs import needs_horovod
 
 pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
 

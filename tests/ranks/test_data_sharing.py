@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from data_files import write_mnist
 
 from hpctrain.data import Digits, Idx, Synthetic, Text
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
+from tests.support.data_files import write_mnist
 
 SET_BYTES = 96 << 20
 ROW_BYTES = 8192

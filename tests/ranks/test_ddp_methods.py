@@ -29,11 +29,11 @@ from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
 from hpctrain.transport.tensor_collectives import CollectivesPool
 from hpctrain.transport.topology import Topology
-from tests.fake_gpu import GPU
-from tests.fake_gpu_ddp import one_gpu_with_ddp
-from tests.fake_gpu_nccl import watch_rounds
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, assert_equal_on_ranks, dataset, step_lines, vector
+from tests.support.fake_gpu import GPU
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
+from tests.support.fake_gpu_nccl import watch_rounds
 
 world, folder = ddp_scripts.world, ddp_scripts.folder
 pytestmark = pytest.mark.ranks(4)

@@ -17,10 +17,10 @@ from hpctrain.custom_loop import loop_exchange
 from hpctrain.exchange import Auto, Dense, NoExchange, PowerSgd, Quantise, Topk, residual_clipping
 from hpctrain.exchange.topk import bucket_pipeline
 from hpctrain.sync import DiLoCo, Leader, SparseLoCo
-from tests.fake_gpu import GPU
-from tests.fake_gpu_ddp import one_gpu_with_ddp
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, step_lines, vector
+from tests.support.fake_gpu import GPU
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
 
 world = ddp_scripts.world
 folder = ddp_scripts.folder

@@ -19,9 +19,9 @@ from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
 from hpctrain.sync import Average, DiLoCo, Leader, OrthoLoCo, Qsparse, SparseLoCo
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.contract.rules import Lossless
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_ddp import one_gpu_with_ddp
-from tests.fake_gpu_nccl import watch_rounds
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
+from tests.support.fake_gpu_nccl import watch_rounds
 
 pytestmark = [
     pytest.mark.ranks(4),
@@ -472,7 +472,7 @@ def on_device(device, kind, mesh, comm, out, steps):
     """Resume from the run directory; return the steps taken and the final parameters."""
     from torch.distributed.fsdp import fully_shard
 
-    from tests.fake_gpu_dtensor import Linear
+    from tests.support.fake_gpu_dtensor import Linear
 
     torch.manual_seed(0)
     linear = Linear if device == "cuda" else nn.Linear
@@ -499,7 +499,7 @@ def on_device(device, kind, mesh, comm, out, steps):
 def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
     comm, mesh, kind, tmp_path_factory, monkeypatch
 ):
-    from tests.fake_gpu_dtensor import with_dtensors
+    from tests.support.fake_gpu_dtensor import with_dtensors
 
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)
     _, expected = on_device("cpu", kind, mesh, comm, f"{folder}/cpu", 9)
@@ -513,7 +513,7 @@ def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
 
 @pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")
 def test_matrices_on_a_gpu_travel_over_the_group_of_fsdp(comm, mesh, tmp_path_factory, monkeypatch):
-    from tests.fake_gpu_dtensor import with_dtensors
+    from tests.support.fake_gpu_dtensor import with_dtensors
 
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp("matrices")))
     with one_gpu_with_ddp() as gpu:

@@ -18,9 +18,9 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology
-from tests.full_run import activity
-from tests.golden_run import MLP
-from tests.needs import needs_horovod
+from tests.support.full_run import activity
+from tests.support.golden_run import MLP
+from tests.support.needs import needs_horovod
 
 pytestmark = [needs_horovod, pytest.mark.ranks(4)]
 

@@ -24,7 +24,7 @@ from hpctrain.transport.nccl_reducer import (
     default_group_creator,
     init_torch_distributed,
 )
-from tests.needs import needs_horovod
+from tests.support.needs import needs_horovod
 
 make_gloo = partial(NcclReducer, backend="gloo", timeout_s=60.0)
 MAKES = [

@@ -12,7 +12,7 @@ import pytest
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from tests.recorded import losses
+from tests.support.recorded import losses
 
 RELEASED = Path(__file__).parents[1] / "released"
 

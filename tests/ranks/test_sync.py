@@ -14,7 +14,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import tensor_collectives
 from hpctrain.transport.communicator import Communicator
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 BASE = MLP | {"batch": {"batch_global": 48}, "exchange": {"kind": "none"}, "lr": {"base": 0.03}}
 ASYNCHRONOUS = [

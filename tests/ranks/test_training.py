@@ -16,8 +16,8 @@ from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from tests.golden_run import GOLDEN, MLP, step_losses
-from tests.needs import HOROVOD
+from tests.support.golden_run import GOLDEN, MLP, step_losses
+from tests.support.needs import HOROVOD
 
 
 def jittery(spec: Spec, widths: list[int], dropout: float) -> nn.Module:

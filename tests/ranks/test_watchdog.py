@@ -15,7 +15,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection import heartbeat_routes
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.nccl_reducer import init_torch_distributed
-from tests.watchdog_clock import HEARTBEAT_S, WatchdogClock
+from tests.support.watchdog_clock import HEARTBEAT_S, WatchdogClock
 
 
 def wait_until(condition: Callable[[], object], limit_s: float = 30.0) -> None:

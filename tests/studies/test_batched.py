@@ -12,7 +12,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from studies import batched
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 RANKS = 4
 BASE: dict[str, Any] = MLP | {

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.transport import mpi
 from hpctrain.transport.nccl_reducer import init_torch_distributed
-from tests.resuming import Script, assert_exact, mlp
+from tests.support.resuming import Script, assert_exact, mlp
 
 
 def experts():

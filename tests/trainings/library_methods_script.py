@@ -21,7 +21,7 @@ import hpctrain
 from hpctrain.batch import NormTest
 from hpctrain.exchange import Dense, NoExchange, Topk
 from hpctrain.sync import Leader, Qsparse
-from tests.framework_imports import import_frameworks
+from tests.support.framework_imports import import_frameworks
 
 BATCH, SAMPLES = 4, 104
 """An epoch has 13 batches on each rank."""
@@ -161,8 +161,8 @@ def simulated_gpu(library, net):
     """Make the library put the model and its batches on the simulated GPU."""
     import pytest
 
-    from tests.fake_gpu import GPU, OnGpu
-    from tests.fake_gpu_ddp import one_gpu_with_ddp
+    from tests.support.fake_gpu import GPU, OnGpu
+    from tests.support.fake_gpu_ddp import one_gpu_with_ddp
 
     torch.serialization.add_safe_globals([OnGpu])
     with one_gpu_with_ddp(), pytest.MonkeyPatch.context() as patch:

@@ -12,7 +12,7 @@ import hpctrain
 from benchmarks.faults.harness import slow_rank_training as trainings
 from hpctrain.profiling.job_profiler import JobProfiler
 from hpctrain.profiling.request import ProfileRequest, write_request
-from tests.framework_imports import import_frameworks
+from tests.support.framework_imports import import_frameworks
 
 README_SCRIPT = Path(__file__).parents[2] / "docs/examples/ddp.py"
 begin_batch = JobProfiler.begin_batch

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.recorded import lines, losses
-from tests.trained import trained
+from tests.support.recorded import lines, losses
+from tests.support.trained import trained
 from tests.trainings.test_batch_training import TREE, parameters, plan, train
 
 ADAMW = {"kind": "adamw", "betas": [0.9, 0.99], "clip_norm": 0.5}

@@ -12,7 +12,7 @@ from hpctrain.batch import BatchConfig, Decision, PolicyInputs
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from tests.recorded import lines
+from tests.support.recorded import lines
 from tests.trainings.test_batch_training import TREE, plan, train
 from tests.unit.batch.test_batch_controller import FakeNoiseMonitor, make_controller
 

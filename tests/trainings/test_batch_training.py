@@ -20,9 +20,9 @@ from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP
-from tests.recorded import lines, losses
-from tests.trained import trained
+from tests.support.golden_run import MLP
+from tests.support.recorded import lines, losses
+from tests.support.trained import trained
 
 TREE: dict[str, Any] = MLP | {"lr": {"base": 0.05}, "evaluate": {"every_epochs": 0}}
 TREE["train"] = {"steps": 60}

@@ -34,7 +34,7 @@ from hpctrain.trainer.train_step import BlockingStepRunner
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
 from studies import critical_batch as study
-from tests.golden_run import MLP, step_losses
+from tests.support.golden_run import MLP, step_losses
 
 DIGITS: dict[str, Any] = MLP | {
     "model": {"kind": "mlp", "widths": [24], "dropout": 0.2},

@@ -20,8 +20,8 @@ from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads
-from tests.framework_imports import SCRIPT_ENV
-from tests.needs import framework_params
+from tests.support.framework_imports import SCRIPT_ENV
+from tests.support.needs import framework_params
 from tests.unit.custom_loop.test_prefetching_wrappers import Ahead
 
 # The libraries warn of their own code, and of settings that only a small test has.
@@ -220,7 +220,7 @@ def test_a_library_that_is_not_installed():
 
 
 HEAD = """
-from tests.framework_imports import import_frameworks
+from tests.support.framework_imports import import_frameworks
 import_frameworks("LIBRARY")
 import os, random, signal, sys
 import torch

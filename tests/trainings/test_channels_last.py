@@ -20,7 +20,7 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 LAST, FIRST = torch.channels_last, torch.contiguous_format
 SPARSE = {"density": 0.2, "dense_below": 20, "hierarchy": False}

@@ -21,7 +21,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 SAMPLES = 16
 STEPS = 8

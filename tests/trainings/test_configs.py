@@ -10,15 +10,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from data_files import write_cifar
 from PIL import Image
-from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.loader import load_config
 from hpctrain.data import file_io
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import write_cifar
+from tests.support.tiny_pretrained import overrides_for, save_tiny_model
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))

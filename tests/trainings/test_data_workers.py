@@ -13,8 +13,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from data_files import load
-from recorded import losses
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
@@ -23,6 +21,8 @@ from hpctrain.errors import DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import load
+from tests.support.recorded import losses
 
 MODULE = """
 import os, random, time

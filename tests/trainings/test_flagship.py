@@ -22,7 +22,7 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs" / "flagship.toml"
 ONE_EACH, TWO_EACH = [0, 1, 2, 3], [0, 0, 1, 1, 2, 2, 3, 3]

@@ -32,9 +32,9 @@ from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from tests.fake_gpu import FakeGpu, one_gpu
-from tests.fake_gpu_nccl import with_nccl
-from tests.recorded import lines
+from tests.support.fake_gpu import FakeGpu, one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.recorded import lines
 
 TREE: dict[str, Any] = {
     "data": {"kind": "digits"},

@@ -24,8 +24,8 @@ from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from tests.fake_gpu import FakeEvent, OnGpu, one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import FakeEvent, OnGpu, one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 from tests.trainings.test_gpu import SPARSE, TREE, train
 
 

@@ -14,8 +14,8 @@ import pytest
 from hpctrain.batch import NormTest
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.sync import Qsparse
-from tests.framework_imports import SCRIPT_ENV
-from tests.needs import framework_params
+from tests.support.framework_imports import SCRIPT_ENV
+from tests.support.needs import framework_params
 
 SCRIPT = Path(__file__).with_name("library_methods_script.py")
 N_BATCHES, N_BATCHES_TOGETHER = 39, 143

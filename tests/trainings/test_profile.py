@@ -10,7 +10,7 @@ from hpctrain.cli.main import export
 from hpctrain.profiling.flops import count_flops
 from hpctrain.profiling.step_times import measure_steps
 from hpctrain.profiling.trace import read_trace
-from tests.needs import framework_params
+from tests.support.needs import framework_params
 
 SCRIPT = Path(__file__).with_name("profiled_script.py")
 LINEAR_FLOPS = 4 * 16 * 20 * 2

@@ -22,8 +22,8 @@ from hpctrain.exchange import Dense, Topk
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 from hpctrain.sync import OrthoLoCo
-from tests.recorded import lines as logged_lines
-from tests.tutorial_pages import full_example_commands
+from tests.support.recorded import lines as logged_lines
+from tests.support.tutorial_pages import full_example_commands
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "docs" / "examples" / "ddp.py"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from data_files import load
 
 from hpctrain.data import CifarBinary
+from tests.support.data_files import load
 
 
 @pytest.mark.data

@@ -22,8 +22,8 @@ from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines, losses
 from tests.released.arithmetic import rounds_alike
+from tests.support.recorded import lines, losses
 
 RELEASED = Path(__file__).parents[1] / "released"
 EXPECTED = json.loads((RELEASED / "expected.json").read_text())

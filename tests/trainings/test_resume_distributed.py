@@ -11,7 +11,7 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.resume_warnings import read_resume_warnings
-from tests.resuming import mlp
+from tests.support.resuming import mlp
 
 ROOT = Path(__file__).resolve().parents[2]
 

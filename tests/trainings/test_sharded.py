@@ -12,7 +12,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP, step_losses
+from tests.support.golden_run import MLP, step_losses
 
 ADAMW = {"kind": "adamw", "clip_norm": 0.5, "weight_decay": 0.1}
 SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "clip_norm": 0.5}

@@ -23,8 +23,8 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
-from tests.golden_run import MLP
-from tests.trained import trained
+from tests.support.golden_run import MLP
+from tests.support.trained import trained
 
 BASE: dict[str, Any] = MLP | {
     "batch": {"batch_global": 48},

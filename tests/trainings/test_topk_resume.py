@@ -21,8 +21,8 @@ from hpctrain.trainer.trainer_builder import (
     build_or_resume_trainer,
 )
 from hpctrain.transport.threads import RankError, run_threads
-from tests.golden_run import MLP, step_losses
-from tests.trained import trained
+from tests.support.golden_run import MLP, step_losses
+from tests.support.trained import trained
 
 TOPK = {"kind": "topk", "density": 0.05, "dense_below": 200, "bucket_mib": 0.003}
 RULE = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 1e-4, "clip_norm": 1.0}

@@ -27,9 +27,9 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import RankError, run_threads
-from tests.golden_run import GOLDEN, MLP, step_losses
-from tests.recorded import lines, losses
-from tests.trained import trained
+from tests.support.golden_run import GOLDEN, MLP, step_losses
+from tests.support.recorded import lines, losses
+from tests.support.trained import trained
 
 CNN: dict[str, Any] = MLP | {
     "name": "cnn",

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import tutorial_pages as pages
-from tests.recorded import lines
+from tests.support import tutorial_pages as pages
+from tests.support.recorded import lines
 
 
 @pytest.fixture

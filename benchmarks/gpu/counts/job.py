@@ -18,7 +18,7 @@ from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.models import VOCABULARY, build_gpt
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.transport import nccl_reducer
-from tests.fake_communicator import FakeCommunicator
+from tests.support.fake_communicator import FakeCommunicator
 
 
 @dataclass(frozen=True)

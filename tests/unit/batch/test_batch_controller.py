@@ -27,7 +27,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
-from tests.batch_inputs import make_noise
+from tests.support.batch_inputs import make_noise
 
 RANKS = 4
 ALONE = SimpleNamespace(broadcast=lambda buffer, root: None)

@@ -15,7 +15,7 @@ from pydantic import TypeAdapter
 from hpctrain.batch import AdaBatch, BatchConfig, Cosine, DiveBatch, Fixed, Goodput, NormTest
 from hpctrain.errors import ConfigError
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
-from tests.batch_inputs import (
+from tests.support.batch_inputs import (
     N,
     make_inputs,
     make_noise,

@@ -8,7 +8,7 @@ import pytest
 
 from hpctrain.batch import Goodput, Replay
 from hpctrain.errors import ConfigError
-from tests.batch_inputs import make_inputs, make_noise, make_times, restore_policy
+from tests.support.batch_inputs import make_inputs, make_noise, make_times, restore_policy
 
 
 def wide(**keys):

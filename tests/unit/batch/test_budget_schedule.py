@@ -24,7 +24,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 HOUR_S = 3600.0
 BUDGET_S = 200 * HOUR_S

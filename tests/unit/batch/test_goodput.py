@@ -18,7 +18,13 @@ from hpctrain.batch.scaling_efficiency import (
     statistical_efficiency,
 )
 from hpctrain.batch.step_time_model import StepTimeEstimator
-from tests.batch_inputs import make_inputs, make_noise, make_times, one_size_times, restore_policy
+from tests.support.batch_inputs import (
+    make_inputs,
+    make_noise,
+    make_times,
+    one_size_times,
+    restore_policy,
+)
 
 # What a batch is worth
 

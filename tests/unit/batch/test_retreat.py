@@ -15,7 +15,7 @@ from hpctrain.batch.retreat import (
     BatchIncreaseRollback,
 )
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
-from tests.batch_inputs import make_inputs, make_noise, make_times
+from tests.support.batch_inputs import make_inputs, make_noise, make_times
 
 
 def grown() -> BatchIncreaseRollback:

@@ -9,8 +9,8 @@ import pytest
 from hpctrain.batch import Seesaw
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from tests.batch_inputs import make_inputs
 from tests.contract.policies import CHECKS
+from tests.support.batch_inputs import make_inputs
 
 TREE = {
     "data": {"kind": "digits"},

@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from data_files import load
 
 from hpctrain.batch.replay_policy import MAX_PLAN_BYTES, read_batch_plan_file
 from hpctrain.cli import main
@@ -17,6 +16,7 @@ from hpctrain.data import ArrayFiles, Libsvm, NamedColumns, Text
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import jsonl, reverse_line_reader
+from tests.support.data_files import load
 
 RELEASED = Path(__file__).resolve().parents[2] / "released" / "topk"
 

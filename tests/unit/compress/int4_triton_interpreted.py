@@ -13,8 +13,8 @@ import torch.nn.functional as F
 from hpctrain.compress.int4 import fused_codec as int4_fused
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.compress.int4.levels import CHUNK, THRESHOLDS
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 from tests.unit.compress.test_int4_fused import CPU, train
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # NumPy's, of inf and NaN

@@ -18,8 +18,8 @@ from hpctrain.compress.int4.device_codec import Int4DeviceCodec
 from hpctrain.exchange import Dense
 from hpctrain.transport.threads import run_threads
 from tests.conftest import ROOT
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 CPU = torch.device("cpu")
 SIGNATURES = {

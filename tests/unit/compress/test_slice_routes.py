@@ -24,8 +24,8 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.tensor_collectives import NcclCollectives
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import GPU, one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import GPU, one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 2)), min_size=1, max_size=12))

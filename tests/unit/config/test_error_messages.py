@@ -22,11 +22,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from data_files import idx_bytes, load, random_images, write_cifar, write_mnist
 from PIL import Image
 from safetensors.numpy import save_file
 from torch import nn
-from trained import trained
 
 import hpctrain
 from hpctrain.analysis.experiment_trackers import ExperimentTracker, upload_run_metrics
@@ -51,6 +49,8 @@ from hpctrain.runs.schedulers import commands
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.transport import network_hierarchy, numa
 from hpctrain.units import parse_duration_option, parse_duration_s
+from tests.support.data_files import idx_bytes, load, random_images, write_cifar, write_mnist
+from tests.support.trained import trained
 
 MORE = int(os.environ.get("HPCTRAIN_MISTAKES", "1"))
 LIMIT_S = 2.0

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pandas
 import pytest
-from data_files import load as load_data
 
 from hpctrain.batch.replay_policy import MAX_PLAN_BYTES
 from hpctrain.cli import shared_options as cli_options
@@ -35,6 +34,7 @@ from hpctrain.launch.site_profile import load_site_profile
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.units import format_memory, parse_duration_s
+from tests.support.data_files import load as load_data
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/support-matrix.md"
 LIMITS = {

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-from data_files import write_mnist
 from typer.testing import CliRunner
 
 from hpctrain.analysis.report.html_page import render_html_report
@@ -20,6 +19,7 @@ from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import write_mnist
 
 SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress=none"]
 

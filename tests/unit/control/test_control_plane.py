@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from recorded import lines
-from trained import trained
 
 from hpctrain import read
 from hpctrain.analysis.report.run_history import load_run_history
@@ -16,6 +14,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import MaxReducedFlags, SummedStepStats
 from hpctrain.transport.threads import run_threads
+from tests.support.recorded import lines
+from tests.support.trained import trained
 
 STEPS, REQUESTED_AT, STOP = 200, 100, 3
 

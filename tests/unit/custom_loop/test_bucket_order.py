@@ -12,8 +12,8 @@ from hpctrain import attach
 from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
 from hpctrain.exchange import Dense, Topk
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 SMALL = {"bucket_mib": 0.001}
 EXCHANGES = {

@@ -12,7 +12,7 @@ from hpctrain.custom_loop.base_loop_handle import get_training_services
 from hpctrain.runs.status import read_status
 from hpctrain.sync import Average
 from hpctrain.transport.threads import RankError, run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 EXAMPLES = Path(__file__).parents[3] / "docs/examples"
 

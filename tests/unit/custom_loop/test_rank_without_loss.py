@@ -9,9 +9,9 @@ from torch import nn
 from hpctrain import attach
 from hpctrain.exchange import Auto, Dense, Topk, int4_allreduce_gpu
 from hpctrain.transport.threads import run_threads
-from tests import fake_gpu_nccl
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support import fake_gpu_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 STEPS = 11
 """The first two rounds of the trial of `wire_dtype = "auto"` end within these steps."""

@@ -26,7 +26,7 @@ import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
-from tests.leaks import end_data_workers
+from tests.support.leaks import end_data_workers
 
 N, BATCHES, EPOCHS = 22, 6, 3
 

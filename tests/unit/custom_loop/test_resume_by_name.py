@@ -17,7 +17,7 @@ from hpctrain.sync import Average, DiLoCo
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.resuming import Script, run
+from tests.support.resuming import Script, run
 
 
 class Net(nn.Module):

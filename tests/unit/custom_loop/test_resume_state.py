@@ -28,8 +28,8 @@ from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.fake_gpu import GPU, one_gpu
-from tests.resuming import Script, assert_exact, mlp, run
+from tests.support.fake_gpu import GPU, one_gpu
+from tests.support.resuming import Script, assert_exact, mlp, run
 
 
 def exact(make, folder, ranks=1, **options):

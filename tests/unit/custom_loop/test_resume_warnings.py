@@ -13,7 +13,7 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings, read_resume_warnings
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import run_threads
-from tests.resuming import Script, assert_exact, mlp, run
+from tests.support.resuming import Script, assert_exact, mlp, run
 
 
 def once(script, folder, *args, **options):

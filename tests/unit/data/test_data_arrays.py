@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import fcntl
 
-import data_files
 import h5py
 import numpy as np
 import pytest
 import torch
-from recorded import losses
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles
@@ -18,6 +16,8 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.startup_banner import describe_learning_task
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support import data_files
+from tests.support.recorded import losses
 
 N = 30
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from data_files import random_images
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.augment import PAD, random_crop_and_flip, sample_crop_flip_params
+from tests.support.data_files import random_images
 
 IMAGES = random_images(60, (3, 9, 11))
 

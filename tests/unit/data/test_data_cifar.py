@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from data_files import CIFAR_RECORD_BYTES, load, pack, write_cifar
 
 from hpctrain.data import CifarBinary
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
+from tests.support.data_files import CIFAR_RECORD_BYTES, load, pack, write_cifar
 
 SMALL = {"train_files": 2, "records_per_file": 7}
 

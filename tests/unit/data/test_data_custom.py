@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from data_files import load
 from torch.utils.data import (
     ConcatDataset,
     Dataset,
@@ -22,6 +21,7 @@ from torch.utils.data import (
 from hpctrain.data import CustomData
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
+from tests.support.data_files import load
 
 
 class Words(Dataset):

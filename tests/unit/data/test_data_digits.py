@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
-from data_files import load
 from sklearn.datasets import load_digits
 
 from hpctrain.data import Digits
 from hpctrain.data.sources import digits
 from hpctrain.data.spec import Spec
+from tests.support.data_files import load
 
 
 def test_the_file_holds_what_scikit_learn_has_in_the_same_order():

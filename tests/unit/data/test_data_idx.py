@@ -7,11 +7,11 @@ import gzip
 
 import numpy as np
 import pytest
-from data_files import idx_bytes, load, load_on, random_images, write_mnist
 
 from hpctrain.data import Idx, Text
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
+from tests.support.data_files import idx_bytes, load, load_on, random_images, write_mnist
 
 IMAGES, LABELS = "train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"
 

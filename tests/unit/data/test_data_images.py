@@ -6,12 +6,10 @@ import re
 import shutil
 from pathlib import Path
 
-import data_files
 import numpy as np
 import pytest
 import torch
 from PIL import Image
-from recorded import losses
 from safetensors.torch import load_file
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
@@ -24,6 +22,8 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.startup_banner import describe_learning_task
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support import data_files
+from tests.support.recorded import losses
 
 
 @pytest.fixture(scope="module")

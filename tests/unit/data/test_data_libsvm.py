@@ -6,13 +6,13 @@ import bz2
 
 import numpy as np
 import pytest
-from data_files import load, load_on
 
 from hpctrain.data import Libsvm
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
+from tests.support.data_files import load, load_on
 
 LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"
 

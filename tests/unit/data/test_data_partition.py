@@ -23,7 +23,7 @@ from hpctrain.trainer.trainer_builder import (
     build_or_resume_trainer,
 )
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 LABELS = st.lists(st.integers(0, 5), min_size=1, max_size=80).map(np.array)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from data_files import load, load_on
 
 from hpctrain.data import Synthetic
 from hpctrain.data.spec import Spec
+from tests.support.data_files import load, load_on
 
 
 def all_of(samples) -> tuple[np.ndarray, np.ndarray]:

@@ -10,7 +10,6 @@ import types
 import numpy as np
 import pandas
 import pytest
-from data_files import load, load_on
 
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
@@ -21,6 +20,7 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import load, load_on
 
 ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]
 NAMES = "size,age,price\n"

@@ -8,7 +8,6 @@ import lzma
 
 import numpy as np
 import pytest
-from data_files import load, load_on
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +15,7 @@ from hpctrain.data import Text, file_io
 from hpctrain.data.sources.text_corpus import TokenWindowDataset
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
+from tests.support.data_files import load, load_on
 
 PROSE = "".join(f"Zeile {i}: größer als π, kleiner als {i * 7}.\n" for i in range(60))
 

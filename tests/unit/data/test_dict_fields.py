@@ -8,13 +8,13 @@ import types
 import numpy as np
 import pytest
 import torch
-from data_files import load
 from pydantic import ValidationError
 
 from hpctrain.data import CustomData
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.config import Mlp
+from tests.support.data_files import load
 
 
 class Columns:

@@ -16,13 +16,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from data_files import load as load_data
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.data import dataset_registry, download
 from hpctrain.data.dataset_registry import DATASETS, DownloadableDataset, DownloadableFile
+from tests.support.data_files import load as load_data
 
 ROOT = Path(__file__).resolve().parents[3]
 CONTENT = b"0123456789" * 100

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from data_files import load, pack, random_images, write_cifar, write_mnist
 from PIL import Image
 
 from hpctrain.config.loader import load_config_from_dict
@@ -34,6 +33,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import load, pack, random_images, write_cifar, write_mnist
 
 LARGE = bytes(range(256)) * 8192
 """2 MiB, which are more than a fingerprint reads at the start of a file."""

@@ -12,7 +12,6 @@ import types
 import pytest
 import torch
 import torch.nn.functional as F
-from recorded import lines, losses
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
@@ -27,6 +26,7 @@ from hpctrain.runs import status_text
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.recorded import lines, losses
 
 N, WORDS = 24, 11
 

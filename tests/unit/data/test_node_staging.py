@@ -18,7 +18,7 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.golden_run import MLP, step_losses
+from tests.support.golden_run import MLP, step_losses
 
 
 @pytest.fixture

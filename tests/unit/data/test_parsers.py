@@ -7,13 +7,13 @@ import math
 
 import numpy as np
 import pytest
-from data_files import idx_bytes, load, random_images, write_cifar, write_mnist
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hpctrain.data import CifarBinary, Idx, Libsvm
 from hpctrain.errors import HpctrainError
 from hpctrain.runs.metrics.jsonl import encode_json_line, read_jsonl
+from tests.support.data_files import idx_bytes, load, random_images, write_cifar, write_mnist
 
 # Each example overwrites what the one before it left in the folder.
 some = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])

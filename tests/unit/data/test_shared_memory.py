@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from data_files import load_on
 
 from hpctrain.data import Digits
 from hpctrain.data.shared_memory import (
@@ -18,6 +17,7 @@ from hpctrain.data.shared_memory import (
 from hpctrain.errors import ConfigError, DataError, HpctrainError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import load_on
 
 SHAPES = {"a": ((3, 5), np.uint8), "b": ((7,), np.float32), "none": ((0, 4), np.int64)}
 

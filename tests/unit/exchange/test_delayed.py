@@ -14,7 +14,7 @@ from hpctrain.exchange import Delayed
 from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 
 def row(delay: int) -> ExchangeCase:

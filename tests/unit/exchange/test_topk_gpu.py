@@ -21,8 +21,8 @@ from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 TWO_BY_TWO = [0, 0, 1, 1]
 SMALL = SHAPES[:3]

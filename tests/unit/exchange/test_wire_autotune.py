@@ -15,7 +15,7 @@ from hpctrain.optimiser import AdamW
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 AUTO = {"kind": "auto"}
 

@@ -27,7 +27,7 @@ from hpctrain.launch.container import (
 from hpctrain.launch.container_definitions import find_container_build_context
 from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi_matches, read_image_labels
 from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, find_folders_to_mount
-from tests.isolation import system_path
+from tests.support.isolation import system_path
 
 ROOT = Path(__file__).resolve().parents[3]
 HYDRA = "HYDRA build details:\n    Version: 5.0.2"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from job_fakes import FakePrograms
+
+from tests.support.job_fakes import FakePrograms
 
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
 

@@ -9,7 +9,6 @@ from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from job_fakes import FakePrograms
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -25,6 +24,7 @@ from hpctrain.launch.submit_options import (
     make_submit_request,
 )
 from hpctrain.runs.schedulers.registry import SCHEDULERS
+from tests.support.job_fakes import FakePrograms
 
 RUN = {
     "name": "mine",

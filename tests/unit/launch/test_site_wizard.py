@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_fakes import FakePrograms
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError
 from hpctrain.launch.site_profile import load_site_profile
 from hpctrain.launch.site_wizard import autodetect_site_profile
+from tests.support.job_fakes import FakePrograms
 
 COMMAND_OUTPUTS = {
     "sinfo": "cpu*|1-00:00:00|40|128|515000|(null)\ngpu|infinite|8|64+|1030000+|gpu:a100:4\n",

@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from job_fakes import FakePrograms
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
@@ -19,6 +18,7 @@ from hpctrain.data.dataset_registry import DATASETS
 from hpctrain.errors import ConfigError
 from hpctrain.launch import hybrid_container_mpi
 from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
+from tests.support.job_fakes import FakePrograms
 
 ROOT = Path(__file__).resolve().parents[3]
 CONFIG = str(ROOT / "configs" / "digits.toml")

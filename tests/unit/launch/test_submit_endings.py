@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Literal
 
 import pytest
-from job_fakes import HPCTRAIN, JOB_SCRIPT, FakePrograms
 
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.restart.history import History, read_history, write_history
@@ -18,6 +17,7 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.lease import FolderLockTimeouts, acquire_folder_lock
 from hpctrain.runs.run_folder import RunFolder
+from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, FakePrograms
 
 SLURM = Site(scheduler="slurm", launcher="srun")
 JOB = BatchJob(

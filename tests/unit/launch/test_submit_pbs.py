@@ -10,7 +10,6 @@ import time
 from pathlib import Path
 
 import pytest
-from job_fakes import LAUNCHER, FakePrograms
 from pbs_fake import Pbs
 
 from hpctrain.cli.main import run_command_line
@@ -18,7 +17,8 @@ from hpctrain.launch.job_spec import HpctrainExecutable
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.schedulers.base import QueuedJob
 from hpctrain.runs.schedulers.registry import SCHEDULERS
-from tests.isolation import system_path
+from tests.support.isolation import system_path
+from tests.support.job_fakes import LAUNCHER, FakePrograms
 
 pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from job_fakes import FakePrograms
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
+from tests.support.job_fakes import FakePrograms
 from tests.unit.launch.test_submit_scripts import JOB
 
 NASTY = [

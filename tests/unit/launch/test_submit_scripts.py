@@ -13,8 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
-from job_fakes import COMMAND, LAUNCHER, FakePrograms
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_spec import (
@@ -25,6 +23,8 @@ from hpctrain.launch.job_spec import (
 )
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
+from tests.support.golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
+from tests.support.job_fakes import COMMAND, LAUNCHER, FakePrograms
 
 SLURM = Site(scheduler="slurm", launcher="srun")
 JOB = BatchJob(
@@ -53,7 +53,7 @@ def fakes(tmp_path: Path) -> FakePrograms:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_examples_are_what_submit_prints(name):
-    hint = "if the change is meant: python tests/golden_jobs.py"
+    hint = "if the change is meant: python tests/support/golden_jobs.py"
     assert (folder(name) / name).read_text() == rendered(COMMANDS[name]), hint
 
 

@@ -7,7 +7,6 @@ import sys
 from dataclasses import replace
 
 import pytest
-from job_fakes import FakePrograms
 from typer.testing import CliRunner
 
 from hpctrain.cli.main import app
@@ -17,6 +16,7 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.launch.slurm_script import render_slurm_script
 from hpctrain.launch.sweep import run_sweep
 from hpctrain.launch.sweep_grid import expand_search_grid
+from tests.support.job_fakes import FakePrograms
 
 pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
 

@@ -21,7 +21,7 @@ from hpctrain.models.loss import (
     per_sample_loss,
     validation_loss,
 )
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 
 class Constant(nn.Module):

@@ -11,7 +11,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import ModelConfig
 from hpctrain.models.compile_and_recompute import enable_activation_checkpoints, iter_model_blocks
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 MODELS = TypeAdapter(ModelConfig)
 VECTOR2 = Spec("classification", (7,), "float32", 2)

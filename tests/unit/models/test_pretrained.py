@@ -9,8 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from data_files import load as load_data
-from tiny_pretrained import WORDS, overrides_for, save_tiny_model
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.dict_conversion import to_toml_types
@@ -25,6 +23,8 @@ from hpctrain.models import CustomModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.data_files import load as load_data
+from tests.support.tiny_pretrained import WORDS, overrides_for, save_tiny_model
 
 pytestmark = pytest.mark.frameworks("transformers")
 

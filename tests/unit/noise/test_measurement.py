@@ -30,7 +30,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import one_gpu
+from tests.support.fake_gpu import one_gpu
 
 INPUTS_ND = torch.randn(30, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
 TARGETS_N = torch.randn(30, 1, dtype=torch.float64, generator=torch.Generator().manual_seed(2))

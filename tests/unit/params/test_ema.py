@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from recorded import lines
 from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
@@ -14,6 +13,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.recorded import lines
 
 
 def test_the_average_follows_its_formula():

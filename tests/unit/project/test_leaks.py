@@ -1,4 +1,4 @@
-"""The check of tests/leaks.py sees each kind of leak."""
+"""The check of tests/support/leaks.py sees each kind of leak."""
 
 import threading
 from contextlib import ExitStack
@@ -9,7 +9,7 @@ from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpctrain.custom_loop.method_patches import observe_method
-from tests import leaks
+from tests.support import leaks
 
 
 def start_thread():

@@ -21,7 +21,7 @@ from hpctrain.cli.install_horovod import horovod
 from hpctrain.launch.install import command_runner as steps
 from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
 from hpctrain.launch.install.command_runner import SetupError
-from tests import needs
+from tests.support import needs
 
 pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
 

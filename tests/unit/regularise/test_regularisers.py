@@ -30,8 +30,8 @@ from hpctrain.trainer.trainer_builder import (
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
-from tests.golden_run import MLP, step_losses
-from tests.trained import trained
+from tests.support.golden_run import MLP, step_losses
+from tests.support.trained import trained
 
 BASE: dict[str, Any] = MLP | {
     "batch": {"batch_global": 48},

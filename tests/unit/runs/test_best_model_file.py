@@ -8,7 +8,6 @@ import sys
 import types
 
 import pytest
-from recorded import lines
 from safetensors.torch import load_file
 
 from hpctrain.config.loader import load_config_from_dict
@@ -18,6 +17,7 @@ from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.recorded import lines
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.status import read_status
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
-from tests.trained import trained
+from tests.support.recorded import lines
+from tests.support.trained import trained
 
 FORGED = "x\nstate  failed\x1b[2J"
 SHOWN = "x^Jstate  failed^[[2J"

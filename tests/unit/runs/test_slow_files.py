@@ -18,7 +18,7 @@ from hpctrain.runs.status import read_status
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP, step_losses
+from tests.support.golden_run import MLP, step_losses
 
 
 @pytest.mark.parametrize("stuck", ["status.json", "metrics.jsonl"])

@@ -14,8 +14,8 @@ from hpctrain.sync.owner_assignment import assign_owners
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.transport.tensor_collectives import CollectivesPool
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import GPU, one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import GPU, one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 ROWS = [(2, 2), (3, 0), (3, 2), (1, 1), (9, 9), (0, 3), (2, 1), (2, 2), (1, 1)]
 """Each matrix's rows in the two shards. An expert of a stack may lie in only one."""

@@ -32,9 +32,9 @@ from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.transport import tensor_collectives
 from hpctrain.transport.threads import RankError, run_threads
-from tests.fake_communicator import FakeCommunicator
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_communicator import FakeCommunicator
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 PAIRS = [0, 0, 1, 1]
 RULES = {

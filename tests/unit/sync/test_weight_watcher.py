@@ -9,7 +9,7 @@ from torch import nn
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed
 from hpctrain.sync.weight_watcher import WeightWatcher
-from tests.fake_gpu import GPU, one_gpu
+from tests.support.fake_gpu import GPU, one_gpu
 
 
 def draw(*shape, seed=0):

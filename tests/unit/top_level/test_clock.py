@@ -11,7 +11,7 @@ from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.recorded import lines
+from tests.support.recorded import lines
 
 
 def train(folder, ranks, tree):

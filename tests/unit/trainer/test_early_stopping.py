@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import pytest
 import torch
-from recorded import lines
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
@@ -20,6 +19,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.recorded import lines
 
 
 def scores(outputs, targets):

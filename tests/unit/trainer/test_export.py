@@ -22,7 +22,7 @@ from hpctrain.runs.checkpoint import snapshot
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.golden_run import MLP
+from tests.support.golden_run import MLP
 
 
 class Tied(nn.Module):

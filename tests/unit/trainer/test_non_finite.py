@@ -21,9 +21,9 @@ from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from tests.fake_gpu import one_gpu
-from tests.golden_run import MLP, step_losses
-from tests.recorded import lines
+from tests.support.fake_gpu import one_gpu
+from tests.support.golden_run import MLP, step_losses
+from tests.support.recorded import lines
 
 SPOILED: set[int] = set()
 """Steps at which every rank's gradient has entries that are NaN."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.needs import needs_horovod
+from tests.support.needs import needs_horovod
 
 TWICE = """
 import torch

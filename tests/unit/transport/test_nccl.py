@@ -13,9 +13,9 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network, nccl_reducer
 from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.threads import run_threads
-from tests import fake_gpu_nccl
-from tests.fake_gpu import one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support import fake_gpu_nccl
+from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from hpctrain.transport.failure_detection import io_progress_detection, watchdog
 from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
-from tests.watchdog_clock import WatchdogClock
+from tests.support.watchdog_clock import WatchdogClock
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import torch
 from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
 from hpctrain.transport import nccl_reducer
 from hpctrain.transport.threads import run_threads
-from tests.fake_gpu import GPU, one_gpu
-from tests.fake_gpu_nccl import with_nccl
+from tests.support.fake_gpu import GPU, one_gpu
+from tests.support.fake_gpu_nccl import with_nccl
 
 
 @pytest.fixture(autouse=True)

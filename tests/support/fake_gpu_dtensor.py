@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule
-from tests.fake_gpu import FakeGpu, OnGpu, hooked, move
+from tests.support.fake_gpu import FakeGpu, OnGpu, hooked, move
 
 
 class Linear(nn.Linear):

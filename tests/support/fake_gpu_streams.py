@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 if TYPE_CHECKING:
-    from tests.fake_gpu import FakeGpu
+    from tests.support.fake_gpu import FakeGpu
 
 Clock = dict["FakeStream", int]
 GPU = torch.device("cuda", 0)

@@ -25,8 +25,8 @@ from hpctrain.compress.int4.allreduce import CombinedRequest
 from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
-from tests.fake_gpu import on_gpu
-from tests.fake_gpu_streams import GPU, FakeEvent, FakeStream
+from tests.support.fake_gpu import on_gpu
+from tests.support.fake_gpu_streams import GPU, FakeEvent, FakeStream
 
 
 class CollectiveStream:

@@ -12,7 +12,7 @@ import importlib.metadata
 import sys
 from pathlib import Path
 
-SCRIPT_ENV = {"ACCELERATE_USE_CPU": "true", "PYTHONPATH": str(Path(__file__).resolve().parents[1])}
+SCRIPT_ENV = {"ACCELERATE_USE_CPU": "true", "PYTHONPATH": str(Path(__file__).resolve().parents[2])}
 """The environment variables for a script that imports this module."""
 MODULES = {
     "accelerate": "accelerate",

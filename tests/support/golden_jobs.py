@@ -1,6 +1,6 @@
 """Generates the golden job scripts: the output of `hpctrain submit --dry-run` for each command.
 
-    python tests/golden_jobs.py        # from the repository's root: regenerate them
+    python tests/support/golden_jobs.py        # from the repository's root: regenerate them
 
 A test renders them again and compares every byte. One for each scheduler is published in jobs/.
 """
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 SHOWN = ("slurm.sh", "pbs.sh")
 
 COMMANDS = {

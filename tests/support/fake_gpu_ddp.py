@@ -21,8 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.compat import torch_compat
 from hpctrain.transport import gpu_assignment, nccl_reducer, tensor_collectives
-from tests.fake_gpu import FakeGpu, FakeGpuMode, OnGpu, collect_tensors, move, one_gpu
-from tests.fake_gpu_nccl import CollectiveStream, StandaloneGroup
+from tests.support.fake_gpu import FakeGpu, FakeGpuMode, OnGpu, collect_tensors, move, one_gpu
+from tests.support.fake_gpu_nccl import CollectiveStream, StandaloneGroup
 
 
 class GlooAsNccl:

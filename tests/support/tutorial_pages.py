@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-FOLDER = Path(__file__).resolve().parents[1] / "docs" / "getting-started"
+FOLDER = Path(__file__).resolve().parents[2] / "docs" / "getting-started"
 QUICKSTART, METHODS = TUTORIALS = ("quickstart.md", "top-k-leaders-adaptive-batch.md")
 _FILE = re.compile(r"^```(?:python|toml)\n# (\w+\.\w+)\n(.*?)^```", re.S | re.M)
 _STEP = re.compile(

@@ -24,7 +24,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from tests.isolation import system_path
+from tests.support.isolation import system_path
 
 HPCTRAIN = r"""#!/bin/bash
 [ "$1" != job-script ] || exec job-script "${@:2}"
@@ -90,7 +90,7 @@ exit "$(cat "$FAKE/${0##*/}-code" 2>/dev/null || echo 0)"
 JOB_SCRIPT = f"""#!/bin/bash
 set -o pipefail
 {sys.executable} -S -c 'import sys
-sys.path += ["{Path(__file__).parents[1]}", "{sysconfig.get_path("purelib")}"]
+sys.path += ["{Path(__file__).parents[2]}", "{sysconfig.get_path("purelib")}"]
 from hpctrain.launch.restart.command import answer_job_script
 sys.exit(answer_job_script(sys.argv[1:]))' "$@" | sed 's/pause_s=[0-9]*/pause_s=0/'
 """

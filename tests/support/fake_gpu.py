@@ -34,7 +34,7 @@ from torch.utils import dlpack
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.params.dtensor import is_dtensor
-from tests.fake_gpu_streams import (
+from tests.support.fake_gpu_streams import (
     GPU,
     Clock,
     FakeEvent,

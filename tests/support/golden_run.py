@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-GOLDEN = Path(__file__).resolve().parent / "golden" / "losses.json"
+GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "losses.json"
 
 MLP: dict[str, Any] = {
     "name": "mlp",
