@@ -17,7 +17,7 @@ RELEASED = ROOT / "tests" / "released"
 
 
 def test_a_released_run_resumes_without_horovod(jobs: Jobs):
-    run = shutil.copytree(RELEASED / "dense-sgd", jobs.folder / "run")
+    run = shutil.copytree(RELEASED / "0.1.0/dense-sgd", jobs.folder / "run")
     assert 'dense_backend = "horovod"' in (run / "config.toml").read_text()
     absent = jobs.folder / "absent" / "horovod"
     absent.mkdir(parents=True)
@@ -26,7 +26,9 @@ def test_a_released_run_resumes_without_horovod(jobs: Jobs):
     job = jobs.command(2, "train", "--out", str(run), "--resume", "auto", PYTHONPATH=path)
     assert job.wait() == 0, job.text()
     assert json.loads((run / "env.json").read_text())["exchange"].startswith("mpi")
-    saved = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]["losses"]["2"]
+    saved = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-sgd"][
+        "losses"
+    ]["2"]
     actual = losses(run)
     expected = {step: saved[f"step {step}"] for step in range(11, 21)}
     assert {step: actual[step] for step in expected} == pytest.approx(expected, rel=1e-9, abs=0)
@@ -34,13 +36,13 @@ def test_a_released_run_resumes_without_horovod(jobs: Jobs):
 
 @pytest.mark.parametrize("name", ["own-dense", "own-topk"])
 def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs, name):
-    run = shutil.copytree(RELEASED / "3dc830d" / name, jobs.folder / "run")
-    script = shutil.copy(RELEASED / "3dc830d/own.py.txt", jobs.folder / "own.py")
+    run = shutil.copytree(RELEASED / "0.1.0-3dc830d" / name, jobs.folder / "run")
+    script = shutil.copy(RELEASED / "0.1.0-3dc830d/own.py.txt", jobs.folder / "own.py")
     started = [sys.executable, str(script), name.removeprefix("own-")]
     job = jobs.command(2, "run", "--out", str(run), "--", *started)
     assert job.wait() == 0, job.text()
     actual = [line.split()[1] for line in job.text().splitlines() if line.startswith("loss")]
-    expected = json.loads((RELEASED / "3dc830d/expected.json").read_text())
+    expected = json.loads((RELEASED / "0.1.0-3dc830d/expected.json").read_text())
     reference = expected["own"][name]["losses"]
     if rounds_alike(expected):
         assert actual == reference

@@ -20,7 +20,7 @@ from pbs_fake import Pbs
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 
-JOBS = Path(__file__).parents[1] / "released" / "3d784f8" / "jobs"
+JOBS = Path(__file__).parents[1] / "released" / "0.4.0" / "jobs"
 SCRIPT = "runs/job.job/job-001.sh"
 
 

@@ -15,11 +15,11 @@ from tests.faults.conftest import ROOT, Jobs
 from tests.released.arithmetic import rounds_alike
 
 RELEASED = ROOT / "tests" / "released"
-RELEASES = [
-    json.loads((RELEASED / commit / "expected.json").read_text())
-    for commit in ("a6534b3", "ef64b50", "3d784f8")
-]
-RELEASE_OF = {name: release for release in RELEASES for name in release["scripts"]}
+RELEASES = {
+    version: json.loads((RELEASED / version / "expected.json").read_text())
+    for version in ("0.2.0", "0.3.0", "0.4.0")
+}
+RELEASE_OF = {name: version for version in RELEASES for name in RELEASES[version]["scripts"]}
 LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}
 """The optional libraries that a script needs."""
 
@@ -27,8 +27,8 @@ LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accel
 def resume_and_compare(jobs: Jobs, name: str) -> None:
     """Resume a script's run on two ranks, and compare every loss with the uninterrupted run's."""
     libraries = LIBRARIES.get(name, [])
-    release = RELEASE_OF[name]
-    folder = RELEASED / release["commit"]
+    release = RELEASES[RELEASE_OF[name]]
+    folder = RELEASED / RELEASE_OF[name]
     run = shutil.copytree(folder / name, jobs.folder / "run")
     shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
     job = jobs.command(2, "run", "--ddp", "--out", str(run), "script.py", name)

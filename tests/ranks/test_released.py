@@ -27,7 +27,7 @@ def test_a_released_example_program_runs(comm, rank_tmp_path, monkeypatch, name)
 def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     run = rank_tmp_path / "run"
     if comm.rank == 0:
-        shutil.copytree(RELEASED / "dense-sgd", run)
+        shutil.copytree(RELEASED / "0.1.0/dense-sgd", run)
     comm.barrier()
     run_training(
         ProcessGroupInfo(comm),
@@ -35,7 +35,7 @@ def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
         TrainCommandOptions(out=run, resume="auto"),
     )
     comm.barrier()
-    released = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]
+    released = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-sgd"]
     expected = released["losses"]["2"]
     actual = {
         f"step {step}": loss for step, loss in losses(run).items() if step > released["stopped"]

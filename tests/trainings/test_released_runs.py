@@ -26,16 +26,16 @@ from tests.released.arithmetic import rounds_alike
 from tests.support.recorded import lines, losses
 
 RELEASED = Path(__file__).parents[1] / "released"
-EXPECTED = json.loads((RELEASED / "expected.json").read_text())
+EXPECTED = json.loads((RELEASED / "0.1.0/expected.json").read_text())
 RUNS = EXPECTED["runs"]
-LATER = RELEASED / "3dc830d"
+LATER = RELEASED / "0.1.0-3dc830d"
 LATER_EXPECTED = json.loads((LATER / "expected.json").read_text())
 LATER_RUNS = LATER_EXPECTED["runs"]
-V020 = RELEASED / "a6534b3"
+V020 = RELEASED / "0.2.0"
 V020_EXPECTED = json.loads((V020 / "expected.json").read_text())
-V030 = RELEASED / "ef64b50"
+V030 = RELEASED / "0.3.0"
 V030_EXPECTED = json.loads((V030 / "expected.json").read_text())
-V040 = RELEASED / "3d784f8"
+V040 = RELEASED / "0.4.0"
 V040_EXPECTED = json.loads((V040 / "expected.json").read_text())
 RELEASE_OF = {
     name: release for release in (V030_EXPECTED, V040_EXPECTED) for name in release["runs"]
@@ -51,7 +51,7 @@ STOPPED_AT = {
 @pytest.fixture
 def run(name: str, tmp_path: Path) -> Path:
     """A copy of the kept run folder."""
-    return shutil.copytree(RELEASED / name, tmp_path / "run")
+    return shutil.copytree(RELEASED / "0.1.0" / name, tmp_path / "run")
 
 
 def resume(
@@ -114,7 +114,8 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
 def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
     """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
     release = RELEASE_OF[name]
-    run = shutil.copytree(RELEASED / release["commit"] / name, tmp_path / "run")
+    folder = V030 if release is V030_EXPECTED else V040
+    run = shutil.copytree(folder / name, tmp_path / "run")
     released = release["runs"][name]
     expected = released["losses"]
     result = resume(run, released["ranks"], released.get("per_node", 2), overrides)
@@ -183,7 +184,7 @@ def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
 
 
 def test_calibration_starts_from_the_checkpoint(tmp_path):
-    run = shutil.copytree(RELEASED / "dense-adamw", tmp_path / "run")
+    run = shutil.copytree(RELEASED / "0.1.0/dense-adamw", tmp_path / "run")
     config, request = (
         load_config(run / "config.toml"),
         CriticalBatchOptions(max_multiple=2, samples=96),
@@ -196,7 +197,7 @@ def test_calibration_starts_from_the_checkpoint(tmp_path):
 
 
 def test_released_batch_plans_are_replayed(tmp_path):
-    released = RELEASED / "goodput"
+    released = RELEASED / "0.1.0/goodput"
     batch = ["batch.kind=replay", "batch.batch_global=16", f"batch.plan={released}"]
     config = load_config(released / "config.toml", [*batch, "train.steps=32"])
     run = tmp_path / "run"

@@ -32,7 +32,7 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.threads import run_threads
 
-RELEASED = Path(__file__).parents[2] / "released" / "ef64b50"
+RELEASED = Path(__file__).parents[2] / "released" / "0.3.0"
 BY_NAME = {method.name: method for method in METHODS}
 GIGABIT = Network(NetworkLink(0.0, 1.25e8))
 LARGE = "--parameters 7e9 --step-time 2s --gpus-per-node 4 --nodes 4,64,1024"

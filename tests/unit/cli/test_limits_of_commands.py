@@ -18,7 +18,7 @@ from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import jsonl, reverse_line_reader
 from tests.support.data_files import load
 
-RELEASED = Path(__file__).resolve().parents[2] / "released" / "topk"
+RELEASED = Path(__file__).resolve().parents[2] / "released" / "0.1.0/topk"
 
 
 def refusal(monkeypatch, *argv):
