@@ -233,7 +233,9 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
         Local.
         """
-        for loader in self._tracker.loaders if self._tracker else ():
+        if not self._tracker:
+            return
+        for loader in self._tracker.loaders:
             loader.end_epoch_early()
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:

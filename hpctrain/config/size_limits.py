@@ -45,7 +45,8 @@ def check_depth_and_int_size(value: object, label: str, depth: int = 0) -> None:
     if isinstance(value, int) and abs(value) >= _TOO_LARGE:
         raise ConfigError(f"{label}: {TOO_MANY_DIGITS}")
     if isinstance(value, Mapping | list | tuple):
-        for item in value.values() if isinstance(value, Mapping) else value:
+        children = value.values() if isinstance(value, Mapping) else value
+        for item in children:
             check_depth_and_int_size(item, label, depth + 1)
 
 

@@ -184,7 +184,9 @@ def _restore_state_dtypes(optimizer: Optimizer, state: Any) -> None:
     indices = [index for group in state["param_groups"] for index in group["params"]]
     for index, parameter in zip(indices, optimizer_params(optimizer), strict=True):
         stored = state["state"].get(index)
-        for key, value in stored.items() if isinstance(stored, dict) else ():
+        if not isinstance(stored, dict):
+            continue
+        for key, value in stored.items():
             loaded = optimizer.state[parameter].get(key)
             if isinstance(value, Tensor) and getattr(loaded, "dtype", value.dtype) != value.dtype:
                 optimizer.state[parameter][key] = value.to(loaded.device)

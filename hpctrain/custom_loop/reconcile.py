@@ -93,7 +93,12 @@ def reconcile(
         )
     dtensor.reshard_fsdp2_parameters(model)
     optimizer_step_checks.check_model_and_optimizer(model, optimizer)
-    listed = [rule for part in rules for rule in (part if type(part) in (list, tuple) else [part])]
+    listed: list[object] = []
+    for part in rules:
+        if type(part) in (list, tuple):
+            listed.extend(part)
+        else:
+            listed.append(part)
     checked = check_rules(listed)
     groups = check_groups(groups, checked)
     handle = LocalSgdHandle(model, optimizer, checked, groups, comm)

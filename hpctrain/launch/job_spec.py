@@ -234,15 +234,16 @@ def parse_seeds(text: str) -> tuple[int, ...]:
         UsageError: The list is malformed, or has too many or too large seeds.
     """
     seeds: list[int] = []
-    for part in text.split(",") if text else ():
-        match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
-        first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
-        if not first <= last < 2**32 or len(seeds) + last - first >= MAX_RUNS:
-            raise UsageError(
-                f"--seeds {text}: numbers and ranges below 2**32, as in 1,2,3 or 0-4, at most "
-                f"{MAX_RUNS}"
-            )
-        seeds += range(first, last + 1)
+    if text:
+        for part in text.split(","):
+            match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
+            first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
+            if not first <= last < 2**32 or len(seeds) + last - first >= MAX_RUNS:
+                raise UsageError(
+                    f"--seeds {text}: numbers and ranges below 2**32, as in 1,2,3 or 0-4, at most "
+                    f"{MAX_RUNS}"
+                )
+            seeds += range(first, last + 1)
     return tuple(seeds)
 
 

@@ -155,7 +155,9 @@ def find_site_profile_files(environment: Mapping[str, str] = os.environ) -> dict
     """
     profiles: dict[str, Path] = {}
     for folder in _site_profile_search_path(environment):
-        for path in sorted(folder.glob("*.toml")) if folder.is_dir() else ():
+        if not folder.is_dir():
+            continue
+        for path in sorted(folder.glob("*.toml")):
             profiles.setdefault(path.stem, path)
     return profiles
 

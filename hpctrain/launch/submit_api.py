@@ -154,11 +154,10 @@ def submit(
         raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
     if isinstance(config, Mapping):
         config = _write_config_as_toml(config, options)
-    flags = [
-        f"--{name.replace('_', '-')}={item}"
-        for name, value in options.items()
-        for item in (value if isinstance(value, (list, tuple)) else [value])
-    ]
+    flags = []
+    for name, value in options.items():
+        items = value if isinstance(value, (list, tuple)) else [value]
+        flags += [f"--{name.replace('_', '-')}={item}" for item in items]
     submit_request = submit_options.make_submit_request(
         options,
         config=None if config is None else Path(config),

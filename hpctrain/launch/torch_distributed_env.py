@@ -302,7 +302,8 @@ def _receive_env_from_rank_0(peer: socket.socket, token: str, local: RankInfo) -
 def _connect_to_rank_0(address: dict[str, Any], local: RankInfo) -> socket.socket | str:
     """Try each of rank 0's addresses; return a connected socket, or a text with the errors."""
     problems = []
-    for host in [LOCALHOST] if address["host"] == local.host else address["hosts"]:
+    candidates = [LOCALHOST] if address["host"] == local.host else address["hosts"]
+    for host in candidates:
         try:
             return socket.create_connection((host, address["port"]), timeout=_CONNECT_TIMEOUT_S)
         except OSError as error:

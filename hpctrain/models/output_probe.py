@@ -107,7 +107,8 @@ def _compute_outputs(module: nn.Module, shape: tuple[int, ...], dtype: str) -> n
 def _iter_float_tensors(value: Any) -> Iterator[Tensor]:
     """Yield the real tensors of a nested output. Integers are left out: rounding can flip them."""
     if isinstance(value, Mapping | list | tuple):
-        for part in value.values() if isinstance(value, Mapping) else value:
+        children = value.values() if isinstance(value, Mapping) else value
+        for part in children:
             yield from _iter_float_tensors(part)
     elif isinstance(value, Tensor) and value.is_complex():
         yield torch.view_as_real(value.resolve_conj())

@@ -104,7 +104,9 @@ def find_copies_outside_state(optimizer: Any) -> dict[str, Tensor]:
 @torch.no_grad()
 def load_copies(optimizer: Any, saved: Mapping[str, Tensor]) -> None:
     """Overwrite an optimizer's tensors by path, except those that it has not created yet. Local."""
-    for family in _Search(optimizer, 0).families.values() if saved else ():
+    if not saved:
+        return
+    for family in _Search(optimizer, 0).families.values():
         for path, tensor, _ in family:
             if path in saved and saved[path].shape == tensor.shape:
                 tensor.copy_(saved[path])
@@ -177,7 +179,8 @@ def _match_master_weights(family: list[_Found], parameters: list[Tensor]) -> lis
     unpaired = dict.fromkeys(parameters)
     copies = []
     for path, tensor, owner in family:
-        for parameter in unpaired if owner is None else [owner]:
+        candidates = unpaired if owner is None else [owner]
+        for parameter in candidates:
             weight = local_shard(parameter)
             if _fits(tensor, weight) and _is_rounded(tensor, weight.to(tensor.device)).all():
                 break

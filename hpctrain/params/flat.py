@@ -269,7 +269,8 @@ class FlatModel:
         self, method: str, remedy: str, positions: Iterable[int] | None = None
     ) -> None:
         """Raise `ConfigError` if a parameter, of all or of `positions`, is complex. Local."""
-        for position in range(len(self.names)) if positions is None else positions:
+        checked = range(len(self.names)) if positions is None else positions
+        for position in checked:
             if self.parameters[position].is_complex():
                 raise ConfigError(
                     f'{method} takes only real parameters, and "{self.names[position]}" is '

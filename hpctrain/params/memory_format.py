@@ -57,7 +57,9 @@ def match_optimizer_state_strides(optimizer: torch.optim.Optimizer) -> None:
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             state = optimizer.state.get(parameter, {})
-            for key, value in state.items() if isinstance(state, dict) else ():
+            if not isinstance(state, dict):
+                continue
+            for key, value in state.items():
                 if type(value) is not type(parameter.data) or value.is_sparse:
                     continue
                 if value.shape == parameter.shape and value.stride() != parameter.stride():

@@ -197,7 +197,9 @@ class FlatParameterPacker:
             center_K: The float32 values that were last written to that range.
         """
         offset = 0
-        for tensor, part in self._locate(where) if self._is_rounded else ():
+        if not self._is_rounded:
+            return
+        for tensor, part in self._locate(where):
             own = slice(offset, offset + part.stop - part.start)
             for values, center in vector_ops.iter_blocks(values_K[own], center_K[own]):
                 values.add_(center - center.to(tensor.dtype))

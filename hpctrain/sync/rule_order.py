@@ -54,7 +54,9 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
     """
     for position, (inner, inner_groups) in enumerate(zip(rules, groups, strict=True)):
         later = zip(rules[position + 1 :], groups[position + 1 :], strict=True)
-        for outer, outer_groups in later if inner.counts_from_start else ():
+        if not inner.counts_from_start:
+            continue
+        for outer, outer_groups in later:
             if len(set(zip(inner_groups, outer_groups, strict=True))) > len(set(inner_groups)):
                 raise ConfigError(
                     f'the rule "{outer.kind}" with scope = "{outer.scope}" splits the groups of '
@@ -65,7 +67,12 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
 
 def scopes_in_use(methods: Iterable[ExchangeConfig | RuleTable]) -> set[str]:
     """Return the names of the groups of ranks within which these methods communicate. Local."""
-    return {s for m in methods for s in (m.scope, "group" if m.sums_inside_groups else m.scope)}
+    scopes: set[str] = set()
+    for method in methods:
+        scopes.add(method.scope)
+        if method.sums_inside_groups:
+            scopes.add("group")
+    return scopes
 
 
 def _keeps_equal_replicas_equal(rule: RuleTable) -> bool:

@@ -241,9 +241,11 @@ def format_mpirun_command(ranks: int, library: str) -> str:
     """
     argv = ["mpirun"]
     if "Open MPI" in library:
-        argv += ["--allow-run-as-root"] * (os.getuid() == 0)
+        if os.getuid() == 0:
+            argv.append("--allow-run-as-root")
         # Open MPI counts physical cores, not hardware threads.
-        argv += ["--oversubscribe"] * (ranks > len(os.sched_getaffinity(0)) // 2)
+        if ranks > len(os.sched_getaffinity(0)) // 2:
+            argv.append("--oversubscribe")
     return " ".join([*argv, "-n", str(ranks)])
 
 

@@ -262,7 +262,9 @@ def log_run_start(
             for text in _describe_changed_data(trainer):
                 logger.warn(clock, text)
                 add_resume_warning(claimed_run.folder.path, "changed", text)
-    for text in () if finished else ctx.data.warnings:
+    if finished:
+        return
+    for text in ctx.data.warnings:
         if claimed_run:
             logger.warn(clock, text)
         else:  # a dry run has no metrics file

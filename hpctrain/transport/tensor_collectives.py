@@ -55,13 +55,15 @@ class TensorCollectives:
 
     def allreduce(self, vector_N: Tensor) -> None:
         """Sum a float32 or float64 vector over the ranks, in place. Collective."""
-        for block in stage_on_host(vector_N) if self.comm.size > 1 else ():
-            self.comm.allreduce(block.numpy())
+        if self.comm.size > 1:
+            for block in stage_on_host(vector_N):
+                self.comm.allreduce(block.numpy())
 
     def broadcast(self, vector_N: Tensor, root: int) -> None:
         """Overwrite a vector with that of rank `root`. Collective."""
-        for block in stage_on_host(vector_N) if self.comm.size > 1 and len(vector_N) else ():
-            self.comm.broadcast(tensor_as_uint8(block), root)
+        if self.comm.size > 1 and len(vector_N):
+            for block in stage_on_host(vector_N):
+                self.comm.broadcast(tensor_as_uint8(block), root)
 
     def all_gather(self, pieces: Sequence[tuple[int, Tensor]]) -> None:
         """Overwrite the vector of each (owner, vector) pair with that rank's. Collective."""

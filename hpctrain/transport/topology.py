@@ -124,7 +124,8 @@ class Topology:
             (source, destinations). The source is None at the root; other nodes come first.
         """
         by_node: dict[int, list[int]] = {self.node_of[root]: [root]}
-        for other in range(self.size) if among is None else among:
+        members = range(self.size) if among is None else among
+        for other in members:
             if other != root:
                 by_node.setdefault(self.node_of[other], []).append(other)
         nodes = sorted(by_node, key=lambda node: (node - self.node_of[root]) % self.n_nodes)

@@ -402,7 +402,8 @@ def _project_gradient(parameter: Tensor) -> Tensor:
 def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
     """Return a batch's indices in the dataset below all `Subset`s; None if not integers."""
     try:
-        indices = [int(index) for index in (batch if isinstance(batch, list | tuple) else [batch])]
+        listed = batch if isinstance(batch, list | tuple) else [batch]
+        indices = [int(index) for index in listed]
     except (TypeError, ValueError):
         return None
     dataset = torch_compat.iterator_dataset(iterator)

@@ -118,7 +118,8 @@ def iter_forecasts(
     for count in nodes:
         for batch in batches or [work.batch]:
             if not 0 < batch < count * work.ranks_per_node:
-                for method in METHODS if count > 1 else METHODS[:1]:
+                applicable = METHODS if count > 1 else METHODS[:1]
+                for method in applicable:
                     yield forecast(work, network, method, count, batch)
 
 

@@ -67,7 +67,10 @@ def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> 
     inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
     inputs.offer(origin, lr_decay=_sample_lr_decay(run))
     is_in_epochs = not steps and not length.budget
-    if inputs.values.keys() >= {"parameters", "step_s", *["steps"] * is_in_epochs}:
+    needed = {"parameters", "step_s"}
+    if is_in_epochs:
+        needed.add("steps")
+    if inputs.values.keys() >= needed:
         return
     from hpctrain.analysis.plan.model_probe import probe_model
 

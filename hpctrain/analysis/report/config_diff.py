@@ -138,7 +138,8 @@ def _parse_script_options(text: str) -> Settings:
     argv = _parse_env_json(text).get("command")
     parsed: Settings = {}
     name = ""
-    for arg in map(str, argv[1:] if isinstance(argv, list) else ()):
+    arguments = argv[1:] if isinstance(argv, list) else []
+    for arg in map(str, arguments):
         option, equals, value = arg.partition("=")
         if arg.startswith("-") and not isinstance(_parse_number(arg), float | int):
             parsed[option] = value if equals else True

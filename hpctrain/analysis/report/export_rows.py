@@ -99,7 +99,8 @@ def rows_to_csv(rows: Sequence[Row]) -> str:
     """Format rows as CSV with a header; None is empty, and formulas are escaped. Local."""
     text = StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    for cells in (rows[0] if rows else (), *(row.values() for row in rows)):
+    header = list(rows[0]) if rows else []
+    for cells in (header, *(row.values() for row in rows)):
         writer.writerow(escape_csv_cell(c) if isinstance(c, str) else c for c in cells)
     return text.getvalue()
 

@@ -151,7 +151,9 @@ def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
 def _append_metric_values(series: Series, line: Line, name: str) -> None:
     """Append each metric in a log row's nested dict `name` to that metric's (steps, values)."""
     entries = line.get(name)
-    for key, value in entries.items() if isinstance(entries, dict) else ():
+    if not isinstance(entries, dict):
+        return
+    for key, value in entries.items():
         steps, values = series.setdefault(key, (array("d"), array("d")))
         steps.append(float_or_nan(line.get("step")))
         values.append(float_or_nan(value))

@@ -131,10 +131,11 @@ def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
         head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
         bests = (history.best_metric_value(name, smallest=smallest) for history in histories)
         columns[head] = [format_metric_value(name, value) for value in bests]
-    for name in [] if metrics else ["loss", "accuracy"]:  # only without validation metrics
-        last = [last_finite(h.steps[name]) for h in histories]
-        if any(map(isfinite, last)):
-            columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
+    if not metrics:  # only without validation metrics
+        for name in ["loss", "accuracy"]:
+            last = [last_finite(h.steps[name]) for h in histories]
+            if any(map(isfinite, last)):
+                columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
         last = [last_finite(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
         columns[f"last {name}"] = [format_metric_value(name, value) for value in last]

@@ -117,7 +117,9 @@ class BucketMessages:
         self._received: list[np.ndarray] = []
         """For each slice, the (M, bytes) messages that arrive in all hops."""
         self._incoming: list[dict[int, np.ndarray]] = [{} for _ in hops]
-        for index in range(size if hops else 0):
+        if not hops:
+            return
+        for index in range(size):
             counts = [len(hop.sources.get(index, ())) for hop in hops]
             self._received.append(np.empty((sum(counts), nbytes[index]), np.uint8))
             by_hop = np.split(self._received[-1], np.cumsum(counts)[:-1])

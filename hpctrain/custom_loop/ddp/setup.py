@@ -117,8 +117,9 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         by_rule,
         on_cpu=flat.device.type == "cpu",
     )
-    for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
-        warn_user(f"warning: {warning}")
+    if comm.rank == 0 and comm.size > 1:
+        for warning in warnings:
+            warn_user(f"warning: {warning}")
 
 
 def list_nccl_groups(

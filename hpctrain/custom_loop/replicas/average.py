@@ -130,10 +130,13 @@ class ModelAverager:
         if inside.size > 1 and self._stays_on_device:
             unequal = set(find_unequal(inside, list(self._trained)))
             layouts = str([p.stride() for p in self._trained])
-            for p in self._trained if equal_on_all_ranks(inside, hash_tensors([], layouts)) else ():
-                values = p.data.movedim(1, -1) if is_channels_last(p) else p.data
-                if p not in unequal and values.is_contiguous():
-                    shared[p] = values.view(-1)
+            # A collective. The ranks can divide one copy only if they store it in the same order.
+            have_same_layout = equal_on_all_ranks(inside, hash_tensors([], layouts))
+            if have_same_layout:
+                for p in self._trained:
+                    values = p.data.movedim(1, -1) if is_channels_last(p) else p.data
+                    if p not in unequal and values.is_contiguous():
+                        shared[p] = values.view(-1)
         if shared:
             undo.enter_context(self.backup.preserving(list(shared.values())))
         for parameter in self._trained:
@@ -181,7 +184,8 @@ class ModelAverager:
             values = _values(tensor)
             dense = values.contiguous()
             by_replica = is_trained and comm is self._comm and share is not None
-            for chunk in dense.view(-1).split(self._chunk if by_replica else _MAX_CHUNK):
+            chunk_size = self._chunk if by_replica else _MAX_CHUNK
+            for chunk in dense.view(-1).split(chunk_size):
                 result = chunk if by_replica and self._stays_on_device else chunk.cpu()
                 if by_replica:
                     self._average_by_shards(result)

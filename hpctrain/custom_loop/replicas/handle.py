@@ -242,12 +242,13 @@ class ReplicaHandle(LoopHandle):
         self._uncounted_steps = 0
         for listener in self._listeners:
             listener()
-        for text in self._sync.rules.collect_warnings() if self.rank == 0 else ():
-            if (rule := text.partition(":")[0]) not in self._warned_rules:
-                self._warned_rules.add(rule)
-                manager = self._context.resume_manager
-                if not (manager and manager.reporter.log_warning(text)):
-                    warn_user(f"warning: {text}")
+        if self.rank == 0:
+            for text in self._sync.rules.collect_warnings():
+                if (rule := text.partition(":")[0]) not in self._warned_rules:
+                    self._warned_rules.add(rule)
+                    manager = self._context.resume_manager
+                    if not (manager and manager.reporter.log_warning(text)):
+                        warn_user(f"warning: {text}")
         self.watchdog.mark_progress(self._sync.step, "the loop")
 
 

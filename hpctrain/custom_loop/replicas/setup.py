@@ -71,6 +71,7 @@ def add_rules_without_ddp(
             "the rules do nothing here: the model is sharded over all ranks, which form one "
             "replica. Use several nodes, and give fully_shard the mesh of one node"
         ]
-    for warning in warnings if comm.rank == 0 and comm.size > 1 else ():
-        warn_user(f"warning: {warning}")
+    if comm.rank == 0 and comm.size > 1:
+        for warning in warnings:
+            warn_user(f"warning: {warning}")
     return layout.shard_comm

@@ -116,8 +116,9 @@ class ReplicaSynchronizer:
         by_rule = self.rules.sync_group_indices
         warnings = [*sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
         warnings += filter(None, (rule.caution("iid") for rule in rules))
-        for warning in warnings if comm.rank == 0 and not (shard_comm and shard_comm.rank) else ():
-            warn_user(f"warning: {warning}")
+        if comm.rank == 0 and not (shard_comm and shard_comm.rank):
+            for warning in warnings:
+                warn_user(f"warning: {warning}")
         self._norm: GradientNormTracker | None = None
         if not has_scaler and any(rule.may_have_need("reads_gradient_norm") for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.state import State
-
-if TYPE_CHECKING:
-    pass
 
 _MAX_LEAD_LOADER_IDLE_BATCHES = 100
 """Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.

@@ -73,9 +73,10 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         if standalone := self._params_outside_modules(names):
             state.tensors |= {f"param.{i}": Placed(p.detach()) for i, p in standalone.items()}
             state.counters[EXTRA] = len(standalone)
-        for index, optimizer in enumerate(() if self._sharded_by_shape else self.optimizers):
-            for path, copy in find_copies_outside_state(optimizer).items():
-                state.tensors[f"copy.{index}.{path}"] = Placed(copy)
+        if not self._sharded_by_shape:
+            for index, optimizer in enumerate(self.optimizers):
+                for path, copy in find_copies_outside_state(optimizer).items():
+                    state.tensors[f"copy.{index}.{path}"] = Placed(copy)
         listed = [[names.get(id(p)) for p in _parameters_of(opt)] for opt in self.optimizers]
         state.counters[NAMES_KEY] = json.dumps(listed)
         added = []

@@ -293,8 +293,9 @@ class ResumeManager:
             self._warn_of_unread_wrappers()
             self.checkpoints.preallocate()
         begins_step = loader is None or self.position.next_batch_begins_step(loader)
-        for tracked in self.loaders.values() if begins_step else ():
-            tracked.lookahead.count_step()
+        if begins_step:
+            for tracked in self.loaders.values():
+                tracked.lookahead.count_step()
         reduced = self._stops.poll(self.position.step)
         self._watchdog.mark_step_phase("the loop")
         if reduced:

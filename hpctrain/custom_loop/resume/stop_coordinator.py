@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 from hpctrain.control import stop_request
 from hpctrain.control.control_plane import StopRequestAllreducer
@@ -14,9 +13,6 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import MaxReducedFlags, StepStatsAllreduce
-
-if TYPE_CHECKING:
-    pass
 
 _LOOP_ENDED_CODE = 100
 """Stop code sent by a rank whose loop has ended; it exceeds all others, so a max-reduce keeps it.

@@ -158,7 +158,8 @@ def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
     skipped: list[str] = []
-    for name in names if every else drop_hidden_names(names):
+    class_names = names if every else drop_hidden_names(names)
+    for name in class_names:
         files = by_class.setdefault(name, [])
         for parent, folders, entries in walk_following_links(folder / name):
             folders[:] = sorted(folders if every else drop_hidden_names(folders))

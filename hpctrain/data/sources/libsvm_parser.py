@@ -131,12 +131,14 @@ def _parse_lines(
     follows = np.ones(len(indices), bool)  # an entry of the same line
     follows[before[entries > 0]] = False
     end = first_index + (n_features or MAX_FEATURES)
-    allowed = f"data.n_features = {n_features} (counted from {first_index})"
-    limit = f"the supported range: the limit is {MAX_FEATURES:,} features"
+    if n_features:
+        allowed = f"data.n_features = {n_features} (counted from {first_index})"
+    else:
+        allowed = f"the supported range: the limit is {MAX_FEATURES:,} features"
     for bad, reason in (
         (follows & (np.diff(indices, prepend=0) <= 0), " is out of order: indices must ascend"),
         (indices < first_index, _COUNTS_FROM_0),
-        (indices >= end, f" is beyond {allowed if n_features else limit}"),
+        (indices >= end, f" is beyond {allowed}"),
         (np.abs(values) > _FLOAT32_MAX, " has a value that is too large for float32"),
     ):
         if bad.any():

@@ -110,7 +110,9 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
         return  # these cells may not be the ones that training reads
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, _ = _drop_incomplete_rows(config, files, data)
-    for name in data if len(data) else ():
+    if not len(data):
+        return
+    for name in data:
         _parse_column(config, files, data[name], ())
 
 
@@ -303,10 +305,13 @@ def iter_table_chunks(
     """
     start = 1
     is_parquet = _is_parquet(path)
-    for frame in (
-        _iter_parquet(path, rows) if is_parquet else iter_csv(path, options, text_columns, rows)
-    ):
-        frame.index, start = range(start, start + len(frame)), start + len(frame)
+    if is_parquet:
+        frames = _iter_parquet(path, rows)
+    else:
+        frames = iter_csv(path, options, text_columns, rows)
+    for frame in frames:
+        frame.index = range(start, start + len(frame))
+        start += len(frame)
         yield _clean_column_names(path, frame.dropna(how="all"))
 
 

@@ -249,7 +249,9 @@ def remove_partial_checkpoints(folder: Path) -> None:
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """
-    for path in sorted(folder.iterdir()) if folder.is_dir() else []:
+    if not folder.is_dir():
+        return
+    for path in sorted(folder.iterdir()):
         match = _COMPLETE_RE.fullmatch(path.name)
         replaced = match and match[2] and (folder / step_folder_name(int(match[1]))).exists()
         if _LEFTOVER_RE.fullmatch(path.name) or replaced:

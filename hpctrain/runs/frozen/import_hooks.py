@@ -135,7 +135,8 @@ class _AddedModuleFinder:
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        for entry in sys.path if path is None else path:
+        search_path = sys.path if path is None else path
+        for entry in search_path:
             finder = sys.path_importer_cache.get(entry or os.getcwd())
             if isinstance(finder, _FolderFinder) and (
                 spec := FileFinder.find_spec(finder, fullname, target)

@@ -149,6 +149,7 @@ def test_imports_go_down():
     ("file", "target"),
     [
         ("errors.py", "hpctrain.cli"),
+        ("custom_loop/track.py", "hpctrain.trainer.trainer"),
         ("data/sources/mnist_idx.py", "hpctrain.models.cnn"),
         ("exchange/dense_allreduce.py", "hpctrain.transport.mpi"),
         ("exchange/dense_allreduce.py", "hpctrain.transport.mpi.communicator"),
@@ -218,6 +219,18 @@ def test_functions_are_short():
                         f"{file.relative_to(ROOT)}:{node.lineno}: {node.name}, {lines} lines"
                     )
     assert not long, f"at most {MAX_FUNCTION_LINES}: " + "; ".join(long)
+
+
+@pytest.mark.slow
+def test_no_loop_header_hides_a_condition():
+    found = []
+    for file in FILES:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if not isinstance(node, ast.For | ast.comprehension):
+                continue
+            if any(isinstance(part, ast.IfExp) for part in ast.walk(node.iter)):
+                found.append(f"{file.relative_to(ROOT)}:{node.iter.lineno}")
+    assert not found
 
 
 def test_an_installation_has_every_package():
