@@ -53,11 +53,9 @@ class ReducedStepStats:
     @property
     def stop_reason(self) -> str | None:
         """Why all ranks must stop training after this step, such as "SIGTERM"; None to continue."""
-        return (
-            describe_stop_reason(int(self.maxima.stop_code))
-            if self.maxima and self.maxima.stop_code
-            else None
-        )
+        if not self.maxima or not self.maxima.stop_code:
+            return None
+        return describe_stop_reason(int(self.maxima.stop_code))
 
 
 class StopRequestAllreducer:
@@ -73,7 +71,8 @@ class StopRequestAllreducer:
     """
 
     def __init__(self, message: StepStatsAllreduce, *, synchronous: bool) -> None:
-        self._message, self._synchronous = message, synchronous
+        self._message = message
+        self._synchronous = synchronous
         self.reset_poll_interval()
 
     def reset_poll_interval(self) -> None:
@@ -94,7 +93,9 @@ class StopRequestAllreducer:
     @property
     def steps_until_all_ranks_know(self) -> int:
         """The number of training steps until a stop request made on one rank is known to all."""
-        return 0 if self._synchronous else 2 * self._interval_steps
+        if self._synchronous:
+            return 0
+        return 2 * self._interval_steps  # one interval until it is sent, and one until it is read
 
     def allreduce_if_due(
         self, step: int, maxima: MaxReducedFlags, *, done: bool = False
@@ -115,12 +116,15 @@ class StopRequestAllreducer:
             return self._message.wait_max_allreduce()
         if not done and step < self._last_poll_step + self._interval_steps:
             return None
+        # The previous all-reduce must end first, because the next one reuses its buffer.
         reduced = self._message.wait_max_allreduce()
         if reduced:
             self._adapt_poll_interval(reduced.seconds)
         self._message.start_max_allreduce(maxima)
         self._last_poll_step = step
-        return self._message.wait_max_allreduce() if done else reduced
+        if done:
+            return self._message.wait_max_allreduce()
+        return reduced
 
     def _adapt_poll_interval(self, seconds: float) -> None:
         """Choose how many steps lie between two all-reduces of stop requests.
@@ -128,7 +132,8 @@ class StopRequestAllreducer:
         The aim is one every `POLL_INTERVAL_S` seconds. The elapsed time `seconds` is itself
         all-reduced, so every rank chooses the same number.
         """
-        step, (step_before, seconds_before) = self._last_poll_step, self._previous_poll
+        step = self._last_poll_step
+        step_before, seconds_before = self._previous_poll
         self._previous_poll = step, seconds
         if step_before:
             steps = POLL_INTERVAL_S * (step - step_before) / max(seconds - seconds_before, 1e-9)
@@ -154,11 +159,9 @@ class ControlPlane:
         self._local = self._replica = SummedStepStats(), MaxReducedFlags()
         """This rank's values of the last step; `_replica` has them reduced over its replica."""
         self._replica_message = StepStatsAllreduce(replicas.replica_comm.duplicate())
-        self._world_message = (
-            self._replica_message
-            if replicas.n_replicas == 1
-            else StepStatsAllreduce(comm.duplicate())
-        )
+        self._world_message = self._replica_message
+        if replicas.n_replicas > 1:
+            self._world_message = StepStatsAllreduce(comm.duplicate())
         self._accumulated = SummedStepStats()
         """This rank's sums since it started its last all-reduce over all ranks."""
         self._in_flight = SummedStepStats()
@@ -208,7 +211,9 @@ class ControlPlane:
         """The number of training steps until a stop request made on one rank is known to all."""
         if self.reduces_every_step:
             return 0
-        return 2 if self.asynchronous else self._poller.steps_until_all_ranks_know
+        if self.asynchronous:
+            return 2
+        return self._poller.steps_until_all_ranks_know
 
     def collect_finished_allreduces(self, step: int, done: bool) -> ReducedStepStats:
         """Return the loss sums and stop requests whose all-reduce completed since the last call.
@@ -223,6 +228,7 @@ class ControlPlane:
         """
         if self.reduces_every_step:
             return ReducedStepStats(*self._replica)
+        # After a resume, the all-reduce that was in flight at the checkpoint starts again.
         if self._must_resend:
             self._world_message.start_sum_allreduce(self._in_flight)
             self._must_resend = False
@@ -234,8 +240,11 @@ class ControlPlane:
         if done or step % REDUCE_EVERY_STEPS == 0:
             sums = self._swap_sums_allreduce(done)
             first, last = _steps_in_flight_after(step - 1)
-            self.covered_steps = first, step if done else last
-        return ReducedStepStats(sums, self._poller.allreduce_if_due(step, maxima, done=done))
+            if done:
+                last = step
+            self.covered_steps = first, last
+        reduced_maxima = self._poller.allreduce_if_due(step, maxima, done=done)
+        return ReducedStepStats(sums, reduced_maxima)
 
     def allreduce_remaining_sums(self, step: int) -> SummedStepStats | None:
         """All-reduce and return the loss and sample counts of steps that are not yet logged.
@@ -270,15 +279,11 @@ class ControlPlane:
         """
         if "unheard" in state.tensors and not self.reduces_every_step:
             sent, local = state.tensors["unheard"].tensor.tolist()
-            self._in_flight, self._accumulated = (
-                SummedStepStats(**dict(zip(_LOGGED_FIELDS, sums, strict=True)))
-                for sums in (sent, local)
-            )
+            self._in_flight = SummedStepStats(**dict(zip(_LOGGED_FIELDS, sent, strict=True)))
+            self._accumulated = SummedStepStats(**dict(zip(_LOGGED_FIELDS, local, strict=True)))
             if self.asynchronous:
-                self._in_flight, self._accumulated = (
-                    SummedStepStats(),
-                    _add_interval_sums(self._in_flight, self._accumulated),
-                )
+                self._accumulated = _add_interval_sums(self._in_flight, self._accumulated)
+                self._in_flight = SummedStepStats()
             self._must_resend = not self.asynchronous
 
     def _swap_sums_allreduce(self, done: bool) -> SummedStepStats | None:
@@ -289,7 +294,8 @@ class ControlPlane:
         """
         reduced = self._world_message.wait_sum_allreduce()
         self._world_message.start_sum_allreduce(self._accumulated)
-        self._in_flight, self._accumulated = self._accumulated, SummedStepStats()
+        self._in_flight = self._accumulated
+        self._accumulated = SummedStepStats()
         if done:
             last = self._world_message.wait_sum_allreduce()
             self._in_flight = SummedStepStats()
@@ -305,7 +311,8 @@ class ControlPlane:
         """
         if not self._world_message.has_pending_allreduce:
             self._world_message.start_sum_and_max(self._accumulated, self._local[1])
-            self._in_flight, self._accumulated = self._accumulated, SummedStepStats()
+            self._in_flight = self._accumulated
+            self._accumulated = SummedStepStats()
             return ReducedStepStats()
         if self._replica[1].pending:
             return ReducedStepStats()
@@ -327,7 +334,8 @@ class ControlPlane:
 
         Call `wait_for_allreduces` first, so that no all-reduce is in flight. Local.
         """
-        self._in_flight, self._accumulated = SummedStepStats(), SummedStepStats()
+        self._in_flight = SummedStepStats()
+        self._accumulated = SummedStepStats()
         self._poller.reset_poll_interval()
 
     def allreduce_totals(self, sums: SummedStepStats) -> SummedStepStats:

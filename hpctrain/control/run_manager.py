@@ -75,7 +75,9 @@ class RunManager:
         cleanup: ExitStack,
         watchdog: Watchdog,
     ) -> None:
-        self.claimed_run, self._cleanup, self._watchdog = claimed_run, cleanup, watchdog
+        self.claimed_run = claimed_run
+        self._cleanup = cleanup
+        self._watchdog = watchdog
         self._comm = comm.duplicate()
         self._comm.ledger = TrafficCounter()  # saving and resuming are not a step's traffic
         self.meter: NodeHourMeter | None = None
@@ -96,19 +98,21 @@ class RunManager:
             on_file_poll=self.profiler.look_for_request,
         )
         self.stop = cleanup.enter_context(watcher)
-        self.resume_checkpoint: VerifiedCheckpoint | None = (
-            claimed_run.checkpoint if claimed_run else None
-        )
+        self.resume_checkpoint: VerifiedCheckpoint | None = None
+        saved_step = None
+        refused = []
+        if claimed_run and claimed_run.checkpoint:
+            self.resume_checkpoint = claimed_run.checkpoint
+            saved_step = claimed_run.checkpoint.step
+            refused = [refusal.name for refusal in claimed_run.checkpoint.rejected]
         self.checkpointer = Checkpointer(
             folder.checkpoints if folder else Path(os.devnull),
             config,
             rank=comm.rank,
             size=comm.size,
             attempt=folder.attempt if folder else 0,
-            saved_step=self.resume_checkpoint.step if self.resume_checkpoint else None,
-            refused=[refusal.name for refusal in self.resume_checkpoint.rejected]
-            if self.resume_checkpoint
-            else (),
+            saved_step=saved_step,
+            refused=refused,
         )
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
@@ -170,7 +174,8 @@ class RunManager:
         """
         if self.resume_checkpoint is None:
             return {}
-        comm, folder = self._comm, self.resume_checkpoint.path
+        comm = self._comm
+        folder = self.resume_checkpoint.path
         return restore.load_checkpoint_states(folder, comm.rank, comm.size, parts, lazy, comm)
 
     def preallocate_host_buffers(self, parts: dict[str, State]) -> None:
@@ -213,14 +218,17 @@ class RunManager:
             WriteError: The metrics file cannot be written, or another job has taken the folder.
             BackendError: TensorBoard is configured but not installed.
         """
-        claimed_run, cleanup, size = self.claimed_run, self._cleanup, self._comm.size
+        claimed_run = self.claimed_run
+        cleanup = self._cleanup
+        size = self._comm.size
         cleanup.enter_context(progress)
         if claimed_run is None or not writes:
             folder_of = claimed_run.folder if claimed_run else None
             self.logger = RunLogger(progress, size, config.every_steps, folder_of)
             return
         claimed_run.check_writable()  # loading took long, and files are changed from here on
-        folder, writer = claimed_run.folder, BackgroundFileWriter(claimed_run.check_lease)
+        folder = claimed_run.folder
+        writer = BackgroundFileWriter(claimed_run.check_lease)
         recorder = MetricsWriter(
             folder.metrics,
             attempt=folder.attempt,
@@ -246,6 +254,7 @@ class RunManager:
         self.logger = RunLogger(
             progress, size, config.every_steps, folder, recorder, plan, tensorboard, writer
         )
+        # A resume does not log the steps before its checkpoint again, so their lines go first.
         self.checkpointer.before_change = self.logger.flush
 
     def poll_stop_and_save_status(
@@ -261,11 +270,8 @@ class RunManager:
             update_s: How long a stop may then have to wait for the end of a gradient accumulation.
         """
         done, failed, requested = self.checkpointer.status_for_allreduce()
-        return self.stop.poll_stop_reason(self.checkpointer.save_s + update_s, late), (
-            done,
-            failed,
-            requested,
-        )
+        stop_code = self.stop.poll_stop_reason(self.checkpointer.save_s + update_s, late)
+        return stop_code, (done, failed, requested)
 
     def advance_async_checkpoint(
         self, position: TrainingProgress, reduced: Sequence[float]
@@ -312,6 +318,7 @@ class RunManager:
             self._comm, parts, compared, partial(self._warn_of_rank_mismatch, position)
         )
         parts = dict(parts)
+        # The comparison comes first, because only tensors that are equal may be stored once.
         for part, own in comparison.compare_with_rank_0().items():
             state = parts[part]
             parts[part] = State(state.tensors | own.tensors, state.counters | own.counters)
@@ -336,9 +343,8 @@ class RunManager:
 
     def wait_for_checkpoint(self, position: TrainingProgress) -> None:
         """Wait until the checkpoint that is being written, if any, is on disk. Collective."""
-        self.logger.log_checkpoint(
-            position, self.checkpointer.wait_for_save(partial(self._comm.allreduce, op="max"))
-        )
+        outcome = self.checkpointer.wait_for_save(partial(self._comm.allreduce, op="max"))
+        self.logger.log_checkpoint(position, outcome)
 
     def save_final_checkpoint(
         self,
@@ -361,6 +367,7 @@ class RunManager:
             NonFinite: The state holds inf or NaN.
         """
         self._watchdog.mark_step_phase("checkpoint")
+        # The checkpoint in flight comes first, since it may already hold this step.
         self.wait_for_checkpoint(position)
         while self.checkpointer.should_save_final(position.step, stopped=stopped, moved=moved):
             save()

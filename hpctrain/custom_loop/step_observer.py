@@ -59,7 +59,8 @@ class StepObserver:
         self.manager: TrackedRun | None = None
         self.share = 1.0
         self.samples: int | None = None
-        self._monitor, self._model = AnomalyMonitor(comm, self._warn), model.user_model
+        self._monitor = AnomalyMonitor(comm, self._warn)
+        self._model = model.user_model
         self._start: Any = None
         self._end: Any = None
         """The time or CUDA event of the latest gradient; `_start` is that of the step's start."""
@@ -75,7 +76,10 @@ class StepObserver:
         self._gpu = params[0].device if params and params[0].device.type == "cuda" else None
         call_after_updates(model.hooks, Stage.TIMING, self._end_step)
         # The first parameter's gradient comes last, unless it is unused or gets frozen.
-        for parameter in params[:1] + params[1:][-1:]:
+        watched = params[:1]
+        if len(params) > 1:
+            watched.append(params[-1])
+        for parameter in watched:
             mark = torch.compiler.disable(self._mark_gradient)
             model.cleanup.enter_context(parameter.register_post_accumulate_grad_hook(mark))
 
@@ -84,14 +88,15 @@ class StepObserver:
         self._monitor.begin_own_work()
         if self.sums_compute_time and self._start is not None and self._end is not None:
             self._timed_passes.append((self._start, self._end))
-        self._start, self._end = self._record_time_or_event(), None
+        self._start = self._record_time_or_event()
+        self._end = None
 
     def pop_compute_seconds(self) -> float:
         """Return the seconds of the forward and backward passes timed since the last call."""
         seconds = 0.0
-        while self._timed_passes and (not self._gpu or self._timed_passes[0][1].query()):
+        while self._timed_passes and self._has_passed(self._timed_passes[0][1]):
             start, end = self._timed_passes.popleft()
-            seconds += start.elapsed_time(end) / 1e3 if self._gpu else end - start
+            seconds += self._seconds_between(start, end)
         return seconds
 
     def record_loss(self, loss: Any) -> None:
@@ -99,7 +104,8 @@ class StepObserver:
         if self.manager is None or not (self._has_trained and self._model.training):
             return
         self._has_trained = False
-        step, samples = self.manager.running_step, self._batch_size
+        step = self.manager.running_step
+        samples = self._batch_size
         if isinstance(loss, Tensor) and loss.is_cuda:
             self._losses.append((step, AsyncHostCopy(loss.detach()), samples))
         else:
@@ -117,10 +123,13 @@ class StepObserver:
         """The size of this rank's batch, in a unit that is the same on all ranks."""
         if self.samples is not None:
             return self.samples if self.share else 0.0
-        return self.share * max(self.manager.last_batch_samples if self.manager else 0, 1)
+        if self.manager is None:
+            return self.share
+        return self.share * max(self.manager.last_batch_samples, 1)
 
     def _mark_gradient(self, _: Tensor) -> None:
-        self._end, self._has_trained = self._record_time_or_event(), True
+        self._end = self._record_time_or_event()
+        self._has_trained = True
         self._monitor.end_own_work()
 
     def _end_step(self) -> None:
@@ -130,10 +139,12 @@ class StepObserver:
         self._has_trained |= self._end is None  # the hooks have seen no gradient
         if self._start is not None and self._end is not None:
             self._timed_steps.append((self._start, self._end, self._batch_size))
-        own_s, samples = None, 0.0
-        while self._timed_steps and (not self._gpu or self._timed_steps[0][1].query()):
+        own_s = None
+        samples = 0.0
+        # A GPU is some steps behind the host, and reading an unfinished step would wait for it.
+        while self._timed_steps and self._has_passed(self._timed_steps[0][1]):
             start, end, samples = self._timed_steps.popleft()
-            own_s = start.elapsed_time(end) / 1e3 if self._gpu else end - start
+            own_s = self._seconds_between(start, end)
         self._read_gpu_losses(wait=False)
         self._monitor.end_step(own_s, samples)
         self.restart_timer()
@@ -142,6 +153,14 @@ class StepObserver:
         while self._losses and (wait or self._losses[0][1].test()):
             step, copy, samples = self._losses.popleft()
             self._monitor.record_loss(step, copy.wait_and_get_tensor().item(), samples)
+
+    def _has_passed(self, mark: Any) -> bool:
+        return not self._gpu or bool(mark.query())
+
+    def _seconds_between(self, start: Any, end: Any) -> float:
+        if self._gpu:
+            return float(start.elapsed_time(end)) / 1e3
+        return float(end - start)
 
     def _record_time_or_event(self) -> Any:
         if not self._gpu:

@@ -94,9 +94,9 @@ class ReadyBuckets:
         for position in self._buckets_of:
             parameter = flat.parameters[position]
             is_missing = was_armed and not self._has_gradient[position]
-            if not self._has_started(position) and (
-                is_missing or not flat.owns_gradient(parameter)
-            ):
+            if self._has_started(position):
+                continue  # its part of the flat vector is being communicated
+            if is_missing or not flat.owns_gradient(parameter):
                 flat.collect_gradient(parameter)
         self._start_buckets_until(len(self._buckets))
 
@@ -119,20 +119,25 @@ class ReadyBuckets:
                 "had started: a layer is used in several reentrant checkpoints. Call "
                 "torch.utils.checkpoint.checkpoint with use_reentrant=False"
             )
+        # The gradient must be in the flat vector before its bucket can start.
         self._flat.collect_gradient(parameter)
         if not self.armed or self._has_gradient[position]:
             return
         self._has_gradient[position] = 1
         for index in indices:
             self._missing[index] -= 1
+        if not self._overlaps:
+            return
+        # A ready bucket waits for those before it, so that all ranks start them in one order.
         ready = self.n_started
-        while self._overlaps and ready < len(self.order) and not self._missing[self.order[ready]]:
+        while ready < len(self.order) and not self._missing[self.order[ready]]:
             ready += 1
         self._start_buckets_until(ready)
 
     def _start_buckets_until(self, end: int) -> None:
         """Start communicating those of the first `end` buckets in `order` that have not started."""
         for index in self.order[self.n_started : end]:
+            # The local gradient is measured first, because the all-reduce overwrites it.
             if self._flat.on_ready is not None:
                 self._flat.on_ready(self._buckets[index].start, self._buckets[index].stop)
             self._start(index)

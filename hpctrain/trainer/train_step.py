@@ -47,7 +47,9 @@ class StepRunner(ABC):
     """True if `run_step` returns the control values of the previous step instead of its own."""
 
     def __init__(self, ctx: TrainingContext) -> None:
-        self._ctx, self._step_logger, self._created_s = ctx, StepLogger(ctx), time.monotonic()
+        self._ctx = ctx
+        self._step_logger = StepLogger(ctx)
+        self._created_s = time.monotonic()
         self._needs_grad_norm = ctx.device.type == "cuda" and ctx.config.exchange.exact
         """True if only the norm of the reduced gradient reveals inf and NaN in it."""
 
@@ -91,6 +93,7 @@ class StepRunner(ABC):
         ctx.regularizers.perturb_parameters(
             ctx.clock.local_step, partial(accumulate_gradients, ctx, batch)
         )
+        # A regularizer may just have made a backward pass of its own, which must not count.
         ctx.unused_params.clear_used_flags()
         losses: list[Tensor] = []
         micro_batches = ctx.measurement.begin_step(ctx.clock.step, batch)
@@ -103,8 +106,12 @@ class StepRunner(ABC):
             if position == len(micro_batches):  # earlier micro-batches only accumulate
                 ctx.exchange.arm(lr)
             losses.append(_backward_micro_batch(ctx, inputs, targets, batch))
-        loss_sums = torch.stack(losses).sum(0) if losses else ctx.flat.grads_P.new_zeros(2).double()
+        if losses:
+            loss_sums = torch.stack(losses).sum(0)
+        else:
+            loss_sums = ctx.flat.grads_P.new_zeros(2).double()
         ctx.measurement.end_backward(batch, loss_sums)
+        # Both changes of the parameters are undone in reverse order, before the update.
         ctx.regularizers.restore_parameters()
         ctx.exchange.look_back()
         ctx.timer.end_phase("compute")
@@ -121,6 +128,7 @@ class StepRunner(ABC):
         the update by itself if the gradient's squared norm `norm_sq` is not finite.
         """
         ctx = self._ctx
+        # These are added after the exchange, so they are neither compressed nor summed over ranks.
         ctx.regularizers.add_regularizer_gradients(ctx.clock.local_step, batch.batch_replica)
         norm = ctx.optimizer.step(lr, batch.batch_replica, norm_sq, unused)
         ctx.clipping.record_gradient_clipping(norm, ctx.config.optimiser.clip_norm)
@@ -135,6 +143,7 @@ class StepRunner(ABC):
         ctx = self._ctx
         (loss, correct), squared_norms = ctx.measurement.read_grad_norms()
         ctx.totals.steps_profiled += profile_marks.distorts_times
+        is_finite = math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite
         sums = replace(
             ctx.totals,
             loss=loss,
@@ -142,7 +151,7 @@ class StepRunner(ABC):
             samples=samples,
             steps_done=ctx.clock.local_step + 1,
             samples_done=ctx.clock.local_samples + samples,
-            non_finite=float(not (math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite)),
+            non_finite=float(not is_finite),
             reached_all=float(ctx.unused_params.all_used_locally),
             **vars(squared_norms),
         )
@@ -173,11 +182,9 @@ class StepRunner(ABC):
             ctx.clock.set_from_allreduced_counts(sums.steps_done, sums.samples_done, ctx.comm.size)
             ctx.measurement.adjust_measuring_interval(sums)
             ctx.batch_controller.record_loss_and_step_times(ctx.clock.step, sums)
-        if (
-            sums
-            and (sums.non_finite or sums.left_out)
-            and not ctx.sync_rules.recovers_non_finite_params
-        ):
+        has_non_finite = sums is not None and (sums.non_finite or sums.left_out)
+        if has_non_finite and not ctx.sync_rules.recovers_non_finite_params:
+            # The checkpoint that is being written is the last good one, so it must complete.
             ctx.control_plane.wait_for_allreduces()
             ctx.run_manager.wait_for_checkpoint(ctx.clock)
             raise NonFinite(
@@ -196,9 +203,13 @@ class StepRunner(ABC):
             DataError: The samples themselves hold inf or NaN.
             NonFinite: The samples are finite. All ranks raise the same error.
         """
-        ctx, micro = self._ctx, batch.micro_batches
+        ctx = self._ctx
+        micro = batch.micro_batches
         bad_loss = ctx.control_plane.gather_ranks_where(not math.isfinite(local_loss))
-        bad_data = ctx.control_plane.gather_ranks_where(not micro.is_finite() if micro else False)
+        has_bad_data = False
+        if micro:
+            has_bad_data = not micro.is_finite()
+        bad_data = ctx.control_plane.gather_ranks_where(has_bad_data)
         ctx.run_manager.wait_for_checkpoint(ctx.clock)
         if bad_data:
             raise DataError(
@@ -222,7 +233,9 @@ class BlockingStepRunner(StepRunner):
     """
 
     def run_step(self, batch: RankBatch, lr: float, started_s: float) -> ReducedStepStats:
-        ctx, clock, on_gpu = self._ctx, self._ctx.clock, self._ctx.device.type == "cuda"
+        ctx = self._ctx
+        clock = self._ctx.clock
+        on_gpu = self._ctx.device.type == "cuda"
         ctx.timer.begin_step(started_s)
         batch = _normalize_by_token_count(ctx, batch)
         saved_buffers = {}
@@ -238,10 +251,12 @@ class BlockingStepRunner(StepRunner):
         ctx.measurement.measure_reduced_grad_norm(needed=self._needs_grad_norm)
         if on_gpu:
             self._start_stats_allreduce(batch.batch_local)
+        # All ranks of the replica must know of an inf or NaN before any of them updates.
         local, replica = ctx.control_plane.wait_for_replica_sums()
         ctx.unused_params.allreduce_used_flags(replica.reached_all > 0)
         finite = finite and ctx.measurement.reduced_grad_is_finite and not replica.non_finite
         updates = finite and batch.batch_replica > 0
+        # Only now may the exchange keep its new residual, since a skipped step must leave none.
         unused = ctx.exchange.apply(keep=updates, unreached=ctx.unused_params.positions)
         if not finite:
             if ctx.control_plane.reduces_every_step:
@@ -258,15 +273,18 @@ class BlockingStepRunner(StepRunner):
         ctx.send_watchdog_heartbeat("sync")
         elapsed = ElapsedStepsAndTime(clock.local_step + 1, clock.epoch, clock.step, clock.seconds)
         step_info = TrainingStepInfo(elapsed, lr, local.loss, batch.batch_local)
+        # The rules run even if this replica skips its update, or the others would wait for it.
         ctx.sync_rules.before_optimizer_step(step_info)
         ctx.timer.end_phase("sync")
         if updates and len(unused) < len(ctx.flat.parameters):
             self._optimizer_step(lr, batch, unused)
         ctx.sync_rules.after_optimizer_step(step_info)
+        # The moving average follows the rules, so it sees the synchronized weights.
         ctx.ema.update()
         ctx.timer.end_phase("sync")
         ctx.timer.end_step(batch.batch_local)
 
+        # The count comes first, because it decides which all-reduces are due.
         clock.count_step(batch.batch_global, batch.batch_local)
         control = self._collect_reduced_stats()
         self._step_logger.log_step(control.sums, clock, batch, lr)
@@ -307,8 +325,11 @@ class NonBlockingGpuStepRunner(StepRunner):
         return control
 
     def log_pending_step(self) -> ReducedStepStats:
-        step, self._pending = self._pending, None
-        return ReducedStepStats() if step is None else self._read_loss_and_log_step(step)
+        step = self._pending
+        self._pending = None
+        if step is None:
+            return ReducedStepStats()
+        return self._read_loss_and_log_step(step)
 
     def _enqueue_step_on_gpu(
         self, batch: RankBatch, lr: float, started_s: float
@@ -341,7 +362,8 @@ class NonBlockingGpuStepRunner(StepRunner):
 
     def _read_loss_and_log_step(self, step: _EnqueuedGpuStep) -> ReducedStepStats:
         """Wait for a step's loss on the GPU, all-reduce it and log the step. Collective."""
-        ctx, batch = self._ctx, step.batch
+        ctx = self._ctx
+        batch = step.batch
         ctx.measurement.current_step = step.measured
         self._start_stats_allreduce(batch.batch_local)
         local, replica = ctx.control_plane.wait_for_replica_sums()
@@ -410,11 +432,15 @@ def _normalize_by_token_count(ctx: TrainingContext, batch: RankBatch) -> RankBat
     samples / tokens turns the mean over samples, which all other code takes, into the mean over
     tokens. Collective over the replica for such losses, otherwise local.
     """
-    module, micro = ctx.flat.module, batch.micro_batches
+    module = ctx.flat.module
+    micro = batch.micro_batches
     if not is_loss_per_token_or_pixel(module, ctx.spec):
         return batch
-    total = np.array(
-        [count_loss_targets(module, ctx.spec, micro.inputs, micro.targets) if micro else 0.0]
-    )
+    n_targets = 0.0
+    if micro:  # a rank without samples still takes part in the all-reduce
+        n_targets = count_loss_targets(module, ctx.spec, micro.inputs, micro.targets)
+    total = np.array([n_targets])
     ctx.replicas.replica_comm.allreduce(total)
-    return replace(batch, scale=batch.batch_replica / total[0] if total[0] else 0.0)
+    if not total[0]:
+        return replace(batch, scale=0.0)
+    return replace(batch, scale=batch.batch_replica / total[0])

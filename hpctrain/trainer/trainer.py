@@ -52,7 +52,9 @@ class Trainer:
 
     def _run_steps(self) -> str | None:
         """Run the training loop; see `train`. Collective."""
-        ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
+        ctx = self.ctx
+        evaluator = self.evaluator
+        early_stopping = self.evaluator.early_stopping
         run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         activities = ctx.run_manager.activities
         activities.end_loading(ctx.device)
@@ -60,7 +62,8 @@ class Trainer:
         profiler.after_pause = lambda: activities.mark("outside_steps", ctx.clock.step)
         while not ctx.clock.done:
             note_step(ctx.clock.step)
-            # Early stopping may have been decided before a resume.
+            # Evaluating before the step, and not after it, lets a resumed run make up for an
+            # evaluation that its stop has skipped. Early stopping may also predate the resume.
             if evaluator.is_validation_due() or early_stopping.should_stop:
                 self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
                 evaluator.run_validation()
@@ -80,12 +83,14 @@ class Trainer:
             decision = self.choose_next_batch_size()
             with profile_marks.mark(profile_marks.INPUT):
                 batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
+            # The learning rate follows the fetch, because the batch may be smaller than asked.
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run_step(batch, lr, started_s)
             activities.mark("steps", ctx.clock.step)
             if control.sums:
                 activities.set_step_parts(control.sums, ctx.comm.size)
 
+            # A stop comes before all other work, since the job may have only seconds left.
             if control.stop_reason:  # SIGUSR1, SIGTERM, the walltime limit or `hpctrain stop`
                 self._save_final_checkpoint(stopped=True)
                 return control.stop_reason
@@ -93,6 +98,7 @@ class Trainer:
             profiler.end_batch()
             if control.maxima:  # commits a background checkpoint that all ranks have written
                 ctx.run_manager.advance_async_checkpoint(ctx.clock, control.maxima.saves)
+            # Only one checkpoint is written at a time, so the commit above comes first.
             if ctx.run_manager.checkpointer.should_save(ctx.clock.step):
                 self._start_checkpoint()
         # Save before the evaluation, whose user code may fail.
@@ -119,7 +125,9 @@ class Trainer:
 
     def learning_rate(self, batch: RankBatch, gain: float) -> float:
         """Return the learning rate of the next step, scaled for its batch size. Local."""
-        config, clock, budget = self.ctx.config, self.ctx.clock, self.ctx.budget
+        config = self.ctx.config
+        clock = self.ctx.clock
+        budget = self.ctx.budget
         return config.lr.lr_at(
             clock.samples,
             clock.total_samples,
@@ -140,14 +148,13 @@ class Trainer:
         counters = self.evaluator.schedule_state_dict() | {"settings": ctx.config_toml}
         if ctx.data_fingerprint:
             counters["data"] = ctx.data_fingerprint
-        counters |= (
-            ctx.budget.lr_schedule_state_dict() if ctx.budget else {}
-        ) | ctx.unused_params.never_used_state_dict()
+        if ctx.budget:
+            counters |= ctx.budget.lr_schedule_state_dict()
+        counters |= ctx.unused_params.never_used_state_dict()
+        replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))
         return ctx.state_dict() | {
             "evaluation": State(ctx.control_plane.state().tensors, counters),
-            "replicas": State(
-                counters={"of_rank": " ".join(map(str, ctx.replicas.replica_of_rank))}
-            ),
+            "replicas": State(counters={"of_rank": replica_of_rank}),
         }
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -156,7 +163,8 @@ class Trainer:
         Raises:
             ConfigError: The checkpoint is of another model, optimizer or sample order.
         """
-        ctx, counters = self.ctx, states["evaluation"].counters
+        ctx = self.ctx
+        counters = states["evaluation"].counters
         ctx.load_state_dict(states)  # first, because the others read the restored clock
         ctx.control_plane.load_state(states["evaluation"])
         self.evaluator.load_schedule_state(counters)
@@ -184,6 +192,7 @@ class Trainer:
     def _start_checkpoint(self) -> None:
         """Finish all pending communication and start a checkpoint in the background. Collective."""
         self.step_runner.log_pending_step()
+        # A checkpoint cannot hold a message in flight, so these complete before the state is read.
         self.ctx.sync_rules.finish_pending()
         self.ctx.measurement.finish_pending()
         states = self.state_dict()

@@ -177,7 +177,8 @@ class PositionTrackingLoader(ABC):
         self._loop_source.warn_on_itertools_cycle(sys._getframe(2), loader)
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
-            self._endless, self.passes_to_skip = True, 0
+            self._endless = True
+            self.passes_to_skip = 0
 
     def _iter_training_batches(self) -> Iterator[Any]:
         """Yield the next epoch's batches, except those trained on before the resumed checkpoint."""
@@ -245,11 +246,15 @@ class PositionTrackingLoader(ABC):
 
         The batch callback, which may take a checkpoint, runs before each of them.
         """
-        batches, is_first = self._iter_batches(self._consumed), True
-        lookahead, is_repeated = self.lookahead, False
+        batches = self._iter_batches(self._consumed)
+        is_first = True
+        lookahead = self.lookahead
+        is_repeated = False
         lookahead.begin_pass()
         while True:
             lookahead.pause()
+            # The callback precedes the fetch, so that a checkpoint holds the position and the RNG
+            # state from which this batch is drawn.
             # After a resume, the first callback also stands for the first batch that is new.
             if self.on_batch_boundary is not None and not is_repeated and self._is_loop_thread():
                 self.on_batch_boundary()
@@ -263,6 +268,7 @@ class PositionTrackingLoader(ABC):
             if item is None:
                 break
             batch, samples = item
+            # The batch is counted before it is yielded, since the loop may never come back.
             self._consumed += self._batches_per_step
             if not is_repeated:
                 self.batches += 1
@@ -289,16 +295,19 @@ class PositionTrackingLoader(ABC):
 
     def _advance_epoch_counter(self) -> None:
         """Count the current epoch as completed, and reset the batch position to 0."""
-        self.num_passes, self._consumed = self.num_passes + 1, 0
+        self.num_passes = self.num_passes + 1
+        self._consumed = 0
         self.passes_in_iteration += self.counts_in_iteration
         self._endless |= not self.counts_in_iteration
-        self.counts_in_iteration, self._pass_start = True, None
+        self.counts_in_iteration = True
+        self._pass_start = None
         self._fingerprint.reset_sample_order()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
         held = self.num_prefetched + self.lookahead.num_held
         untrained = (self.batch_in_use + held) * self._batches_per_step
+        is_inside_pass = self.is_iterating or self._is_resuming
         state = {
             "passes": self.num_passes,
             "done": self.passes_in_iteration,
@@ -307,7 +316,7 @@ class PositionTrackingLoader(ABC):
             "batches": self.batches,
             "samples": self.samples,
             "fingerprint": self._fingerprint.state(),
-            "epochs": self._epochs.current_epochs if self.is_iterating or self._is_resuming else {},
+            "epochs": self._epochs.current_epochs if is_inside_pass else {},
             "endless": self._endless,
         }
         if ahead := self.lookahead.states_to_repeat(self.batch_in_use):
@@ -318,10 +327,14 @@ class PositionTrackingLoader(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
-        self.num_passes, self.passes_in_iteration = state["passes"], state["done"]
-        self._peek_ranges, self._peek_size = state["looks"], state.get("look size", 1)
-        self.batches, self.samples = state["batches"], state["samples"]
-        self._consumed, self._is_resuming = state["taken"], True
+        self.num_passes = state["passes"]
+        self.passes_in_iteration = state["done"]
+        self._peek_ranges = state["looks"]
+        self._peek_size = state.get("look size", 1)
+        self.batches = state["batches"]
+        self.samples = state["samples"]
+        self._consumed = state["taken"]
+        self._is_resuming = True
         self._endless = state.get("endless", False)
         self._epochs.restore_saved_epochs(state.get("epochs", {}))
 

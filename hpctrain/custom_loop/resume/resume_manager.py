@@ -179,7 +179,10 @@ class ResumeManager:
             if checkpoint:
                 manager.logger.log_resume(self.position, checkpoint, "", ())
         self.reporter = RunReporter(comm, manager.logger, self.position, state, self.measurement)
-        self._print_on_rank_zero(f"{lock.run.note}{f' after step {step}' if checkpoint else ''}")
+        note = lock.run.note
+        if checkpoint:
+            note += f" after step {step}"
+        self._print_on_rank_zero(note)
         if self.measurement:
             self.measurement.start(self.reporter.log_batch_size)
 
@@ -273,12 +276,15 @@ class ResumeManager:
         """
         note_step(self.position.step)
         self._timer.end_script_work()
+        # This check comes first, because a rank without a batch would hang the collectives below.
         if loader is not None:
             self._length_check.check_all_ranks_have_batch(loader)
+        # This also runs a round that a GradScaler has postponed, which a checkpoint must include.
         self._rendezvous()
         for tracked in self.loaders.values():
             tracked.lookahead.restore_loop_rng()
         self.checkpoints.worker_starts.is_training = True
+        # The script may have changed its objects since `track`, so the first batch restores again.
         if self.checkpoints.restore_again():
             self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
             if self.measurement:
@@ -287,6 +293,7 @@ class ResumeManager:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):
             self._before_end()  # so that what the last epoch evaluates and saves is the result
+        # Optimizers create their state in the first update, so its size is known only now.
         if self.checkpoints.has_unsaved_update and not self._has_warmed_up:
             self._has_warmed_up = True
             self.untracked_check.warn_of_unsaved_lr_and_hooks()
@@ -296,29 +303,37 @@ class ResumeManager:
         if begins_step:
             for tracked in self.loaders.values():
                 tracked.lookahead.count_step()
+        # From here on, all ranks know the same about stop requests and the running checkpoint.
         reduced = self._stops.poll(self.position.step)
         self._watchdog.mark_step_phase("the loop")
         if reduced:
             self._run_manager.advance_async_checkpoint(self.position, reduced.saves)
-        self.reporter.finish_step(complete=loader is None or not loader.is_exhausted)
+        # After an epoch's last batch the row stays open, for the metrics of its validation.
+        has_next_batch = loader is None or not loader.is_exhausted
+        self.reporter.finish_step(complete=has_next_batch)
         self._timer.end_control()
         if not self._stops.stop_reason:  # ending a recording would delay the last checkpoint
             self._run_manager.profiler.end_batch()
-        due = self._stops.stop_reason or self._run_manager.checkpointer.should_save(
-            self.position.step
-        )
-        if due:
-            begins_step = begins_step and self.position.knows_held_batches()
-        if due and self._stops.can_checkpoint_now(self.position.step, begins_step=begins_step):
-            if self._stops.stop_reason:
-                self._checkpoint_and_exit()
-            self.reporter.flush()  # a resumed run does not record it again
-            self.checkpoints.start(self.position)
+        self._save_or_stop_if_due(begins_step=begins_step)
         self._run_manager.logger.update_status(self.position)
-        if loader is None or not loader.is_exhausted:
+        if has_next_batch:
             self._run_manager.profiler.begin_batch()
-        if self.observer:
+        if self.observer:  # last, so that waiting here does not make this rank look slow
             self.observer.restart_timer()
+
+    def _save_or_stop_if_due(self, *, begins_step: bool) -> None:
+        """Start a checkpoint, or write one and exit, if all ranks are ready for it. Collective."""
+        step = self.position.step
+        # Both conditions come from the poll, so all ranks enter the collective below, or none.
+        if not self._stops.stop_reason and not self._run_manager.checkpointer.should_save(step):
+            return
+        begins_step = begins_step and self.position.knows_held_batches()
+        if not self._stops.can_checkpoint_now(step, begins_step=begins_step):
+            return
+        if self._stops.stop_reason:
+            self._checkpoint_and_exit()
+        self.reporter.flush()  # a resumed run does not record it again
+        self.checkpoints.start(self.position)
 
     def _warn_of_unread_wrappers(self) -> None:
         """Warn if training has begun on an iterator that a wrapper has opened before `track`."""

@@ -59,6 +59,7 @@ class StopCoordinator:
         self.n_polls += 1
         delay_steps = self._poller.steps_until_all_ranks_know
         update_s = self.accumulation.optimizer_step_interval_s
+        # The deadline must leave time for the ranks to agree, and to finish an accumulation.
         code, saves = self._run_manager.poll_stop_and_save_status(delay_steps, update_s)
         local = MaxReducedFlags(code, saves, time.monotonic() - self._start_s)
         local.profile_code = self._run_manager.profiler.code_for_allreduce
@@ -99,10 +100,13 @@ class StopCoordinator:
         accumulates = begins_step and accumulation.is_accumulating()
         save_s = manager.checkpointer.save_s
         is_urgent = accumulation.must_checkpoint_now(self.stop_reason, manager.stop, save_s)
+        # Each rank sees only its own loop, and all must save at the same step.
         by_rank = self._comm.allgather_json([begins_step, accumulates, is_urgent])
         begins, waits, urgent = zip(*by_rank, strict=True)
-        if not all(begins) or (any(waits) and not any(urgent)):
+        if not all(begins):
             return False
+        if any(waits) and not any(urgent):
+            return False  # a checkpoint holds no gradients, so it waits for the update
         if any(waits) and self.stop_reason and not accumulation.checkpoint_wait_expired:
             self._warnings.warn(
                 "gradients",

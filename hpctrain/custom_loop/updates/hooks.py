@@ -143,6 +143,8 @@ class UpdateHooks:
         """Call each listener at its event, until `close` or the returned function is called."""
         entries = {event: (stage, listener) for event, listener in listeners.items()}
         for event, entry in entries.items():
+            # The list is replaced, since a listener may subscribe while an event is being reported.
+            # The sort is stable, so one stage keeps the order of its subscriptions.
             extended = [*self._listeners.get(event, ()), entry]
             self._listeners[event] = sorted(extended, key=lambda pair: pair[0])
 
@@ -213,13 +215,16 @@ class UpdateHooks:
         step = OptimizerStep(optimizer, optimizer in self.given, self._scaler_call.scaler)
         self._running[optimizer] = step
         self._scaler_call.has_stepped = True
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+        closure = kwargs.get("closure")
+        if "closure" not in kwargs and len(args) > 1:  # args[0] is the optimizer
+            closure = args[1]
         step.has_closure = callable(closure)
         with self._ending_on_error(step):
             self._report(Event.STEP_CALLED, step)
             if not callable(closure):
                 self._report_gradients(step)
                 return None
+        # The gradients exist only after the closure, so its wrapper reports them.
         wrapped = partial(self._evaluate, step, closure)
         if "closure" in kwargs:
             return args, kwargs | {"closure": wrapped}
@@ -246,6 +251,7 @@ class UpdateHooks:
     def _on_step_end(self, optimizer: Optimizer, *_: object) -> None:
         if (step := self._running.get(optimizer)) is None:
             return
+        # Only the outermost of nested `step` methods ends the step.
         step.depth -= 1
         if step.depth:
             return
@@ -293,6 +299,7 @@ class UpdateHooks:
             result = method(scaler, optimizer, *args, **kwargs)
         finally:
             call.scaler = None
+        # torch has no hook for a skipped step, which shows only in that no other hook has run.
         if scaler.is_enabled() and not call.has_stepped and optimizer in self._hooks:
             step = OptimizerStep(optimizer, optimizer in self.given, scaler)
             self._report(Event.UPDATE_SKIPPED, step)
