@@ -233,6 +233,19 @@ def test_no_loop_header_hides_a_condition():
     assert not found
 
 
+def test_the_drawing_of_a_scripts_step_has_the_order_of_the_code():
+    from hpctrain.custom_loop.updates.hooks import Event, Stage
+
+    page = (ROOT / "docs/development/architecture.md").read_text()
+    drawing = page.partition("## A step of a script")[2].split("```")[1]
+    rows = re.findall(r"│ +([A-Z_]+) +([A-Z]+) ", drawing)
+    order = [(Event[event].value, Stage[stage]) for event, stage in rows]
+    assert order == sorted(order)
+    assert {stage for _, stage in order} == set(Stage)
+    for file in re.findall(r"[\w/]+\.py", drawing):
+        assert (PACKAGE / "custom_loop" / file).exists()
+
+
 def test_an_installation_has_every_package():
     """setuptools finds only folders with an __init__.py."""
     assert not {f.parent for f in FILES if not (f.parent / "__init__.py").exists()}
@@ -277,11 +290,13 @@ def test_implementations_import_their_config_only_for_types():
 
 def test_module_names_in_strings_exist():
     """A stale name in a comparison with `sys.modules` or a frame's module would fail silently."""
+    from hpctrain.profiling import recording_limit
     from hpctrain.verify import rank_entrypoint
 
     source = "".join(file.read_text() for file in FILES if file != PACKAGE / "__init__.py")
     names = set(re.findall(r'"(hpctrain(?:\.[a-z_0-9]+){2,})\.?"', source))
     names |= {f"hpctrain.exchange.{name}" for name in rank_entrypoint._LOSSY_MODULES}
+    names |= {name for name in recording_limit._UNSAFE_MODULES if name.startswith("hpctrain")}
     assert len(names) > 8
     assert not [name for name in names if not is_module(name)]
 
