@@ -7,8 +7,10 @@ import random
 import pytest
 import torch
 
-from benchmarks.faults import ddp_faults
+from benchmarks.faults.harness.fault_injection import UNDISTURBED, kill_rank
+from benchmarks.faults.harness.runner import run_trial
 from benchmarks.faults.harness.script_trial import ReadmeTrial
+from benchmarks.faults.harness.trial import Fault
 from hpctrain.errors import EXIT_INTERNAL
 from tests.cluster.site import Site, reach, status
 from tests.cluster.slurm import Slurm
@@ -117,9 +119,9 @@ def test_the_readme_script_resumes_after_a_killed_rank(site: Site, slurm: Slurm)
         return ReadmeTrial(slurm, Site(folder, slurm), random.Random(0), ranks=2, observed=folder)
 
     undisturbed, killed = new_trial("undisturbed"), new_trial("killed")
-    ddp_faults.run_trial(undisturbed, ddp_faults.UNDISTURBED)
-    result = ddp_faults.run_trial(killed, ddp_faults.FAULTS["rank 1 killed"])
-    assert (result["state"], result["resubmissions"]) == ("COMPLETED", 0), killed.read_logs()
+    run_trial(undisturbed, UNDISTURBED)
+    result = run_trial(killed, Fault(kill_rank, duration_s=30))
+    assert result["state"] == "COMPLETED", killed.read_logs()
     first, second = result["exit_codes"]
     assert first not in (0, EXIT_INTERNAL)
     assert second == 0

@@ -16,7 +16,7 @@ from benchmarks.faults.harness.trial import HERE
 
 GOOD = {
     "state": "COMPLETED", "complete": True, "attempts": 2, "requeues": 0, "identical": True,
-    "resumed_after": 30, "startup_s": 10.0, "pause_s": 25.0, "attempts_on_node": 2,
+    "resumed_after": 30, "attempts_on_node": 2,
     "traceback_in_status": True, "steps_repeated": 3,
 }  # fmt: skip
 
@@ -37,6 +37,7 @@ def test_an_edit_that_does_not_fit_is_refused():
 )
 def test_which_faults_recur(kind, expected, tmp_path, monkeypatch):
     settings = {"folder": str(tmp_path), "checkpoint_s": 1, "faults": [[kind, 0.4]]}
+    settings["checkpoints"] = str(tmp_path)
     (tmp_path / "probe.json").write_text(json.dumps(settings))
     probe = shutil.copy(HERE / "probe.py", tmp_path)
     monkeypatch.setattr("torch.distributed.get_rank", lambda: 1)
@@ -54,7 +55,7 @@ def test_which_faults_recur(kind, expected, tmp_path, monkeypatch):
     assert [failing_step(node) for node in ("node2", "node2", "node3")] == expected
 
 
-def test_attempts_are_counted_and_timed():
+def test_attempts_are_counted():
     log = """job 0.head: attempt 1, Thu Jan  1 00:01:40 UTC 1970
 job 0.head: attempt 1 ended with 137, Thu Jan  1 00:01:55 UTC 1970
 job 0.head: attempt 2, Thu Jan  1 00:01:56 UTC 1970
@@ -64,7 +65,7 @@ job 0.head: attempt 2 ended with 0, Thu Jan  1 00:02:10 UTC 1970
     steps = [{"step": step, "time": time, "started": started} for step, time, started in rows]
     assert runner.summarize_attempts(log, steps) == {
         "attempts": 2, "exit_codes": [137, 0], "starts": 2, "steps_repeated": 1,
-        "startup_s": 8.5, "pause_s": 16, "resumed_after": 1,
+        "resumed_after": 1,
     }  # fmt: skip
 
 
@@ -81,8 +82,6 @@ job 0.head: attempt 2 ended with 0, Thu Jan  1 00:02:10 UTC 1970
         ("preempted", {"requeues": 1}, []),
         ("broken GPU", {"attempts_on_node": 3}, ["at most two attempts on the node"]),
         ("broken GPU, --min-nodes 3", {"identical": False}, []),
-        ("crash, srun", {}, []),
-        ("crash, srun", {"pause_s": 25.1}, ["a short pause"]),
         ("bug", {}, ["a failed job"]),
         ("bug", {"state": "FAILED", "attempts": 3}, ["two attempts"]),
         ("bug", {"state": "FAILED", "traceback_in_status": False}, ["the traceback"]),

@@ -1,12 +1,14 @@
-"""The faults of the benchmarks, and the functions that inject them into a running SLURM job."""
+"""The faults of the benchmarks, and the functions that inject them into a running job."""
 
 from __future__ import annotations
 
 import contextlib
 import time
+from dataclasses import replace
 
 from benchmarks.faults.harness import readme_script
-from benchmarks.faults.harness.trial import Fault, SlurmTrial
+from benchmarks.faults.harness.trial import POLL_S, Fault, SlurmTrial, Trial
+from tests.cluster.cluster import ClusterError
 from tests.cluster.plan import HEAD
 
 OUTAGE_S = 60.0
@@ -16,17 +18,19 @@ OUTAGE_S = 60.0
 def kill_node(trial: SlurmTrial) -> None:
     """Power off a node; reboot it when the job is requeued or done, or after four minutes."""
     name = trial.choose_node()
+    requeues = trial.slurm.job(trial.job)["Restarts"]
     trial.cluster.kill_node(name)
     deadline = time.monotonic() + 4 * OUTAGE_S
-    while trial.slurm_state().get("Restarts") == "0" and not trial.is_complete():
-        if time.monotonic() > deadline:
+    while time.monotonic() < deadline:
+        is_requeued = trial.slurm_state().get("Restarts", requeues) != requeues
+        if is_requeued or trial.is_complete():
             break
-        time.sleep(0.5)
+        time.sleep(POLL_S)
     trial.cluster.start_node(name)
     trial.slurm.start_slurmd(name)
 
 
-def kill_rank(trial: SlurmTrial) -> None:
+def kill_rank(trial: Trial) -> None:
     """Kill rank 1 with SIGKILL, as the kernel's OOM killer does."""
     trial.signal("KILL", rank=1)
 
@@ -43,7 +47,7 @@ def kill_during_save(trial: SlurmTrial) -> None:
     trial.cluster.on(report["node"], ["bash", "-c", f"cd {checkpoints} && {wait}; {kill}"])
 
 
-def edit_code(trial: SlurmTrial) -> None:
+def edit_code(trial: Trial) -> None:
     """Edit the script and its module, and kill a rank. Either edit would change the weights."""
     for name, old, new in (
         ("train.py", "manual_seed(0)", "manual_seed(10)"),
@@ -64,11 +68,27 @@ def stop_controller(trial: SlurmTrial) -> None:
     trial.slurm.start_controller()
 
 
-def preempt(trial: SlurmTrial) -> None:
-    """Preempt the job with a higher-priority job that needs all nodes."""
-    nodes = trial.cluster.plan.nodes
-    options = [f"-N{nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
-    trial.slurm.sbatch(*options, cwd=trial.site.folder)
+def preempt(trial: Trial) -> None:
+    """Preempt the job in the way of its scheduler."""
+    trial.preempt()
+
+
+def advance_time_limit(trial: SlurmTrial) -> None:
+    """Move the job's end so close that SLURM sends its warning, for which the probe must wait.
+
+    Raises:
+        ClusterError: no warning arrived. SLURM checks the limits every 30 s.
+    """
+    limit = trial.slurm.job(trial.job)["TimeLimit"]
+    earlier = set(trial.observed.glob("signal-*.node"))
+    update = ("scontrol", "update", f"JobId={trial.job}")
+    trial.slurm.call(*update, "EndTime=now+120")
+    deadline = time.monotonic() + 120
+    while set(trial.observed.glob("signal-*.node")) == earlier:
+        if time.monotonic() > deadline:
+            raise ClusterError("SLURM sent no warning before the time limit")
+        time.sleep(0.1)
+    trial.slurm.call(*update, f"TimeLimit={limit}")  # the requeued job would keep the short one
 
 
 def fill_disk(trial: SlurmTrial) -> None:
@@ -119,13 +139,6 @@ BROKEN_GPU = {
     ),
 }
 BUG = {"bug": Fault(in_rank="bug")}
-RESTART = {
-    "crash, srun": Fault(in_rank="crash", options=("--launcher=srun",)),
-    "crash, mpirun": Fault(in_rank="crash", options=("--launcher=mpirun",)),
-    # Jobs in this partition are never preempted, so they mount the image and do not unpack it.
-    "crash, Apptainer": Fault(in_rank="crash", options=("--queue=urgent",), in_container=True),
-    "crash, OpenPBS": Fault(in_rank="crash", on_pbs=True),
-}
 VARIANTS = {
     "node lost, --spare 1": Fault(kill_node, options=("--spare=1",), extra_nodes=1),
     "rank 1 stopped": Fault(lambda trial: trial.signal("STOP", 1)),
@@ -135,4 +148,22 @@ VARIANTS = {
         lambda trial: trial.signal("KILL", 1, worker=True), edits=readme_script.LOADER_WORKER
     ),
 }
-FAULTS = KINDS | BROKEN_GPU | BUG | RESTART | VARIANTS
+FAULTS = KINDS | BROKEN_GPU | BUG | VARIANTS
+
+_LOST = "a process was lost or a wait timed out"
+INTERRUPTIONS = {
+    "time limit": Fault(advance_time_limit, "signal", "by SIGUSR1"),
+    "preempted": Fault(preempt, "signal", "SIGTERM"),
+    "node lost": Fault(kill_node, "hold rank 1", r"only \d of 4 nodes are healthy"),
+    "rank 0 killed": Fault(lambda trial: trial.signal("KILL", 0), "hold rank 0", _LOST),
+    "rank 1 killed": Fault(kill_rank, "hold rank 1", _LOST),
+    "GPU error": replace(KINDS["GPU error"], evidence="raised a GPU error"),
+    "I/O error in a worker": replace(
+        KINDS["I/O error in a worker"], evidence="raised an I/O error"
+    ),
+    "stalled round": replace(KINDS["stalled round"], evidence="no progress for"),
+    "edited code": replace(KINDS["edited code"], in_rank="hold rank 1", evidence=r"objective\.py"),
+}
+"""The faults that end an attempt at a given step, however slow the machine is."""
+PBS_TIME_LIMIT = Fault(in_rank="deadline", evidence="by the deadline", minutes=6)
+"""PBS sends no warning, so a step lasts until hpctrain must stop for the job's own limit."""

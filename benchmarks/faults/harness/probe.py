@@ -1,7 +1,8 @@
 """Instrumentation that a trial copies next to its training script.
 
-It slows the steps down, reports them, and causes the faults that arise inside a rank. It writes to
-a folder outside the job's own, so that a full disk does not affect it.
+It slows the steps down, reports them, and causes the faults that arise inside a rank. For a fault
+from outside, it can hold the training at the planned step. It writes to a folder outside the job's
+own, so that a full disk does not affect it.
 """
 
 import errno
@@ -25,6 +26,15 @@ ROUND_STEPS = 4
 ECC_ERROR = "CUDA error: uncorrectable ECC error encountered"
 _NODE = socket.gethostname()
 _STARTED = time.time()
+_SLOW_STEP_S = 1.6
+"""Replicas poll every 3 s, so at this pace they advance a checkpoint in every step."""
+
+
+def _list_checkpoints():
+    return set(Path(SETTINGS["checkpoints"]).glob("step-????????"))
+
+
+_EARLIER_CHECKPOINTS = _list_checkpoints()
 
 
 def start():
@@ -32,11 +42,12 @@ def start():
     _append("starts", {"node": _NODE, "package": sys.modules["hpctrain"].__file__})
 
 
-def step(scheduler):
+def step(scheduler, loss):
     """Report the step that has just been made, as the learning-rate scheduler counts it."""
     report = {
         "step": scheduler.last_epoch,
         "steps": scheduler.T_max,
+        "loss": loss.item(),
         "time": time.time(),
         "started": _STARTED,
         "node": _NODE,
@@ -45,6 +56,8 @@ def step(scheduler):
     }
     _append(f"rank-{distributed.get_rank()}", report)
     time.sleep(SETTINGS["duration_s"] / scheduler.T_max)
+    if SETTINGS["awaits_checkpoint"] and _needs_checkpoint(scheduler.T_max):
+        time.sleep(_SLOW_STEP_S)  # waiting here would not do: a save advances only between steps
 
 
 def finish(net):
@@ -59,16 +72,11 @@ def finish(net):
 def fail(scheduler):
     """Cause the planned faults that are due before the coming optimizer step."""
     coming = scheduler.last_epoch + 1
-    for kind, fraction in SETTINGS["faults"]:
-        planned = round(fraction * scheduler.T_max)
-        if kind == "stall":
-            planned += -planned % ROUND_STEPS  # the next step that ends with a round
-        marker = FOLDER / f"{kind}-{planned}.node"
+    for kind, planned, marker in _list_faults(scheduler.T_max):
         if marker.exists():
             _repeat_fault(kind, coming == planned, marker.read_text())
-        elif coming == planned and distributed.get_rank() == 1:
-            marker.write_text(_NODE)
-            _cause_fault(kind)
+        elif coming == planned:
+            _meet_fault(kind, marker)
 
 
 def collate(samples):
@@ -80,6 +88,53 @@ def collate(samples):
     return default_collate(samples)
 
 
+def _list_faults(steps):
+    """Yield each fault's kind, its step, and the file that exists once it has occurred."""
+    for kind, fraction in SETTINGS["faults"]:
+        planned = round(fraction * steps)
+        if kind == "stall":
+            planned += -planned % ROUND_STEPS  # the next step that ends with a round
+        yield kind, planned, FOLDER / f"{kind}-{planned}.node"
+
+
+def _needs_checkpoint(steps):
+    """Return True if a fault is still to come, and this attempt has committed no checkpoint."""
+    if all(marker.exists() for _, _, marker in _list_faults(steps)):
+        return False
+    return _list_checkpoints() <= _EARLIER_CHECKPOINTS
+
+
+def _meet_fault(kind, marker):
+    rank = distributed.get_rank()
+    victim = 0 if kind in ("hold rank 0", "signal", "deadline") else 1
+    if kind in ("signal", "deadline") and rank != victim:
+        while not marker.exists():  # in a collective, they would take CPU time from other jobs
+            time.sleep(0.1)
+    if rank != victim:
+        return
+    if kind == "signal":
+        _wait_for_signal(marker.with_suffix(".ready"))
+    if kind == "deadline":
+        # hpctrain stops when two more steps of this length would not fit into the job.
+        left_s = float(os.environ["HPCTRAIN_WALLTIME"]) - (time.time() - _STARTED)
+        time.sleep(0.4 * left_s)
+    marker.write_text(_NODE)
+    marker.with_suffix(".ready").touch()
+    _cause_fault(kind)
+
+
+def _wait_for_signal(ready):
+    """Create the file `ready`, and wait for the scheduler's signal, which hpctrain handles."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    previous = signal.set_wakeup_fd(writer)
+    ready.touch()
+    number = None
+    while number not in (signal.SIGUSR1, signal.SIGTERM):
+        (number,) = os.read(reader, 1)
+    signal.set_wakeup_fd(previous)
+
+
 def _cause_fault(kind):
     match kind:
         case "crash":
@@ -88,7 +143,7 @@ def _cause_fault(kind):
             raise RuntimeError(ECC_ERROR)
         case "io error":
             (FOLDER / f"unreadable-{_NODE}").touch()
-        case "stall":
+        case "stall" | "hold rank 0" | "hold rank 1":
             time.sleep(24 * 3600)
         case "bug":
             raise IndexError("a bug in the training script")

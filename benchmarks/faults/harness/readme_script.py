@@ -5,13 +5,15 @@ from __future__ import annotations
 from tests.cluster.cluster import ROOT
 
 EXAMPLE = ROOT / "docs/examples/ddp.py"
+STEPS = 100
+"""The steps of the script on 4 ranks."""
 
 Edit = tuple[str, str]
 EDITS: tuple[Edit, ...] = (
     ("import hpctrain\n", "import hpctrain\nimport probe\n\nprobe.start()\n"),
     ("optimizer.step()\n", "probe.fail(scheduler)\n        optimizer.step()\n"),
     ("scheduler=scheduler", "scheduler=scheduler, every=probe.CHECKPOINT_S"),
-    ("track.record(loss=loss)\n", "track.record(loss=loss)\n        probe.step(scheduler)\n"),
+    ("track.record(loss=loss)\n", "track.record(loss=loss)\n        probe.step(scheduler, loss)\n"),
     ("distributed.destroy_process", "probe.finish(net)\ndistributed.destroy_process"),
 )
 """The replacements that every trial makes in the README's script."""
@@ -31,7 +33,7 @@ OBJECTIVE = "from torch import nn\n\nloss = nn.CrossEntropyLoss(label_smoothing=
 ROUNDS: tuple[Edit, ...] = (
     ("import torch\n", "from datetime import timedelta\n\nimport torch\n"),
     ("import probe\n", "import probe\nfrom hpctrain.sync import DiLoCo\n"),
-    ('"gloo"', '"gloo", timeout=timedelta(seconds=30)'),
+    ('"gloo"', '"gloo", timeout=timedelta(seconds=60)'),
     ("loader=loader", "loader=loader, sync=[DiLoCo(every=probe.ROUND_STEPS)]"),
 )
 """The only replacements that change the final weights."""

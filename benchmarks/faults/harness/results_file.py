@@ -31,6 +31,15 @@ def append_result(record: Path, result: dict[str, Any]) -> None:
         file.write(json.dumps(result | {"machine": describe_machine()}) + "\n")
 
 
+def format_cell(value: object) -> str:
+    """Return a value of a record as a table shows it."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list):
+        return ", ".join(value)
+    return str(value)
+
+
 def markdown_table(header: list[str], rows: list[list[str]]) -> str:
     """Return a table for the documentation."""
     lines = [header, ["---"] * len(header), *rows]

@@ -1,4 +1,4 @@
-"""Runs one trial on a virtual cluster of its own, and sums up what happened."""
+"""Runs each trial on a virtual cluster of its own, and sums up what happened."""
 
 from __future__ import annotations
 
@@ -10,23 +10,42 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+import threading
+from array import array
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from benchmarks.faults.harness.disk import enter_mount_namespace, small_disk
-from benchmarks.faults.harness.fault_injection import fill_disk
-from benchmarks.faults.harness.script_trial import BaselineTrial, PbsTrial, ReadmeTrial
+from benchmarks.faults.harness.fault_injection import UNDISTURBED, fill_disk
+from benchmarks.faults.harness.readme_script import ROUNDS, Edit
+from benchmarks.faults.harness.script_trial import PbsTrial, ReadmeTrial
 from benchmarks.faults.harness.trial import Fault, Report, SlurmTrial, Trial, job_logs
 from tests.cluster.cluster import ROOT, Cluster, ClusterError
-from tests.cluster.container_jobs import hand_to_user
 from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
 RANKS = 4
+STAGGER_S = 10
+"""The least time between the starts of two trials, whose imports would slow each other down."""
 Result = dict[str, Any]
+Key = TypeVar("Key")
+
+
+@dataclass(frozen=True)
+class Reference:
+    """The final weights of an undisturbed job, and the loss of its rank 0 in every step."""
+
+    weights: list[float]
+    losses: list[float]
+
+    def is_identical(self, weights: list[float]) -> bool:
+        """Compare the bits, because `==` does not tell 0.0 from -0.0."""
+        return array("d", weights).tobytes() == array("d", self.weights).tobytes()
 
 
 def prepare_process(module: str) -> None:
@@ -34,7 +53,6 @@ def prepare_process(module: str) -> None:
     enter_mount_namespace(module)
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     os.environ["PYTHONPATH"] = str(ROOT)
-    os.environ["APPTAINER_BIND"] = str(ROOT)
     os.environ["LC_TIME"] = "C"  # for the dates in a job's log
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every rank would compile its imports
 
@@ -67,20 +85,16 @@ def close_folder(folder: Path, *, keep: bool) -> None:
         print(f"  log: {log}", file=sys.stderr)
 
 
-def report_error(error: ClusterError) -> str:
+def report_error(error: Exception) -> str:
     """Print why a trial could not be made; return the first line without paths, for its record."""
     print(error, file=sys.stderr)
     return re.sub(r"/\S+", "PATH", str(error).splitlines()[0])
 
 
 @contextlib.contextmanager
-def new_trial(
-    folder: Path, fault: Fault, system: str = "hpctrain", seed: str = "", **settings: Any
-) -> Iterator[Trial]:
+def new_trial(folder: Path, fault: Fault, seed: str = "", **settings: Any) -> Iterator[Trial]:
     """Start the cluster that a fault needs, and yield a trial with these further settings."""
     site = Site(folder / "job", None)
-    if fault.in_container:
-        hand_to_user(site)
     site.environment["PYTHONPATH"] = str(ROOT)
     settings |= {"ranks": RANKS, "observed": folder / "probe", "rng": random.Random(seed)}
     with contextlib.ExitStack() as stack:
@@ -94,10 +108,7 @@ def new_trial(
             yield PbsTrial(OpenPbs(cluster), site, **settings)
             return
         slurm = stack.enter_context(Slurm(cluster))
-        if system == "hpctrain":
-            yield ReadmeTrial(slurm, site, **settings)
-        else:
-            yield BaselineTrial(slurm, site, system=system, **settings)
+        yield ReadmeTrial(slurm, site, **settings)
 
 
 def run_trial(trial: Trial, fault: Fault, at: float = 0.35) -> Result:
@@ -112,7 +123,16 @@ def run_trial(trial: Trial, fault: Fault, at: float = 0.35) -> Result:
         assert isinstance(trial, SlurmTrial)
         trial.wait_for_progress(at)
         fault.inject(trial)
-    state, requeues = trial.wait_for_end()
+    return finish_trial(trial)
+
+
+def finish_trial(trial: Trial, on_poll: Callable[[], None] = lambda: None) -> Result:
+    """Wait for the end of a submitted job, and return what happened.
+
+    Raises:
+        ClusterError: the job ran another checkout's hpctrain.
+    """
+    state, requeues = trial.wait_for_end(on_poll)
     for start in trial.reports("starts"):
         if Path(start["package"]).parent != ROOT / "hpctrain":
             raise ClusterError(f"the job imported another hpctrain: {start['package']}")
@@ -120,17 +140,14 @@ def run_trial(trial: Trial, fault: Fault, at: float = 0.35) -> Result:
         "state": state,
         "complete": trial.is_complete(),
         "requeues": requeues,
-        "resubmissions": trial.resubmissions,
         **summarize_attempts(trial.read_logs(), trial.step_reports()),
     }
 
 
 def summarize_attempts(log: str, steps: list[Report]) -> Result:
-    """Count and time a run's attempts, from its jobs' logs and the steps of rank 0.
+    """Count a run's attempts, from its jobs' logs and the steps of rank 0.
 
-    `startup_s` lasts from the first launch to the first step. It is up to a second too long,
-    because the log has whole seconds. `pause_s` lasts from the last step before the first
-    interruption to the first step after it, which follows the checkpoint of `resumed_after`.
+    `resumed_after` is the step of the checkpoint from which the second attempt continued.
     """
     launches = re.findall(r"job \S+: attempt \d+, (.+)", log)
     exit_codes = re.findall(r"job \S+: attempt \d+ ended with (\d+)", log)
@@ -140,34 +157,58 @@ def summarize_attempts(log: str, steps: list[Report]) -> Result:
         "starts": len({step["started"] for step in steps}),
         "steps_repeated": len(steps) - len({step["step"] for step in steps}),
     }
-    if launches and steps:
-        launched = int(_output("date", f"--date={launches[0]}", "+%s"))
-        result["startup_s"] = round(steps[0]["time"] - launched, 1)
     for before, after in pairwise(steps):
         if before["started"] != after["started"]:
-            result["pause_s"] = round(after["time"] - before["time"], 1)
             result["resumed_after"] = after["step"] - 1
             break
     return result
 
 
-def train_undisturbed(job: Fault, system: str = "hpctrain") -> list[float]:
-    """Run a variant of `UNDISTURBED`, and return its final weights.
+def train_undisturbed(edits: tuple[Edit, ...]) -> Reference:
+    """Run the README's script with these replacements under SLURM, without a fault.
 
     Raises:
         ClusterError: it did not complete without an interruption.
     """
+    job = replace(UNDISTURBED, edits=edits)
     folder = new_folder("undisturbed")
-    weights = None
+    reference = None
     try:
-        with new_trial(folder, job, system) as trial:
+        with new_trial(folder, job) as trial:
             result = run_trial(trial, job)
         if not result["complete"] or result["starts"] != 1:
-            raise ClusterError(f"the undisturbed job of {system} failed:\n{result}")
-        weights = trial.weights()
+            raise ClusterError(f"the undisturbed job failed:\n{result}")
+        reference = Reference(trial.weights(), [step["loss"] for step in trial.step_reports()])
     finally:
-        close_folder(folder, keep=weights is None)
-    return weights
+        close_folder(folder, keep=reference is None)
+    return reference
+
+
+def run_in_parallel(
+    jobs: dict[Key, Fault], measure: Callable[[Key, Future[Reference]], Result], parallel: int
+) -> Iterator[Result]:
+    """Start the undisturbed jobs, then `measure` for each job; yield results as they come."""
+    turn = threading.Lock()
+    with ThreadPoolExecutor(parallel) as pool:
+        variants = dict.fromkeys(map(_find_edits_of_reference, jobs.values()))
+        references = {edits: pool.submit(train_undisturbed, edits) for edits in variants}
+
+        def run_in_turn(key: Key) -> Result:
+            turn.acquire()
+            threading.Timer(STAGGER_S, turn.release).start()
+            return measure(key, references[_find_edits_of_reference(jobs[key])])
+
+        trials = [pool.submit(run_in_turn, key) for key in jobs]
+        try:
+            for trial in as_completed(trials):
+                yield trial.result()
+        except BaseException:
+            pool.shutdown(cancel_futures=True)
+            raise
+
+
+def _find_edits_of_reference(job: Fault) -> tuple[Edit, ...]:
+    return ROUNDS if set(ROUNDS) <= set(job.edits) else ()
 
 
 def _output(*argv: str) -> str:

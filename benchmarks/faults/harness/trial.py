@@ -21,8 +21,9 @@ from tests.cluster.slurm import ENDED, Slurm
 
 HERE = Path(__file__).parent
 LIMIT_S = 1500.0
+POLL_S = 2.0
 STALL_TIMEOUT_S = 360.0
-"""Seconds without a step after which the run is resubmitted manually. It exceeds the time that
+"""Seconds without a step after which the run counts as failed. It exceeds the time that
 SLURM takes to give up a node (SlurmdTimeout, 300 s), so that SLURM's own recovery counts as
 automatic.
 """
@@ -34,7 +35,7 @@ Report = dict[str, Any]
 
 def job_logs(folder: Path) -> list[Path]:
     """Return the logs of all jobs that were submitted from a folder."""
-    patterns = ("job-*.log", "runs/train.job/*.log", "runs/train.job/*.OU")
+    patterns = ("runs/train.job/*.log", "runs/train.job/*.OU")
     return sorted(log for pattern in patterns for log in folder.glob(pattern))
 
 
@@ -42,10 +43,12 @@ def job_logs(folder: Path) -> list[Path]:
 class Fault:
     """A fault, the job that it needs, and how hpctrain should get over it."""
 
-    inject: Callable[[SlurmTrial], None] | None = None
-    """Causes the fault from outside the job."""
+    inject: Callable[[Any], None] | None = None
+    """Causes the fault from outside the job, given the trial."""
     in_rank: str = ""
-    """The kind of fault that `probe.py` causes inside rank 1."""
+    """The kind of fault that `probe.py` causes, or the way in which it waits for `inject`."""
+    evidence: str = ""
+    """A regular expression that the job's log matches if the fault has struck."""
     steps: range = range(30, 51)
     """The steps from which `random_faults` draws that of the fault."""
     duration_s: float = 8
@@ -58,7 +61,6 @@ class Fault:
     extra_nodes: int = 0
     """Nodes that the cluster has beyond one for each rank."""
     on_pbs: bool = False
-    in_container: bool = False
     interrupts: bool = True
     """A job that ends after one attempt has not met this fault."""
     may_requeue: bool = False
@@ -78,10 +80,9 @@ class Trial(abc.ABC):
     observed: Path
     """The folder that the probe writes to."""
     checkpoint_s: float = 5
-    max_resubmissions: int = 0
+    awaits_checkpoint: bool = False
+    """True to slow each attempt down until it has a checkpoint, so that no fault precedes that."""
     job: str = field(default="", init=False)
-    resubmissions: int = field(default=0, init=False)
-    """The number of times that the run had to be resubmitted manually."""
 
     @property
     def cluster(self) -> Cluster:
@@ -92,8 +93,15 @@ class Trial(abc.ABC):
         """Write the training script, and submit the job that the fault needs."""
 
     @abc.abstractmethod
-    def wait_for_end(self) -> tuple[str, int]:
-        """Wait for the run's last job; return its state, and how often the run was requeued."""
+    def wait_for_end(self, on_poll: Callable[[], None] = lambda: None) -> tuple[str, int]:
+        """Wait for the run's last job; return its state, and how often the run was requeued.
+
+        `on_poll` is called every `POLL_S` seconds meanwhile.
+        """
+
+    @abc.abstractmethod
+    def preempt(self) -> None:
+        """Preempt the job with a higher-priority job that needs all nodes."""
 
     def install_probe(self, duration_s: float, faults: list[tuple[str, float]]) -> None:
         """Copy the probe into the job's folder.
@@ -106,6 +114,8 @@ class Trial(abc.ABC):
             "folder": str(self.observed),
             "duration_s": duration_s,
             "checkpoint_s": self.checkpoint_s,
+            "checkpoints": str(self.site.folder / "runs/train/checkpoints"),
+            "awaits_checkpoint": self.awaits_checkpoint,
             "faults": faults,
         }
         shutil.copy(HERE / "probe.py", self.site.folder)
@@ -138,7 +148,7 @@ class Trial(abc.ABC):
         return json.loads((self.observed / "weights.json").read_text())
 
     def choose_node(self) -> str:
-        """Return the node of rank 1, so that a fault hits every system in the same place."""
+        """Return the node of rank 1, which does not run the job script."""
         return self.step_reports(1)[-1]["node"]
 
     def signal(self, name: str, rank: int, *, worker: bool = False) -> None:
@@ -189,22 +199,29 @@ class SlurmTrial(Trial):
         if self.is_complete():
             raise ClusterError("the training was complete before its fault")
 
-    def wait_for_end(self) -> tuple[str, int]:
-        fields = self._follow_job()
+    def preempt(self) -> None:
+        nodes = self.cluster.plan.nodes
+        options = [f"-N{nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
+        self.slurm.sbatch(*options, cwd=self.site.folder)
+
+    def wait_for_end(self, on_poll: Callable[[], None] = lambda: None) -> tuple[str, int]:
+        fields = self._follow_job(on_poll)
         if self.is_complete():
             with contextlib.suppress(ClusterError):  # the steps of a duplicate job count too
                 self.slurm.until_idle(timeout_s=120)
         return fields.get("JobState", "UNKNOWN"), int(fields.get("Restarts", 0))
 
-    def _follow_job(self) -> dict[str, str]:
-        """Wait until the run is complete, and return the last SLURM state of its job.
+    def _follow_job(self, on_poll: Callable[[], None]) -> dict[str, str]:
+        """Wait until the job ends or stalls, and return its last SLURM state.
 
-        A requeued job is released early. The run is resubmitted, as a user would, if its job ends
-        too early or stalls, up to `max_resubmissions` times.
+        A requeued job is released early.
         """
         deadline = time.monotonic() + LIMIT_S
-        hurried, moved, step, alive = "0", time.monotonic(), self.last_step(), time.monotonic()
+        hurried = "0"
+        step = self.last_step()
+        moved = alive = time.monotonic()
         while time.monotonic() < deadline:
+            on_poll()
             fields = self.slurm_state()
             if self.last_step() != step:
                 moved, step = time.monotonic(), self.last_step()
@@ -214,17 +231,11 @@ class SlurmTrial(Trial):
             elif self.is_complete():
                 return fields
             if stalled or time.monotonic() - alive > REQUEUE_GRACE_S:
-                if self.resubmissions == self.max_resubmissions:
-                    return fields
-                if stalled:
-                    self.slurm.call("scancel", self.job)
-                self.resubmissions += 1
-                self.job, hurried = self.submit_again(), "0"
-                moved = alive = time.monotonic()
-            elif fields.get("JobState") == "PENDING" and fields["Restarts"] != hurried:
+                return fields
+            if fields.get("JobState") == "PENDING" and fields["Restarts"] != hurried:
                 time.sleep(3)  # in the first second, the nodes would reject it as revoked
                 with contextlib.suppress(ClusterError):
                     self.slurm.call("scontrol", "update", f"JobId={self.job}", "StartTime=now")
                     hurried = fields["Restarts"]
-            time.sleep(1)
+            time.sleep(POLL_S)
         return self.slurm_state() | {"JobState": f"not done in {LIMIT_S:g} s"}
