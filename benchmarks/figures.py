@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
+    "two_faults": "benchmarks.faults.two_faults_report:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "time_to_target": "benchmarks.convergence.time_to_target:draw",
     "replicas": "benchmarks.convergence.time_to_target:draw_replicas",
