@@ -46,10 +46,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     scopes = make_scope_resolver(comm, methods.groups)
     config = _choose_exchange(model, record.optimizer, methods, scopes)
     layout = ReplicaLayout.from_replica_indices(comm, scopes(config.scope))
-    trained = [p for p in model.parameters() if p.requires_grad]
-    reduced = [p for p in trained if not torch_compat.is_ignored_by_ddp(p)]
-    flat = DdpFlatModel(model, config.comes_last, reduced)
-    flat.agree_on_layout(comm)
+    flat = _flatten_model(model, config, comm)
     torch_ranks = layout.replica_comm.allgather_json(dist.get_rank())
     world = ddp.process_group
     groups = ScriptProcessGroups(world)
@@ -120,6 +117,15 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     if comm.rank == 0 and comm.size > 1:
         for warning in warnings:
             warn_user(f"warning: {warning}")
+
+
+def _flatten_model(model: nn.Module, config: ExchangeConfig, comm: Communicator) -> DdpFlatModel:
+    """Give the parameters that DDP reduces the same flat layout on all ranks. Collective."""
+    trained = [p for p in model.parameters() if p.requires_grad]
+    reduced = [p for p in trained if not torch_compat.is_ignored_by_ddp(p)]
+    flat = DdpFlatModel(model, config.comes_last, reduced)
+    flat.agree_on_layout(comm)
+    return flat
 
 
 def list_nccl_groups(
