@@ -27,6 +27,9 @@ from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
 from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import get_job_id
+from hpctrain.transport.failure_detection.io_progress_detection import (
+    exclude_own_thread_from_monitor,
+)
 
 log = logging.getLogger(__name__)
 
@@ -144,8 +147,9 @@ class NodeHourMeter:
         return sum_node_seconds(attempts.values())
 
     def _writer_loop(self) -> None:
-        while not self._stop_event.wait(_WRITE_INTERVAL_S):
-            self._write_usage()
+        with exclude_own_thread_from_monitor():  # these writes would make a hung rank look busy
+            while not self._stop_event.wait(_WRITE_INTERVAL_S):
+                self._write_usage()
         self._write_usage()
 
     def _current_usage(self) -> JobNodeUsage:

@@ -244,6 +244,8 @@ class Pbs:
         begin = time.monotonic()
         while process.poll() is None:
             over = limit_s is not None and time.monotonic() - begin > limit_s
+            if awaited := self.settings.get("limit_waits_for"):  # however slow the machine is
+                over = over and Path(awaited).exists()
             deleted = self.job(task).get("deleted")
             if over or deleted:
                 self._end_gently(process)

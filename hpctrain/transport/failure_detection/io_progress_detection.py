@@ -37,6 +37,17 @@ def exclude_threads_from_monitor() -> Iterator[None]:
         _IGNORED_THREADS.update(set(os.listdir(tasks)) - before)
 
 
+@contextmanager
+def exclude_own_thread_from_monitor() -> Iterator[None]:
+    """Keep the calling thread's work in this `with` block from counting as progress. Local."""
+    thread = str(threading.get_native_id())
+    _IGNORED_THREADS.add(thread)
+    try:
+        yield
+    finally:
+        _IGNORED_THREADS.discard(thread)  # a later thread may get the same ID
+
+
 class _ProcessUsageCounters(NamedTuple):
     """I/O, memory and CPU counters of a process and all its descendants."""
 

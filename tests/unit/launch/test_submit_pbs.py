@@ -157,6 +157,7 @@ def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, su
     script.write_text(script.read_text().replace("limit_s=3600", "limit_s=1"))
     command("qsub", "-l", "walltime=00:00:01", str(script))
     pbs.settings["kill_delay_s"] = 10  # the default of PBS
+    pbs.settings["limit_waits_for"] = str(fakes.folder / "training")
     pbs.drain()
     assert statuses(pbs)[1:] == [-29, 0]
 

@@ -14,6 +14,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpctrain.runs import node_hours
+from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.transport.failure_detection import io_progress_detection, watchdog
 from hpctrain.transport.failure_detection.io_progress_detection import ProcessActivityMonitor
@@ -74,6 +76,27 @@ def test_work_counts_as_activity(work, other):
     assert monitor.did_io_or_cpu_work()
     if isinstance(result, subprocess.Popen):
         result.communicate(b"\n")
+
+
+def test_the_record_of_node_hours_is_no_activity(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_hours, "_WRITE_INTERVAL_S", 0.001)
+    (tmp_path / "claims/00000001").mkdir(parents=True)
+    written = threading.Semaphore(0)
+
+    def get_times():
+        written.release()
+        return AttemptTimes(1, 0.0, 0.0)
+
+    def seems_active():
+        monitor = ProcessActivityMonitor()
+        while written.acquire(blocking=False):
+            pass
+        for _ in range(20):
+            written.acquire()
+        return monitor.did_io_or_cpu_work()
+
+    with node_hours.NodeHourMeter(tmp_path, node_hours.JobNodeUsage("", 1, 0, 0), get_times):
+        assert not all(seems_active() for _ in range(50))  # other threads may do something
 
 
 def test_a_slow_read_is_activity_and_a_blocked_read_is_not(fifo, other):
