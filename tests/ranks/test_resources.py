@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 import numpy as np
 import pytest
 import torch
@@ -54,5 +56,10 @@ def test_a_training_frees_what_the_earlier_ones_left(comm, rank_tmp_path):
         counts = []
         for number in range(2):
             train(rank_tmp_path / f"{train.__name__}-{number}")
+            # This thread holds a communicator for a moment longer. A run does not wait for it,
+            # because it may be blocked on the file system.
+            for thread in threading.enumerate():
+                if thread.name == "stop file":
+                    thread.join(10)
             counts.append(len(resource_cleanup._RESOURCES))
         assert counts[1] <= counts[0]

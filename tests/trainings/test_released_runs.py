@@ -42,8 +42,8 @@ RELEASE_OF = {
 }
 """The release that wrote each run with several replicas."""
 STOPPED_AT = {
-    f"{expected['commit']}/{name}": run["stopped"]
-    for expected in (V020_EXPECTED, V030_EXPECTED, V040_EXPECTED)
+    f"{folder.name}/{name}": run["stopped"]
+    for folder, expected in ((V020, V020_EXPECTED), (V030, V030_EXPECTED), (V040, V040_EXPECTED))
     for name, run in (expected["runs"] | expected["scripts"]).items()
 }
 
@@ -126,7 +126,8 @@ def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides
 
 
 @pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
-def test_status_and_export_read_a_folder_of_a_release(name, stopped, run, capsys):
+def test_status_and_export_read_a_folder_of_a_release(name, stopped, tmp_path, capsys):
+    run = shutil.copytree(RELEASED / name, tmp_path / "run")
     assert run_command_line(["status", str(run)]) == 0
     assert re.search(rf"stopped \(attempt 1\).*step-{stopped:08d}", capsys.readouterr().out, re.S)
     assert run_command_line(["export", str(run)]) == 0, capsys.readouterr()
