@@ -21,7 +21,13 @@ PATHS = {
 """The current path by the old one, also for a module inside a moved package."""
 
 
-@pytest.mark.parametrize(("old", "new"), PATHS.items())
+def marks_of(module):
+    return [pytest.mark.frameworks("triton")] if module.endswith("_triton") else []
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [pytest.param(old, new, marks=marks_of(new)) for old, new in PATHS.items()]
+)
 def test_the_module_keeps_its_own_spec(old, new):
     module = importlib.import_module(old)
     assert module is sys.modules[new]
