@@ -10,6 +10,7 @@ from hpctrain.cli.main import export
 from hpctrain.profiling.flops import count_flops
 from hpctrain.profiling.step_times import measure_steps
 from hpctrain.profiling.trace import read_trace
+from tests.support.framework_imports import SCRIPT_ENV
 from tests.support.needs import framework_params
 
 SCRIPT = Path(__file__).with_name("profiled_script.py")
@@ -27,7 +28,8 @@ def final_weights(run):
     ["train replicas attach reconcile readme", *framework_params("lightning", "transformers")],
 )
 def test_a_profile_of_rank_1_changes_no_weight(entries, run_ranks, tmp_path):
-    done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", SCRIPT, tmp_path, *entries.split())
+    command = ["-m", "hpctrain", "run", "--ddp", SCRIPT, tmp_path, *entries.split()]
+    done = run_ranks(2, *command, env=SCRIPT_ENV)
     assert done.returncode == 0, done.stderr
     for entry in entries.split():
         run = tmp_path / entry
