@@ -89,13 +89,14 @@ class RunManager:
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_request_file if folder and comm.rank == 0 else None
         forced = "ended by hpctrain stop --force, without a new checkpoint"
-        self.profiler = JobProfiler(folder or RunFolder(Path(os.devnull)), comm.rank, comm.size)
-        cleanup.callback(self.profiler.close)
+        profiler = JobProfiler(folder or RunFolder(Path(os.devnull)), comm.rank, comm.size)
+        self.profiler = profiler
+        cleanup.callback(profiler.close)
         watcher = StopRequestWatcher(
             walltime_s,
             stop_file,
             on_force=lambda: watchdog.abort_all_ranks(EXIT_STOPPED, forced),
-            on_file_poll=self.profiler.look_for_request,
+            on_file_poll=lambda left_s: profiler.look_for_request(left_s, watchdog.timeouts_s),
         )
         self.stop = cleanup.enter_context(watcher)
         self.resume_checkpoint: VerifiedCheckpoint | None = None

@@ -97,6 +97,11 @@ class TrainingLoopWatchdog(Watchdog):
         if self._abort_s and self._comm.size == 1 and self._thread is None:
             self._start_thread()
 
+    @property
+    def timeouts_s(self) -> dict[str, float | None]:
+        """The timeouts that end the job, including that of the script's process group."""
+        return super().timeouts_s | {"the process group's timeout": self._group_timeout_s}
+
     def count_ddp_as_waiting(self) -> None:
         """Report a rank in DDP's forward or backward pass as one that waits for others. Local."""
         self._uses_ddp = True

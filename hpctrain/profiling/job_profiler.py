@@ -13,7 +13,7 @@ import logging
 import os
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,8 @@ _SETTLING_STEPS = 3
 """Steps after a recording that still count as distorted, since a GPU's times are read late."""
 _MIN_TIME_LEFT_S = 120.0
 """Closer to the job's time limit, the pause at the end of a recording could cost the checkpoint."""
+_MIN_TIMEOUT_S = 60.0
+"""A shorter timeout could take that pause for a hang. The largest recording paused for 25 s."""
 _MAX_BATCHES_TO_FIRST_UPDATE = 256
 """A loop with no optimizer step in this many batches updates by hand, and each batch is a step."""
 _WRITER_TIMEOUT_S = 10.0
@@ -69,8 +71,13 @@ class JobProfiler:
         self._has_updated = False
         self._is_between_steps = False
 
-    def look_for_request(self, time_left_s: float) -> None:
-        """Take a request from the run folder. Only a background thread of rank 0 calls this."""
+    def look_for_request(self, time_left_s: float, timeouts_s: Mapping[str, float | None]) -> None:
+        """Take a request from the run folder. Only a background thread of rank 0 calls this.
+
+        Args:
+            time_left_s: The time until the job must stop.
+            timeouts_s: The timeouts that end the job when a rank pauses, by their names.
+        """
         file = self._run / REQUEST_FILE
         if self._found_code or self._agreed_code or not os.path.exists(file):
             return
@@ -82,10 +89,20 @@ class JobProfiler:
         if request is None:
             log.warning("removed %s, which was damaged or meant for an earlier attempt", file)
             return
+        too_short = [
+            f"{name} is {timeout_s:g} s"
+            for name, timeout_s in timeouts_s.items()
+            if timeout_s and timeout_s < _MIN_TIMEOUT_S
+        ]
         if request.ranks[-1] >= self._size:
             refusal = f"the job has only the ranks 0 to {self._size - 1}; choose among them"
         elif time_left_s < _MIN_TIME_LEFT_S:
             refusal = f"the job ends in less than {_MIN_TIME_LEFT_S:g} s; ask the next one"
+        elif too_short:
+            refusal = (
+                f"{' and '.join(too_short)}, so the pause for writing a trace could end the job; "
+                f"start it with at least {_MIN_TIMEOUT_S:g} s"
+            )
         else:
             self._found_code = request.encode()
             return

@@ -21,6 +21,10 @@ from hpctrain.compat import torch_compat
 from hpctrain.profiling.recording_limit import limit_recording
 from hpctrain.transport import profile_marks
 
+_GIVE_WAY_TIMEOUT_S = 600.0
+"""How long another thread's profiler waits. Native code in the main thread may be waiting for that
+thread, and a job recovers from a crash, but not from such a deadlock."""
+
 
 class Recording:
     """Records the calling thread's operations from now on. All methods are local.
@@ -33,26 +37,34 @@ class Recording:
     """
 
     def __init__(self, interrupt: Callable[[str], None]) -> None:
-        if _has_other_profiler():
-            raise RuntimeError("the script's own profiler is active; ask again when it has ended")
         self.n_steps = 0
         """The number of complete steps."""
         self._step: record_function | None = None
-        self._thread = os.getpid(), threading.get_ident()
+        self._pid = os.getpid()
+        self._thread = threading.get_ident()
+        self._has_started = False
+        self._must_give_way = threading.Event()
+        self._has_stopped = threading.Event()
         self._uses_gpu = torch.cuda.is_initialized()
         activities = {ProfilerActivity.CPU}
         if self._uses_gpu:
             activities |= {ProfilerActivity.CUDA} & torch.profiler.supported_activities()
         self._profiler = torch.profiler.profile(activities=activities, record_shapes=True)
         with ExitStack() as stack:
-            stack.enter_context(self._profiler)
-            stack.callback(_end_open_ranges)
-            too_large = "the recording reached its limit of time or memory"
-            stack.enter_context(limit_recording(lambda: interrupt(too_large)))
+            stack.callback(self._has_stopped.set)
+            # This comes first and is undone last, because two profilers at once crash the process.
             for owner, name in torch_compat.profiler_start_methods():
                 method = getattr(owner, name)
                 stack.callback(setattr, owner, name, method)
                 setattr(owner, name, self._give_way_to(method, interrupt))
+            if _has_other_profiler():
+                raise RuntimeError(
+                    "the script's own profiler is active; ask again when it has ended"
+                )
+            stack.enter_context(self._profiler)
+            self._has_started = True
+            stack.callback(_end_open_ranges)
+            stack.enter_context(limit_recording(interrupt, self._must_give_way))
             stack.callback(setattr, profile_marks, "mark", nullcontext)
             profile_marks.mark = record_function
             self._cleanup = stack.pop_all()
@@ -60,7 +72,7 @@ class Recording:
     @property
     def is_own_thread(self) -> bool:
         """True in the only thread that can stop the recording; False in a forked loader worker."""
-        return self._thread == (os.getpid(), threading.get_ident())
+        return os.getpid() == self._pid and threading.get_ident() == self._thread
 
     def begin_step(self) -> None:
         """Open a step's range in the trace, unless one is open."""
@@ -107,7 +119,11 @@ class Recording:
     ) -> Callable[..., Any]:
         def start_afterwards(*args: Any, **kwargs: Any) -> Any:
             if self.is_own_thread:
-                interrupt("the script started its own profiler")
+                if self._has_started:  # otherwise this is the start of the recording itself
+                    interrupt("the script started its own profiler")
+            elif os.getpid() == self._pid:
+                self._must_give_way.set()
+                self._has_stopped.wait(_GIVE_WAY_TIMEOUT_S)
             return start(*args, **kwargs)
 
         return start_afterwards

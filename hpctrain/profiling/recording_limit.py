@@ -3,7 +3,8 @@
 torch keeps all events in memory, and holds the GIL while it processes them at the end, for about 20
 µs each. Without a limit the rank would run out of memory, or miss its heartbeats. Only the thread
 that has started a profiler can stop it, and a script may not call hpctrain for hours. So a timer
-makes Python run a signal handler in that thread. No real signal is sent, so no system call fails.
+makes Python run a signal handler in that thread. No real signal is sent, so no system call fails,
+unless another thread waits for the recording to end.
 """
 
 from __future__ import annotations
@@ -41,8 +42,12 @@ _UNSAFE_MODULES = (
 
 
 @contextmanager
-def limit_recording(stop: Callable[[], None]) -> Iterator[None]:
+def limit_recording(stop: Callable[[str], None], must_give_way: threading.Event) -> Iterator[None]:
     """Call `stop` in the main thread, at a safe place, once the block exceeds the limits. Local.
+
+    Args:
+        stop: Is given the reason, and ends the block.
+        must_give_way: Set by a thread that waits to start a profiler, which also ends the block.
 
     Raises:
         RuntimeError: This is not the main thread, so that nothing could interrupt it.
@@ -50,14 +55,18 @@ def limit_recording(stop: Callable[[], None]) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError("the training loop does not run in the main thread")
     grace_s = _GPU_GRACE_S if torch.cuda.is_initialized() else _CPU_GRACE_S
+    main_thread = threading.get_ident()
     has_ended = threading.Event()
     is_exceeded = threading.Event()
     previous = signal.getsignal(_SIGNAL) or signal.SIG_DFL
 
     def handle(number: int, frame: FrameType | None) -> None:
-        if is_exceeded.is_set():
+        if must_give_way.is_set():
             if _can_stop_at(frame):
-                stop()
+                stop("the script started its own profiler in another thread")
+        elif is_exceeded.is_set():
+            if _can_stop_at(frame):
+                stop("the recording reached its limit of time or memory")
         elif callable(previous):
             previous(number, frame)
 
@@ -65,7 +74,10 @@ def limit_recording(stop: Callable[[], None]) -> Iterator[None]:
         while not has_ended.wait(_CHECK_EVERY_S):
             elapsed_s = time.monotonic() - started_s
             has_grown = _resident_bytes() - start_bytes > _MAX_GROWTH_BYTES
-            if elapsed_s > MAX_S or (has_grown and elapsed_s > grace_s):
+            if must_give_way.is_set():
+                # The main thread may be joining the waiting one, and only a real signal wakes it.
+                signal.pthread_kill(main_thread, _SIGNAL)
+            elif elapsed_s > MAX_S or (has_grown and elapsed_s > grace_s):
                 is_exceeded.set()
                 _thread.interrupt_main(_SIGNAL)
 

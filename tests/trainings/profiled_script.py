@@ -22,7 +22,7 @@ def ask_and_begin_batch(self):
     """Ask for 3 steps of rank 1 at a fixed batch, instead of whenever rank 0's thread looks."""
     if self._rank == 0 and self._n_batches == 2 and not self._run.name.endswith("-plain"):
         write_request(self._run, self._attempt, ProfileRequest(1, 3, first_rank=1))
-        self.look_for_request(1e9)
+        self.look_for_request(1e9, {})
     begin_batch(self)
 
 

@@ -164,6 +164,11 @@ class Watchdog:
         """
         self._warn_s, self._abort_s = warn_s, abort_s
 
+    @property
+    def timeouts_s(self) -> dict[str, float | None]:
+        """The timeouts that end the job, by their names in messages; None for one that is off."""
+        return {"abort_s": self._abort_s, HEARTBEAT_TIMEOUT_ENV: self._heartbeat_timeout_s}
+
     def set_buckets_and_async_mode(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:

@@ -5,6 +5,8 @@ import os
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ import torch
 from hpctrain.cli.profile_run import profile
 from hpctrain.compat.torch_compat import is_profiler_enabled
 from hpctrain.control import stop_request
+from hpctrain.custom_loop import watchdog
 from hpctrain.errors import BackendError, DataError, UsageError
 from hpctrain.profiling import client, job_profiler, recording_limit, request
 from hpctrain.profiling.flops import count_flops
@@ -23,6 +26,8 @@ from hpctrain.runs.status import RunStatus
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.failure_detection.watchdog import HEARTBEAT_TIMEOUT_ENV
+from hpctrain.transport.threads import run_threads
 
 REQUEST = ProfileRequest(1, 3)
 
@@ -43,9 +48,9 @@ class Job:
         status = RunStatus(state, 0, 0, 0.0, 1, None, 1, None, "elsewhere", None, time.time())
         (self.run / "status.json").write_text(status.to_json())
 
-    def ask(self, wanted=REQUEST, attempt=1, time_left_s=1e9):
+    def ask(self, wanted=REQUEST, attempt=1, time_left_s=1e9, timeouts_s=None):
         write_request(self.run, attempt, wanted)
-        self.profiler.look_for_request(time_left_s)
+        self.profiler.look_for_request(time_left_s, timeouts_s or {})
 
     def train(self, batches, work=multiply, accumulation=1):
         for batch in range(1, batches + 1):
@@ -78,7 +83,7 @@ def job(tmp_path, monkeypatch):
 
 def test_the_command_profiles_a_job_twice(job, monkeypatch, capsys):
     monkeypatch.setattr(stop_request, "_FILE_POLL_S", 0.01)
-    look = job.profiler.look_for_request
+    look = partial(job.profiler.look_for_request, timeouts_s={})
     watcher = stop_request.StopRequestWatcher(None, job.run / "STOP", on_file_poll=look)
     with watcher, ThreadPoolExecutor() as pool:
         for number in (1, 2):
@@ -123,7 +128,7 @@ def test_stale_and_damaged_requests_are_removed(job):
     job.ask(attempt=0)
     for text in ("", "[1]", '{"attempt": 1, "number": 1, "steps": 1e99}'):
         (job.run / "PROFILE").write_text(text)
-        job.profiler.look_for_request(1e9)
+        job.profiler.look_for_request(1e9, {})
         assert not job.profiler.code_for_allreduce
         assert not (job.run / "PROFILE").exists()
 
@@ -133,6 +138,26 @@ def test_a_missing_rank_and_a_near_time_limit_are_refused(job):
     assert "only the ranks 0 to 0" in job.error()
     job.ask(time_left_s=100)
     assert "the job ends in" in job.error()
+
+
+@pytest.mark.parametrize("seconds", [20, 60])
+@pytest.mark.parametrize("name", ["abort_s", HEARTBEAT_TIMEOUT_ENV, "the process group's timeout"])
+def test_a_timeout_that_the_pause_could_exceed_is_refused(name, seconds, job, monkeypatch):
+    def read_timeouts(comm):
+        with closing(watchdog.TrainingLoopWatchdog(comm, pytest.fail)) as watching:
+            watching.adopt_process_group_timeout()
+            watching.update_timeouts(abort_s=seconds if name == "abort_s" else None)
+            return watching.timeouts_s
+
+    if name == HEARTBEAT_TIMEOUT_ENV:
+        monkeypatch.setenv(name, f"{seconds}s")
+    elif name != "abort_s":
+        monkeypatch.setattr(watchdog, "chosen_timeout_s", lambda: seconds)
+    job.ask(timeouts_s=run_threads(2, read_timeouts)[0])
+    if seconds == 20:
+        assert job.error().startswith(f"{name} is 20 s, so")
+    else:
+        assert job.profiler.code_for_allreduce == REQUEST.encode()
 
 
 def test_a_step_is_a_whole_gradient_accumulation(job):
@@ -184,6 +209,25 @@ def test_a_recording_gives_way_to_the_scripts_profiler(job):
     own.stop()
     assert [event.name for event in own.events()].count("aten::mm") == 5
     assert job.trace().ended_early == "the script started its own profiler"
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_recording_gives_way_to_a_profiler_in_another_thread(blocks, job):
+    def profile_a_product():
+        with torch.profiler.profile() as own:
+            multiply()
+        return [event.name for event in own.events()]
+
+    job.ask()
+    job.train(3)
+    job.profiler.begin_batch()
+    with ThreadPoolExecutor() as pool:
+        names = pool.submit(profile_a_product)
+        while not blocks and not names.done():
+            torch.ones(2).sum()
+            time.sleep(0.001)
+        assert names.result().count("aten::mm") == 1
+    assert "in another thread" in job.trace().ended_early
 
 
 def test_a_long_evaluation_is_not_recorded_to_its_end(job, monkeypatch):
