@@ -7,6 +7,7 @@ uses the batch size that it returns.
 The policies, one file per `batch.kind`:
 
     fixed_batch_size.py         a constant batch size
+    diversity_policy.py         the largest batch size that the gradient diversity permits
     goodput.py                  maximizes goodput (Pollux) from the gradient noise and step times
     adabatch.py                 grows by a constant factor every few epochs (AdaBatch)
     seesaw.py                   doubles where the schedule halves the learning rate (Seesaw)
@@ -41,6 +42,7 @@ from hpctrain.batch.config import (
     Cosine,
     CustomBatch,
     DiveBatch,
+    Diversity,
     Fixed,
     Goodput,
     NormTest,
@@ -59,6 +61,7 @@ __all__ = [
     "CustomBatch",
     "Decision",
     "DiveBatch",
+    "Diversity",
     "Fixed",
     "Goodput",
     "NormTest",

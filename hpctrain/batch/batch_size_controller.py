@@ -19,6 +19,8 @@ import numpy as np
 import torch
 
 from hpctrain.batch import BatchConfig, Decision, PolicyInputs, StepTimes
+from hpctrain.batch.config import DEFAULT_DELTA
+from hpctrain.batch.diversity_policy import permitted_batch_size
 from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
@@ -41,6 +43,8 @@ class NextBatchSizeDecision:
     """True if the policy considered or made a change, so the decision goes into the batch plan."""
     batch_size_changed: bool = False
     """True if the batch size differs from the previous step's, so the user is notified."""
+    warning: str = ""
+    """A warning about this batch size for the user; usually empty."""
 
 
 class BatchController:
@@ -102,6 +106,7 @@ class BatchController:
         self._epochs = 0
         """Number of completed epochs."""
         self._epoch_b_s: float | None = None
+        self._warned_of_bound = False
 
     def next_batch_size(self, clock: TrainingClock) -> NextBatchSizeDecision:
         """Return the batch size and learning rate factor for the next step.
@@ -127,7 +132,10 @@ class BatchController:
         resized = previous is not None and previous.batch_global != decision.batch_global
         decision = add_batch_change_reason(decision, previous, inputs.splits)
         return NextBatchSizeDecision(
-            decision, should_log=bool(decision.reason), batch_size_changed=resized
+            decision,
+            should_log=bool(decision.reason),
+            batch_size_changed=resized,
+            warning=self._check_diversity_bound(decision, inputs.noise, clock),
         )
 
     def accumulate_epoch_diversity(self, sums: GroupSums | None, samples: int) -> None:
@@ -190,6 +198,8 @@ class BatchController:
         state.counters |= {"kind": self._config.kind, "settings": self._config_hash}
         if (decision := self._decision) is not None:
             state.counters |= {"batch_global": decision.batch_global, "gain": decision.gain}
+        if self._warned_of_bound:
+            state.counters["warned_of_bound"] = True
         return state
 
     def load_state(self, state: State) -> None:
@@ -207,6 +217,7 @@ class BatchController:
             self._diversity.load_state(epoch)
         self._epochs = int(counters["epochs"] or 0)
         self._epoch_b_s = float(tensors["epoch_b_s"].tensor) if "epoch_b_s" in tensors else None
+        self._warned_of_bound = bool(counters.get("warned_of_bound"))
         self._losses.clear()
         self._losses.extend((int(s), loss) for s, loss in tensors["losses"].tensor.tolist())
         if "batch_global" in counters:
@@ -219,6 +230,26 @@ class BatchController:
         """True if the batch size policy or AdaScale needs an estimate of the gradient noise."""
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
+
+    def _check_diversity_bound(
+        self, decision: Decision, noise: NoiseEstimate | None, clock: TrainingClock
+    ) -> str:
+        """Return a warning when goodput first passes the gradient diversity's bound, else ""."""
+        if self._config.kind != "goodput" or self._warned_of_bound or noise is None:
+            return ""
+        # In a run of a fixed number of steps or node-hours, a larger batch also gets more samples.
+        if clock.total_steps is not None or clock.budget_used is not None:
+            return ""
+        permitted = permitted_batch_size(self._config.batch_global, noise, DEFAULT_DELTA)
+        if decision.batch_global <= permitted:
+            return ""
+        self._warned_of_bound = True
+        return (
+            f"the goodput policy chose a batch size of {decision.batch_global}, above the "
+            f"{permitted} that the gradient diversity permits. It trades samples for time, and "
+            "this run has a fixed number of samples, so expect a higher final loss. To keep the "
+            'quality, use batch.kind = "diversity", or hpctrain.batch.Diversity in a script'
+        )
 
     def _build_policy_inputs(self, clock: TrainingClock) -> PolicyInputs:
         """Collect the training progress and measurements from which the batch size is chosen."""

@@ -23,6 +23,8 @@ MeasurementKind = Literal["noise", "times", "epoch", "oracle"]
 """A measurement that a batch size policy can require in `PolicyInputs`: `noise` (and `latest`),
 `times`, or `epoch_diversity`, by DiveBatch's estimator ("epoch") or exactly ("oracle").
 """
+DEFAULT_DELTA = 0.25
+"""The fraction of extra samples that the gradient diversity's bound on the batch size allows."""
 
 
 class BatchTable(KindConfig):
@@ -41,8 +43,9 @@ class BatchTable(KindConfig):
     measure: Literal["auto", "on", "off"] = "auto"
     """When to measure the gradient noise. "auto" measures if the policy needs the noise, or if
     measuring needs no extra communication and no extra backward pass. "auto" also measures less
-    often if measuring takes more than 1 % of the time. "on" always measures and never skips steps
-    to save time, so that decisions based only on noise are the same in every run.
+    often if measuring takes more than 1 % of the time; with kind = "diversity", it follows a fixed
+    schedule of steps instead. "on" always measures and never skips steps to save time, so that
+    decisions based only on noise are the same in every run.
     """
     # Not in the repr, whose hash tells a resumed run whether its settings have changed.
     metric: Literal["euclidean", "optimizer"] = Field(default="euclidean", repr=False)
@@ -73,6 +76,11 @@ class BatchTable(KindConfig):
         They can be the gradient noise, the step times and an epoch's gradient diversity.
         """
         return frozenset()
+
+    @property
+    def measures_on_schedule(self) -> bool:
+        """True if the step count decides when the gradient noise is measured, not the clock."""
+        return False
 
     def measures(self, epoch: int, batch: int) -> bool:
         """Return True if the batch size policy needs the given epoch's gradient diversity. Local.
@@ -123,7 +131,7 @@ class BatchTable(KindConfig):
             raise ValueError(
                 f'kind = "{self.kind}" decides by the gradient diversity of a whole epoch, over '
                 'which the denominator of metric = "optimizer" changes; drop metric, or set kind = '
-                '"goodput", "normtest" or "cosine"'
+                '"diversity", "goodput", "normtest" or "cosine"'
             )
         return self
 
@@ -158,7 +166,7 @@ class BatchTable(KindConfig):
             raise ValueError(
                 f'batch.kind = "{kind}" adds up the mean gradients of all ranks, which no rank has '
                 'here: set exchange.kind = "dense", scope = "world" and no optimizer.sharded, or '
-                'batch.kind = "goodput", "normtest", "cosine", "adabatch" or "fixed"'
+                'batch.kind = "diversity", "goodput", "normtest", "cosine", "adabatch" or "fixed"'
             )
         if self.adaptive and own_pace:
             raise ValueError(
@@ -262,6 +270,35 @@ class Fixed(BatchTable):
         from hpctrain.batch.fixed_batch_size import FixedBatchPolicy
 
         return FixedBatchPolicy(self.batch_global)
+
+
+class Diversity(AdaptiveTable):
+    """Configuration of a batch size within the diversity's bound: [batch] kind = "diversity"."""
+
+    kind: Literal["diversity"] = "diversity"
+    """Grow the batch size to (1 + delta) * batch_global + delta * B_S, where B_S is the measured
+    gradient diversity. Use it with [lr] kind = "sqrt", which is the default in a script.
+    """
+    delta: float = Field(default=DEFAULT_DELTA, gt=0.0)
+    """How many more samples than the initial batch size the grown one may need for the same
+    progress, as a fraction.
+    """
+
+    @property
+    def needs(self) -> frozenset[MeasurementKind]:
+        """The measurement from which this policy sets the batch size: gradient noise. Local."""
+        return frozenset({"noise"})
+
+    @property
+    def measures_on_schedule(self) -> bool:
+        """True unless `measure = "on"` asks for every measurement."""
+        return self.measure == "auto"
+
+    def build(self) -> BatchPolicy:
+        """Create the policy that grows the batch as far as the diversity permits. Local."""
+        from hpctrain.batch.diversity_policy import DiversityPolicy
+
+        return DiversityPolicy(self)
 
 
 class AdaBatch(AdaptiveTable):
@@ -598,6 +635,7 @@ class CustomBatch(AdaptiveTable):
 
 BatchConfig = Annotated[
     Fixed
+    | Diversity
     | AdaBatch
     | Seesaw
     | DiveBatch

@@ -91,7 +91,7 @@ VALUE_SYNONYMS = {
     "allreduce": "dense",
     "ddp": "dense",
     "int4": 'dense: With wire_dtype = "int4", it sends 4 bits',
-    "adaptive": "goodput: That adapts the batch size to the gradient diversity",
+    "adaptive": "diversity: That adapts the batch size to the gradient diversity",
     **dict.fromkeys(("local_sgd", "local-sgd", "localsgd"), "average: That is local SGD"),
 }
 """Maps a foreign value to hpctrain's and an optional ": note", where spelling would mislead."""

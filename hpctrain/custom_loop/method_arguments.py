@@ -27,7 +27,7 @@ NORM_WITH_SCALER = (
 _EXAMPLES = {
     "exchange": 'Dense(wire_dtype="int4") from hpctrain.exchange',
     "sync": "[Average(every=8)] from hpctrain.sync",
-    "batch": "Goodput(batch_max=2048) from hpctrain.batch",
+    "batch": "Diversity(batch_max=2048) from hpctrain.batch",
     "groups": '"nodes:2", "switch" or [[0, 1], [2, 3]]',
 }
 

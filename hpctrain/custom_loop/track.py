@@ -91,14 +91,13 @@ def track(
             configuration key `topology.groups`, such as "nodes:2", "switch", "size:4" or lists of
             ranks. By default, the ranks of each node form one group.
         batch: A policy from `hpctrain.batch` that adapts the batch size during training, such as
-            `Goodput(batch_max=2048)`. The batch size policy chooses the number of gradient
+            `Diversity(batch_max=2048)`. The batch size policy chooses the number of gradient
             accumulation steps for each optimizer step. With a batch size policy, call
             `optimizer.step()` only when `handle.update_due()` returns True.
         lr_scaling: How the learning rate is scaled when the `batch` policy changes the batch size:
-            "none", "linear", "sqrt" or "adascale". For optimizers other than SGD, the default
-            scaling rule is "sqrt". For SGD, the default scaling rule is normally "linear". If you
-            combine SGD with a batch size policy that uses the gradient noise, the default is
-            "adascale".
+            "none", "linear", "sqrt" or "adascale". The default is "sqrt" with `Diversity`, and with
+            optimizers other than SGD. For SGD with another policy, the default is "adascale" if the
+            policy uses the gradient noise, and "linear" otherwise.
         diversity: Pass True or "euclidean" to log the gradient diversity, which measures how much
             the gradients of individual samples differ. hpctrain then also logs the batch size that
             is predicted to train fastest. If you pass "optimizer", hpctrain applies the

@@ -29,6 +29,18 @@ COST_LIMIT = 0.01
 """Maximum fraction of the step time that measuring the gradient noise may take."""
 MAX_INTERVAL = 64
 """Maximum number of steps between two measured steps."""
+_MEASUREMENTS_PER_DOUBLING = 32
+_MAX_SCHEDULED_INTERVAL = 16
+
+
+def scheduled_interval(step: int) -> int:
+    """Return the number of steps between two measurements at this point of a run. Local, pure.
+
+    The gradient diversity changes fast at first, and ever more slowly afterward. So the interval is
+    1 for the first 64 steps, and then doubles whenever the step count does, up to 16.
+    """
+    doublings = (step // (2 * _MEASUREMENTS_PER_DOUBLING)).bit_length()
+    return min(1 << doublings, _MAX_SCHEDULED_INTERVAL)
 
 
 @dataclass
@@ -77,12 +89,21 @@ class NoiseHistory:
         comm: The communicator of all ranks.
         throttled: Measure less often if measuring takes too much time.
         scaled: True if gradients are measured in the optimizer's metric.
+        scheduled: Measure at the steps of `scheduled_interval`, whatever time that takes.
     """
 
     def __init__(
-        self, form: NoiseEstimatorKind, comm: Communicator, *, throttled: bool, scaled: bool
+        self,
+        form: NoiseEstimatorKind,
+        comm: Communicator,
+        *,
+        throttled: bool,
+        scaled: bool,
+        scheduled: bool = False,
     ) -> None:
-        self.form, self.comm, self._throttled, self._scaled = form, comm, throttled, scaled
+        self.form, self.comm, self._scaled = form, comm, scaled
+        self._throttled = throttled and not scheduled
+        self._scheduled = scheduled
         self._reducer = GradientProjectionAllreduce(comm) if form == "sketch" else None
         self._pending_sums: GroupSums | None = None
         self._average = NoiseAverage()
@@ -177,6 +198,14 @@ class NoiseHistory:
         self._throttle.interval = int(state.counters["every"] or 1)
         self._pending_sums = _grad_stats_from_checkpoint(state.below("arrived"))
         self.latest = _grad_stats_from_checkpoint(state.below("latest"))
+
+    def _follow_schedule(self, step: int, shortest: int) -> None:
+        """Follow any schedule, for an estimator that is due every `shortest` steps.
+
+        The interval counts the steps at which the estimator is due.
+        """
+        if self._scheduled:
+            self._throttle.interval = max(scheduled_interval(step) // shortest, 1)
 
     def _update_data_skew(self) -> None:
         """Re-estimate how much the ranks' data distributions differ (the data skew).

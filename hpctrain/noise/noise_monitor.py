@@ -2,8 +2,8 @@
 
 The data gradient is measured before compression, clipping, weight decay and penalties. The time
 spent measuring is tracked too. If it exceeds 1 % of the step time, only every second, fourth, ...
-step is measured, unless `batch.measure = "on"` requires all. When a batch is split in two for the
-measurement, both halves count as compute time.
+step is measured, unless `batch.measure = "on"` requires all or the policy follows a schedule. When
+a batch is split in two for the measurement, both halves count as compute time.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class GradientNoiseMonitor(NoiseHistory):
         sketch_every: Number of measured steps between two sketches.
         throttled: Measure less often if measuring takes too much time.
         metric: The optimizer's metric, to measure in; None for the Euclidean one.
+        scheduled: Measure at the steps of `scheduled_interval`, whatever time that takes.
     """
 
     def __init__(
@@ -75,9 +76,13 @@ class GradientNoiseMonitor(NoiseHistory):
         sketch_every: int = 4,
         throttled: bool = True,
         metric: OptimizerMetric | None = None,
+        scheduled: bool = False,
     ) -> None:
-        super().__init__(form, comm, throttled=throttled, scaled=metric is not None)
+        super().__init__(
+            form, comm, throttled=throttled, scaled=metric is not None, scheduled=scheduled
+        )
         self._seed, self._sketch_every = seed, sketch_every
+        self._shortest_interval = {"pieces": SPLIT_INTERVAL, "sketch": sketch_every}.get(form, 1)
         self._meter = GradNormMeter(flat, metric)
         self._sketch: GradientRandomProjection | None = None
         self._measuring = False
@@ -97,6 +102,7 @@ class GradientNoiseMonitor(NoiseHistory):
 
         A single rank may split its batch in two. Collective when it awaits a sketch's all-reduce.
         """
+        self._follow_schedule(step, self._shortest_interval)
         every = self._throttle.interval
         nth, rest = divmod(step, every)
         pieces_every = {"pieces": SPLIT_INTERVAL, "groups": SKEW_INTERVAL}

@@ -156,12 +156,14 @@ def format_startup_summary(
             "safetensors has no complex128, so the model's files hold such tensors as pairs of "
             "float64; torch.view_as_complex restores them"
         )
-    if run.batch.kind == "goodput" and run.lr.kind == "none":
-        scaling = "adascale" if run.optimiser.kind == "sgd" else "sqrt"
+    if run.batch.kind in ("goodput", "diversity") and run.lr.kind == "none":
+        suits_adascale = run.batch.kind == "goodput" and run.optimiser.kind == "sgd"
+        scaling = "adascale" if suits_adascale else "sqrt"
+        replica_batch = run.batch.batch_global // ctx.replicas.n_replicas
         cautions.append(
-            "the learning rate stays the same when goodput grows the batch; to scale it, as a "
-            f'script does by default, set lr.kind = "{scaling}" and '
-            f"lr.reference_batch = {run.batch.batch_global}"
+            f"the learning rate stays the same when {run.batch.kind} grows the batch; to scale it, "
+            f'as a script does by default, set lr.kind = "{scaling}" and '
+            f"lr.reference_batch = {replica_batch}"
         )
     cautions += idle_rank_warnings(run, comm.size)
     is_compact = run.checkpoint.compact

@@ -117,6 +117,8 @@ class Trainer:
             next_batch, message = ctx.budget.update_lr_schedule(next_batch, ctx.clock)
             if message:
                 ctx.logger.log_message(ctx.clock, message)
+        if next_batch.warning:
+            ctx.logger.warn(ctx.clock, next_batch.warning)
         if next_batch.should_log:
             ctx.logger.log_batch_size_choice(
                 ctx.clock, next_batch.decision, announce=next_batch.batch_size_changed

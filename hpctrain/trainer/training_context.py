@@ -352,5 +352,6 @@ class TrainingContext:
             config.seed,
             sketch_every=4 if replicas == 1 else 8,
             throttled=config.batch.measure == "auto" and "epoch" not in config.batch.needs,
+            scheduled=config.batch.measures_on_schedule,
             metric=OptimizerMetric(self.flat, self.optimizer.second_moment) if scaled else None,
         )

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import torch
 from torch.optim import Optimizer
 
-from hpctrain.batch import AdaBatch, AdaptiveTable, BatchTable
+from hpctrain.batch import AdaBatch, AdaptiveTable, BatchTable, Diversity
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.method_arguments import check_argument_type
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
@@ -118,8 +118,7 @@ def _check_policy(policy: BatchTable, diversity: Any, *, is_sharded: bool) -> No
     if policy.needs & {"epoch", "oracle"}:
         raise UsageError(
             f"{type(policy).__name__} needs the gradients of a whole epoch, which only `hpctrain "
-            "train` collects. In a script use Goodput or NormTest, which also follow the gradient "
-            "diversity"
+            "train` collects. In a script use Diversity, which also follows the gradient diversity"
         )
     if diversity and policy.measure == "off":
         raise UsageError('diversity= contradicts measure="off" in batch=; leave one of them out')
@@ -142,6 +141,8 @@ def _choose_lr_scaling(policy: BatchTable, requested: Any, optimizer: Optimizer)
         return "none"
     if requested == "adascale" and policy.measure == "off":
         raise UsageError('lr_scaling="adascale" needs the gradient noise; leave measure="off" out')
+    if isinstance(policy, Diversity):
+        return requested or "sqrt"
     is_sgd = all(isinstance(member, torch.optim.SGD) for member in unwrap_optimizers(optimizer))
     for_sgd: LrScaling = "adascale" if "noise" in policy.needs else "linear"
     return requested or (for_sgd if is_sgd else "sqrt")

@@ -64,6 +64,7 @@ class LoopDiversityMonitor(NoiseHistory):
         throttled: Measure less often if that takes over 1 % of the time.
         has_replicas: True if ranks do not wait for each other at every update.
         on_discard: Called when the loop turns out to have dropped the gradients measured so far.
+        scheduled: Measure at the steps of `scheduled_interval`, whatever time that takes.
     """
 
     def __init__(
@@ -76,8 +77,9 @@ class LoopDiversityMonitor(NoiseHistory):
         throttled: bool,
         has_replicas: bool,
         on_discard: Callable[[], None],
+        scheduled: bool = False,
     ) -> None:
-        super().__init__("sketch", comm, throttled=throttled, scaled=scaled)
+        super().__init__("sketch", comm, throttled=throttled, scaled=scaled, scheduled=scheduled)
         model = hooks.model
         self._optimizers = hooks.given
         self._gradients = hooks.gradients
@@ -117,6 +119,7 @@ class LoopDiversityMonitor(NoiseHistory):
         began = time.perf_counter()
         self._remove_gradient_hooks()
         number = update if self.comm.size > 1 else update // 2
+        self._follow_schedule(number, self._min_interval)
         too_early = self._scaled and update < optimizer_metric.WARMUP_STEPS
         self._seed = None if number % self._interval or too_early else number
         if self._seed is not None:

@@ -66,6 +66,7 @@ class DiversityMeasurement:
     ) -> None:
         self._loop, self._loaders, self._measures = loop, loaders, bool(options.metric)
         comm, model = loop.comm, loop.model
+        scheduled = options.policy is not None and options.policy.measures_on_schedule
         self._monitor = LoopDiversityMonitor(
             comm.duplicate(),
             model.hooks,
@@ -74,10 +75,12 @@ class DiversityMeasurement:
             throttled=options.policy is None or options.policy.measure == "auto",
             has_replicas=model.replicas is not None,
             on_discard=self._forget_earlier_batches,
+            scheduled=scheduled,
         )
         self._updates = 0
         self._message = StepStatsAllreduce(comm.duplicate())
-        self._reduce_every = 1 if options.policy and not model.replicas else REDUCE_EVERY_STEPS
+        may_use_times = options.policy is not None and not scheduled
+        self._reduce_every = 1 if may_use_times and not model.replicas else REDUCE_EVERY_STEPS
         self._totals, self._reduced = SummedStepStats(), SummedStepStats()
         self._time_model = StepTimeEstimator()
         self._last_update_s: float | None = None

@@ -1,0 +1,140 @@
+"""Compare configs/full.toml with dense training, and with each of its methods left out.
+
+    python -m benchmarks.convergence.four_methods train full dense --seeds 11 12 13
+    python -m benchmarks.convergence.four_methods time full horovod --rate 100mbit --batch 384
+    python -m benchmarks.convergence.four_methods table
+
+`train` simulates four nodes of one rank as threads, and leaves out Horovod, which would be idle.
+`time` runs whole trainings on four virtual nodes, and needs root. Its time is the sum of the steps,
+without the start-up and the evaluation. The peers use the fixed batch size of `--batch`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import sys
+from collections import defaultdict
+from pathlib import Path
+from statistics import mean
+
+from benchmarks.convergence import whole_runs
+from benchmarks.convergence.virtual_cluster import start_cluster
+from benchmarks.convergence.whole_runs import NODES, ROOT, Result
+from benchmarks.machine import describe_machine
+from hpctrain.config.toml_write import config_to_toml
+from hpctrain.runs.metrics.run_totals import TIME_FIELDS
+from tests.cluster.cluster import Cluster
+from tests.support.recorded import lines
+
+LOG = ROOT / "benchmarks/results/four_methods.jsonl"
+TIMES_LOG = ROOT / "benchmarks/results/four_methods_times.jsonl"
+_FIXED_BATCH = ['batch={kind="fixed", batch_global=128, measure="off"}']
+_ONE_REPLICA = ["topology.groups=node", "sync=[]", "exchange.scope=world", "lr.base=0.08"]
+DENSE = [*_FIXED_BATCH, *_ONE_REPLICA, 'exchange={kind="dense", dense_backend="mpi"}']
+VARIANTS = {
+    "full": [],
+    "dense": DENSE,
+    "no-topk": ['exchange={kind="dense", scope="group"}'],
+    "no-groups": _ONE_REPLICA,
+    "no-diversity": _FIXED_BATCH,
+    "horovod": [*DENSE, "exchange.dense_backend=horovod", "exchange.wire_dtype=float16"],
+    "powersgd": DENSE,
+}
+"""The keys in which each variant differs from full.toml."""
+PEERS = ("horovod", "powersgd")
+_POWERSGD_RANK = 4
+_TRAINING_IMAGES = 60_000
+
+
+def train(variant: str, settings: list[str], seed: int) -> Result:
+    """Train a variant on simulated nodes."""
+    keys = [*VARIANTS[variant], "exchange.dense_backend=mpi", *settings]
+    return whole_runs.train_to_end(whole_runs.load_example("full", keys, seed))
+
+
+def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed: int) -> Result:
+    """Train a variant on the virtual nodes, in a new folder that they share."""
+    run = whole_runs.load_example("full", keys, seed).run
+    config = folder / "config.toml"
+    out = folder / "out"
+    command = ["hpctrain", "train"]
+    if variant == "powersgd":
+        # The peer's loop counts steps.
+        steps = int(run.train.epochs) * math.ceil(_TRAINING_IMAGES / run.batch.batch_global)
+        run = whole_runs.load_example("full", [*keys, f"train={{steps={steps}}}"], seed).run
+        command = ["benchmarks.convergence.peers.ddp_peer", "--powersgd", str(_POWERSGD_RANK)]
+        command += ["--address", cluster.plan.address("node1")]
+    folder.mkdir()
+    config.write_text(config_to_toml(run))
+
+    environment = ["env", f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0"]
+    command = [*environment, sys.executable, "-m", *command, str(config), "--out", str(out)]
+    cluster.run(command, ranks=NODES, per_node=1, timeout_s=1200)
+
+    if variant == "powersgd":
+        record = json.loads(out.read_text())
+        steps, loss, accuracy = record["curve"][-1]
+        return {"loss": loss, "accuracy": accuracy, "steps": steps, "step_s": sum(record["step_s"])}
+    totals = lines(out, "totals")[-1]
+    return whole_runs.read_run(out) | {name: totals[name] for name in TIME_FIELDS}
+
+
+def time_variants(args: argparse.Namespace) -> None:
+    """Time the variants in turns on one cluster, and store each run."""
+    with start_cluster(NODES, rate=args.rate) as (cluster, home):
+        for seed in args.seeds:
+            for variant in args.variants:
+                settings = [f"batch.batch_global={args.batch}"] if variant in PEERS else []
+                keys = [*VARIANTS[variant], *settings]
+                result = time_run(cluster, home / f"{variant}-{seed}", variant, keys, seed)
+                case = {"variant": variant, "settings": settings, "seed": seed, "rate": args.rate}
+                case["cpu"] = describe_machine()["cpu"]
+                whole_runs.store_result(TIMES_LOG, case | result)
+
+
+def print_tables() -> None:
+    """Print the means of the stored trainings, and each stored timing."""
+    cases = defaultdict(list)
+    for run in whole_runs.read_results(LOG):
+        cases[" ".join([run["variant"], *run["settings"]])].append(run)
+    for case, runs in cases.items():
+        seeds = ", ".join(f"{run['seed']}: {run['accuracy']:.2%}" for run in runs)
+        accuracy = mean(run["accuracy"] for run in runs)
+        steps = mean(run["steps"] for run in runs)
+        megabytes = mean(run["mb_between_nodes"] for run in runs)
+        print(f"{case} | {accuracy:.2%} ({seeds}) | {steps:.0f} steps | {megabytes:.0f} MB")
+    for run in whole_runs.read_results(TIMES_LOG):
+        times = ", ".join(f"{name} {run[name]:.1f}" for name in TIME_FIELDS if name in run)
+        print(f"{run['rate']} | {run['variant']} | {run['accuracy']:.2%} | {times}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("table")
+    training = commands.add_parser("train")
+    training.add_argument("variants", nargs="+", choices=[v for v in VARIANTS if v not in PEERS])
+    training.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
+    training.add_argument("--set", action="append", default=[], dest="settings")
+    timing = commands.add_parser("time")
+    timing.add_argument("variants", nargs="+", choices=VARIANTS)
+    timing.add_argument("--seeds", nargs="+", type=int, default=[11])
+    timing.add_argument("--rate", required=True, help="of each node's link, such as 100mbit")
+    timing.add_argument("--batch", type=int, required=True, help="the peers' global batch size")
+    args = parser.parse_args()
+
+    if args.command == "table":
+        print_tables()
+    elif args.command == "time":
+        time_variants(args)
+    else:
+        for variant in args.variants:
+            for seed in args.seeds:
+                case = {"variant": variant, "settings": args.settings, "seed": seed}
+                whole_runs.store_result(LOG, case | train(**case))
+
+
+if __name__ == "__main__":
+    main()
