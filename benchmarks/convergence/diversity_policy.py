@@ -37,8 +37,7 @@ TASKS = {
     ),
     "small-gpt": (
         "gpt-dense",
-        'data={kind="text", train="text/tinyshakespeare.txt", tokens="char", context=32}',
-        "data.limit_test=1500",
+        'data={train="text/tinyshakespeare.txt", test="", context=32, limit_test=1500}',
         'model={kind="gpt", n_layer=2, n_head=2, d_model=64}',
         "lr.kind=sqrt",
         "lr.reference_batch=24",
@@ -63,7 +62,7 @@ def batch_section(task: str, way: str, seed: int, initial: int) -> str:
     if way == "initial":
         return f'batch_global={initial}, measure="off"'
     if way == "diversity":
-        return f'kind="diversity", batch_global={initial}, batch_max=2048'
+        return f'kind="diversity", batch_global={initial}, batch_max=2048, measure="auto"'
     adaptive = latest_runs(task, "diversity")[seed]
     if way == "replay":
         return f'kind="replay", plan={adaptive["plan"]}, measure="off"'

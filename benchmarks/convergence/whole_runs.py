@@ -22,7 +22,7 @@ Result = dict[str, Any]
 
 def load_example(name: str, settings: Sequence[str], seed: int) -> LoadedConfig:
     """Load a file of configs/ with changed keys. It evaluates only at the end of the run."""
-    quiet = ["evaluate={every_epochs=0.0, batch=250}", "record.progress=none"]
+    quiet = ["evaluate={every_epochs=0.0, every_steps=1000000, batch=250}", "record.progress=none"]
     return load_config(ROOT / f"configs/{name}.toml", [*settings, *quiet, f"seed={seed}"])
 
 
