@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from functools import cache
+from itertools import chain
 from statistics import median
 
 import pytest
@@ -79,7 +80,8 @@ def test_a_growing_batch_equals_one_process(world, folder, entry, steps_with_upd
 
 
 @pytest.mark.ranks(2)
-def test_all_samples_have_the_same_weight_and_the_last_ones_are_applied(world, folder):
+@pytest.mark.parametrize("validates", [False, True])
+def test_all_samples_have_the_same_weight_and_the_last_ones_are_applied(world, folder, validates):
     """Two epochs have batches of 8, 8 and 4 samples, and an update takes four batches."""
     data, reference = dataset(20), Net()
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
@@ -93,14 +95,57 @@ def test_all_samples_have_the_same_weight_and_the_last_ones_are_applied(world, f
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
     policy = Fixed(batch_global=32)
-    with hpctrain.track(model, optimizer, loader=loader, batch=policy, out=folder) as track:
+    loaders = {"loader": loader} | ({"validation": DataLoader(dataset(5), 4)} if validates else {})
+    with hpctrain.track(model, optimizer, **loaders, batch=policy, out=folder) as track:
         for _ in track.epochs(2):
             for x, y in loader:
                 (model(x) - y).square().mean().backward()
                 if track.update_due():
                     optimizer.step()
                     optimizer.zero_grad()
+            list(loaders.get("validation", ()))
     torch.testing.assert_close(vector(model), vector(reference), atol=1e-6, rtol=0)
+
+
+@pytest.mark.ranks(1)
+def test_a_batch_is_weighed_by_the_loader_that_gave_it(world, folder):
+    model = Net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loaders = {"first": DataLoader(dataset(6), 4), "second": DataLoader(dataset(5), 4)}
+    policy, samples = Fixed(batch_global=16), []
+    with hpctrain.track(model, optimizer, **loaders, batch=policy, out=folder) as track:
+        for x, _ in chain(*loaders.values()):
+            model(x)[:, 0].mean().backward()
+            samples.append(16 * model.head.bias.grad[0].item())
+            if track.update_due():
+                optimizer.step()
+                optimizer.zero_grad()
+    assert samples == [4, 6, 10, 11]
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("change", ["unfrozen", "unfrozen and added", "created"])
+@pytest.mark.parametrize("at_step", [3, 4, 5])
+def test_a_parameter_may_begin_to_train_in_any_pass_of_an_update(world, folder, change, at_step):
+    model = Net()
+    model.codes = nn.Parameter(torch.ones(2, dtype=torch.int8), requires_grad=False)
+    shift = nn.Parameter(torch.zeros(()), requires_grad=False)
+    if change != "created":
+        model.shift = shift
+    optimizer = torch.optim.SGD((model if change == "unfrozen" else model.head).parameters(), 0.1)
+    policy = Fixed(batch_global=12, micro_batch=4)
+    with hpctrain.track(model, optimizer, batch=policy, out=folder) as track:
+        for step in track.steps(9):
+            if step == at_step:
+                assert not shift.requires_grad
+                shift.requires_grad_(True)
+                if change != "unfrozen":
+                    optimizer.add_param_group({"params": [shift]})
+            (model(torch.ones(4, 12)).mean() + shift).backward()
+            if track.update_due():
+                optimizer.step()
+                optimizer.zero_grad()
+    assert shift.item() == pytest.approx(-0.1 * (9 - at_step) / 3)
 
 
 @pytest.mark.ranks(1, 2, 4)
@@ -219,8 +264,8 @@ def test_measuring_changes_no_bit_and_may_be_added_on_resume(world, folder):
         ({"batch": Fixed(batch_global=12)}, "no multiple of the 8 samples"),
         ({"batch": Fixed(batch_global=16, micro_batch=8)}, "differs from the loader"),
         ({"batch": Goodput(batch_max=256, batch_min=16)}, "outside batch_min=16"),
-        ({"batch": DiveBatch(batch_max=256)}, "use Goodput or NormTest"),
-        ({"batch": 64}, r"Goodput\(batch_max=2048\)"),
+        ({"batch": DiveBatch(batch_max=256)}, "use Diversity"),
+        ({"batch": 64}, r"Diversity\(batch_max=2048\)"),
         ({"batch": Fixed(), "lr_scaling": "root"}, "'sqrt'"),
         ({"lr_scaling": "sqrt"}, "no effect without batch="),
         ({"diversity": "adam"}, '"euclidean" or "optimizer"'),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
@@ -38,6 +38,7 @@ class GradientAccumulator:
     def __init__(
         self, model: CheckpointedModel, no_sync: Callable[[], AbstractContextManager[Any]]
     ) -> None:
+        self._model = model.user_model
         self._optimizer = model.optimizer
         self._gradients = model.hooks.gradients
         self._no_sync = no_sync
@@ -55,7 +56,7 @@ class GradientAccumulator:
         """False if the loop weights its losses by samples, which yields the mean already."""
         self._is_due, self._is_synced = False, True
         self._checks_clearing = True
-        self._grad_nodes: list[Any] = []
+        self._grad_nodes: dict[Tensor, Any] = {}
         """The parameters' `AccumulateGrad` nodes, which torch holds only weakly."""
         self._script_lrs: list[tuple[dict[str, Any], Any]] = []
         self._without_sync, self._gradient_hooks = ExitStack(), ExitStack()
@@ -82,13 +83,9 @@ class GradientAccumulator:
         if passes == 1:
             return
         self._without_sync.enter_context(self._no_sync())
-        divide = torch.compiler.disable(self._divide)
-        # A hook of the parameter itself would also divide the results of torch.autograd.grad.
-        with torch.enable_grad():
-            trained = [p for p in optimizer_params(self._optimizer) if p.requires_grad]
-            self._grad_nodes = [get_gradient_edge(parameter).node for parameter in trained]
-        for node in self._grad_nodes:
-            self._gradient_hooks.callback(node.register_prehook(divide).remove)
+        # Frozen parameters get hooks too, because the script may unfreeze them before any pass.
+        frozen = (p for p in self._model.parameters() if not p.requires_grad)
+        self._grad_nodes = self._add_hooks({*optimizer_params(self._optimizer), *frozen})
 
     def end_with_next_pass(self) -> None:
         """Let the next backward pass complete the running update, because training ends there."""
@@ -102,6 +99,8 @@ class GradientAccumulator:
         Raises:
             UsageError: That pass is the last, and ran inside the script's own `no_sync`.
         """
+        if self.divisor > 1:
+            self._include_added_parameters()
         self.passes_done += 1
         self._is_due = self.passes_done == self.passes
         if self._is_due:
@@ -141,6 +140,25 @@ class GradientAccumulator:
         self._without_sync.close()
         self._cleanup.close()
 
+    def _add_hooks(self, parameters: Iterable[Tensor]) -> dict[Tensor, Any]:
+        """Divide these parameters' gradients until the update ends, and return their nodes."""
+        divide = torch.compiler.disable(self._divide)
+        # A hook of the parameter itself would also divide the results of torch.autograd.grad.
+        with torch.enable_grad():
+            nodes = {p: node for p in parameters if (node := _find_grad_node(p))}
+        for node in nodes.values():
+            self._gradient_hooks.callback(node.register_prehook(divide).remove)
+        return nodes
+
+    def _include_added_parameters(self) -> None:
+        """Divide the gradients of parameters that have joined the optimizer since the last pass."""
+        trained = (p for p in optimizer_params(self._optimizer) if p.requires_grad)
+        if added := [p for p in trained if p not in self._grad_nodes]:
+            self._grad_nodes |= self._add_hooks(added)
+        for parameter in added:
+            if parameter.grad is not None and self.divides_gradients:
+                parameter.grad.div_(self.divisor / self.weigh_batch())
+
     def _divide(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor, ...] | None:
         """Divide a new gradient by the number of passes, if the earlier ones are still there."""
         self._gradients.on_gradient()
@@ -178,3 +196,16 @@ class GradientAccumulator:
         while step.is_given and self._script_lrs:
             group, lr = self._script_lrs.pop()
             group["lr"] = lr
+
+
+def _find_grad_node(parameter: Tensor) -> Any:
+    """Return a parameter's `AccumulateGrad` node, even if it is frozen, or else None."""
+    if parameter.requires_grad:
+        return get_gradient_edge(parameter).node
+    # Frozen tensors of other classes, such as quantized weights, may not support autograd.
+    is_plain = type(parameter) in (Tensor, torch.nn.Parameter) and not parameter.is_inference()
+    if not is_plain or not (parameter.is_floating_point() or parameter.is_complex()):
+        return None
+    node = get_gradient_edge(parameter.requires_grad_(True)).node
+    parameter.requires_grad_(False)  # it keeps the node for as long as somebody holds that
+    return node

@@ -55,8 +55,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._log_decision: Callable[[int, Decision, bool], None] | None = None
         self.accumulator = GradientAccumulator(model, loop.no_sync)
         self._cleanup.callback(self.accumulator.close)
-        if len(loaders) == 1:
-            self.accumulator.weigh_batch = partial(_weigh_batch, loaders[0])
+        if loaders:
+            self.accumulator.weigh_batch = partial(_weigh_batch, loaders)
 
     @property
     def lr_factor(self) -> float:  # type: ignore[override] # a constant in the base class
@@ -188,8 +188,12 @@ class AdaptiveBatchSize(DiversityMeasurement):
         return replace(decision, batch_global=passes * self._per_pass)
 
 
-def _weigh_batch(loader: PositionTrackingLoader) -> float:
-    """Return the share of a full batch that the loader's current one has; 1 but for its last."""
+def _weigh_batch(loaders: list[PositionTrackingLoader]) -> float:
+    """Return the share of a full batch that the current one has; 1 but for a loader's last.
+
+    If the loop reads several loaders at once, the first of them counts, as for the batch size.
+    """
+    loader = next((loader for loader in loaders if loader.is_iterating), loaders[0])
     if not loader.is_exhausted or loader.num_prefetched or not loader.global_batch_size:
         return 1.0
     return min(loader.last_batch_samples / loader.global_batch_size, 1.0) or 1.0
