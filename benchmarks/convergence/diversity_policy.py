@@ -3,10 +3,10 @@
     python -m benchmarks.convergence.diversity_policy train mlp initial diversity equal-steps
     python -m benchmarks.convergence.diversity_policy table
 
-Every run has four simulated nodes, a dense all-reduce and the square-root rule for the learning
-rate. "initial" keeps the task's batch size. "equal-steps" is the fixed batch size that takes as
-many steps as the stored run of the policy with the same seed. "replay" repeats that run's batch
-sizes without measuring, which shows what measuring costs.
+The policy runs on four simulated nodes with a dense all-reduce. All runs use the square-root rule
+for the learning rate. "initial" keeps the task's batch size. "equal-steps" is the fixed batch size
+that takes as many steps as the stored run of the policy with the same seed. "replay" repeats that
+run's batch sizes without measuring, which shows what measuring costs.
 """
 
 from __future__ import annotations
@@ -60,25 +60,28 @@ def latest_runs(task: str, way: str) -> dict[int, Result]:
 def batch_section(task: str, way: str, seed: int, initial: int) -> str:
     """Return the keys of the [batch] section for one way of choosing the batch size."""
     if way == "initial":
-        return f'batch_global={initial}, measure="off"'
+        return f'kind="fixed", batch_global={initial}, measure="off"'
     if way == "diversity":
         return f'kind="diversity", batch_global={initial}, batch_max=2048, measure="auto"'
     adaptive = latest_runs(task, "diversity")[seed]
     if way == "replay":
         return f'kind="replay", plan={adaptive["plan"]}, measure="off"'
     initial_steps = latest_runs(task, "initial")[seed]["steps"]
-    return f'batch_global={math.ceil(initial * initial_steps / adaptive["steps"])}, measure="off"'
+    size = math.ceil(initial * initial_steps / adaptive["steps"])
+    return f'kind="fixed", batch_global={size}, measure="off"'
 
 
 def train(task: str, way: str, seed: int, settings: list[str]) -> Result:
     """Train a task to its end."""
     name, *keys = TASKS[task]
+    # With a fixed batch size, one rank computes the same gradients as four, in less time.
+    nodes = whole_runs.NODES if way in ("diversity", "replay") else 1
     with tempfile.TemporaryDirectory() as folder:
         many_replicas.write_poisson_fields(Path(folder))
         keys = [key.replace("FOLDER", folder) for key in keys]
         initial = whole_runs.load_example(name, keys, seed).run.batch.batch_global
         keys.append(f"batch={{{batch_section(task, way, seed, initial)}}}")
-        return whole_runs.train_to_end(whole_runs.load_example(name, keys + settings, seed))
+        return whole_runs.train_to_end(whole_runs.load_example(name, keys + settings, seed), nodes)
 
 
 def print_table() -> None:

@@ -48,10 +48,10 @@ _POWERSGD_RANK = 4
 _TRAINING_IMAGES = 60_000
 
 
-def train(variant: str, settings: list[str], seed: int) -> Result:
+def train(variant: str, settings: list[str], seed: int, nodes: int) -> Result:
     """Train a variant on simulated nodes."""
     keys = [*VARIANTS[variant], "exchange.dense_backend=mpi", *settings]
-    return whole_runs.train_to_end(whole_runs.load_example("full", keys, seed))
+    return whole_runs.train_to_end(whole_runs.load_example("full", keys, seed), nodes)
 
 
 def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed: int) -> Result:
@@ -118,6 +118,7 @@ def main() -> None:
     training.add_argument("variants", nargs="+", choices=[v for v in VARIANTS if v not in PEERS])
     training.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
     training.add_argument("--set", action="append", default=[], dest="settings")
+    training.add_argument("--nodes", type=int, default=NODES, help="1 speeds up a dense run")
     timing = commands.add_parser("time")
     timing.add_argument("variants", nargs="+", choices=VARIANTS)
     timing.add_argument("--seeds", nargs="+", type=int, default=[11])
@@ -133,6 +134,7 @@ def main() -> None:
         for variant in args.variants:
             for seed in args.seeds:
                 case = {"variant": variant, "settings": args.settings, "seed": seed}
+                case["nodes"] = args.nodes
                 whole_runs.store_result(LOG, case | train(**case))
 
 

@@ -1,4 +1,4 @@
-"""Train a configuration to its end on four simulated nodes, and store the result as a JSON line."""
+"""Train a configuration to its end on simulated nodes, and store the result as a JSON line."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.support.recorded import lines
 ROOT = Path(__file__).resolve().parents[2]
 NODES = 4
 Result = dict[str, Any]
+_CHECKOUT = describe_checkout()
 
 
 def load_example(name: str, settings: Sequence[str], seed: int) -> LoadedConfig:
@@ -43,23 +44,23 @@ def read_run(folder: Path) -> Result:
     }
 
 
-def train_to_end(loaded: LoadedConfig) -> Result:
+def train_to_end(loaded: LoadedConfig, nodes: int) -> Result:
     """Train with one thread for each node, and return `read_run`'s result with the CPU time."""
     with contextlib.redirect_stdout(io.StringIO()):
         return train_on_threads(
             loaded,
-            NODES,
+            nodes,
             times=None,
             make_stop=lambda trainer: trainer.ctx.run_manager.stop,
             read_results=read_run,
-            node_of=range(NODES),
+            node_of=range(nodes),
         )
 
 
 def store_result(log: Path, result: Result) -> None:
     """Print a result, and append it to `log` with this checkout's commit."""
     rounded = json.loads(json.dumps(result), parse_float=lambda text: round(float(text), 5))
-    line = json.dumps(rounded | describe_checkout())
+    line = json.dumps(rounded | _CHECKOUT)
     with log.open("a") as file:
         print(line, file=file)
     print(line, flush=True)
