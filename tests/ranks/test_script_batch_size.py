@@ -17,7 +17,8 @@ from torch.optim.lr_scheduler import LambdaLR, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
-from hpctrain.batch import DiveBatch, Fixed, Goodput, NormTest, Replay, Seesaw
+from hpctrain.batch import DiveBatch, Diversity, Fixed, Goodput, NormTest, Replay, Seesaw
+from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense
 from hpctrain.noise import noise_history
@@ -25,6 +26,7 @@ from hpctrain.runs.status_text import format_status
 from hpctrain.sync import Average
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, dataset, step_lines, vector
+from tests.support.batch_inputs import make_noise, make_times
 
 world, folder = ddp_scripts.world, ddp_scripts.folder
 
@@ -160,6 +162,34 @@ def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
     sizes = [line["batch_global"] for line in plan_of(world, folder / "whole")]
     assert sizes[0] == 4 * world.size < max(sizes)
     assert all(size % sizes[0] == 0 for size in sizes)
+
+
+@pytest.mark.ranks(1, 2)
+def test_the_diversity_policy_resumes_bitwise(world, folder):
+    script = Script({"batch": Diversity(batch_max=16, delta=1.0)}, epochs=4 * world.size)
+    script.assert_resumes_exactly(world, folder, stop_at=85)
+    assert plan_of(world, folder / "whole")[-1]["batch_global"] > 4 * world.size
+
+
+@pytest.mark.ranks(1)
+@pytest.mark.parametrize("policy", [Diversity, Goodput])
+def test_the_bound_of_the_diversity_is_kept_or_reported(world, folder, policy, monkeypatch, capfd):
+    """A diversity of 56 permits 19 samples, which is nearer to five passes than to four."""
+    monkeypatch.setattr(noise_history.NoiseAverage, "estimate", lambda _: make_noise(56.0))
+    monkeypatch.setattr(StepTimeEstimator, "step_times", make_times(5000.0))
+    model = Net()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    batch = policy(batch_max=64, micro_batch=4)
+    with hpctrain.track(model, optimizer, batch=batch, out=folder) as track:
+        for _ in track.steps(130):
+            model(torch.ones(4, 12)).square().mean().backward()
+            if track.update_due():
+                optimizer.step()
+                optimizer.zero_grad()
+    assert capfd.readouterr().err.count("above the 19 that") == (policy is Goodput)
+    if policy is Diversity:
+        last = step_lines(world, folder)[-1]
+        assert (last["batch_global"], last["lr"]) == (16, pytest.approx(0.002))
 
 
 @pytest.mark.ranks(3)

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.noise.epoch_diversity import EpochDiversity
+from hpctrain.noise.noise_history import NoiseMeasurementThrottle
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.trainer import training_context
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
@@ -100,6 +101,23 @@ def test_noise_decides_under_every_exchange(name, tmp_path):
     assert len({line["batch_global"] for line in plan(reference.folder)}) > 1
     parts = reference.left_at(91, tmp_path / "parts")
     train(tree, len(nodes), parts, nodes, resume="auto")
+    assert plan(parts) == plan(reference.folder)
+    assert parameters(parts) == parameters(reference.folder)
+
+
+@pytest.mark.parametrize(("name", "size"), [("dense", 1), ("dense", 2), ("topk", 2), ("local", 2)])
+def test_diversity_measures_by_steps_and_resumes_bitwise(name, size, tmp_path, monkeypatch):
+    monkeypatch.delattr(NoiseMeasurementThrottle, "update_interval")  # it goes by the clock
+    tree = TREE | {"exchange": EXCHANGES[name], "train": {"steps": 144}}
+    tree["batch"] = {"kind": "diversity", "batch_global": 16, "batch_max": 128}
+    tree["sync"] = [RULE] if name == "local" else []
+    nodes = list(range(size))
+    reference = trained(tree | {"checkpoint": {"every_steps": 91}}, nodes)
+    assert plan(reference.folder)[-1]["batch_global"] > 20
+    if (name, size) == ("dense", 2):
+        assert lines(reference.folder)[-1]["measure_every"] == 4
+    parts = reference.left_at(91, tmp_path / "parts")
+    train(tree, size, parts, nodes, resume="auto")
     assert plan(parts) == plan(reference.folder)
     assert parameters(parts) == parameters(reference.folder)
 

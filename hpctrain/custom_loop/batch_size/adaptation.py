@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.batch import BatchTable, Decision
+from hpctrain.batch import BatchTable, Decision, Diversity
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
@@ -18,6 +18,7 @@ from hpctrain.custom_loop.batch_size.arguments import BatchOptions, fit_policy_t
 from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement, ScriptLoop
 from hpctrain.custom_loop.batch_size.schedules import ScheduleFollower
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.errors import warn_user
 from hpctrain.state import State
 from hpctrain.transport.control_allreduce import SummedStepStats
 
@@ -172,6 +173,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     def _decide(self) -> None:
         chosen = self._controller.next_batch_size(self._clock)
+        if chosen.warning and self._loop.comm.rank == 0:
+            warn_user(f"warning: {chosen.warning}")
         if chosen.should_log:
             batch = self._round_to_passes(chosen.decision).batch_global
             is_new = chosen.batch_size_changed and batch != self._samples_of_update()
@@ -182,9 +185,12 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._log_decision(self._clock.samples, self._round_to_passes(decision), announce)
 
     def _round_to_passes(self, decision: Decision) -> Decision:
-        """Return the decision with the nearest batch size that whole passes give."""
+        """Return the decision with its batch size rounded to whole passes."""
         largest = getattr(self._policy, "batch_max", UNBOUNDED_SAMPLES) // self._per_pass
-        passes = min(max(round(decision.batch_global / self._per_pass), 1), largest)
+        passes = round(decision.batch_global / self._per_pass)
+        if isinstance(self._policy, Diversity):  # its batch size is an upper bound
+            passes = decision.batch_global // self._per_pass
+        passes = min(max(passes, 1), largest)
         return replace(decision, batch_global=passes * self._per_pass)
 
 

@@ -27,7 +27,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
-from tests.support.batch_inputs import make_noise
+from tests.support.batch_inputs import make_noise, make_times
 
 RANKS = 4
 ALONE = SimpleNamespace(broadcast=lambda buffer, root: None)
@@ -87,6 +87,26 @@ def test_all_ranks_decide_by_the_measurements_of_rank_0():
     first, second = run_threads(2, decided)
     assert first == second
     assert first.batch_global > 32
+
+
+@pytest.mark.parametrize(
+    ("length", "batch_max", "n_warnings"),
+    [({}, 2048, 1), ({}, 128, 0), ({"total_steps": 99}, 2048, 0), ({"budget_used": 0.0}, 2048, 0)],
+)
+def test_goodput_warns_once_above_the_bound_if_the_samples_are_fixed(length, batch_max, n_warnings):
+    table = Goodput(batch_global=32, batch_max=batch_max)
+    clock = TrainingClock(10_000, 100_000, **{"total_steps": None} | length)
+    warnings, state = [], None
+    for clock.step in range(0, 50, 5):  # each decision in another job
+        controller = make_controller(table, FakeNoiseMonitor(400.0))
+        controller.override_step_times(make_times(5000.0))
+        if state:
+            controller.load_state(state)
+        warnings += filter(None, [controller.next_batch_size(clock).warning])
+        state = controller.state()
+    assert controller.decision.batch_global >= min(batch_max, 512)
+    assert len(warnings) == n_warnings
+    assert all("above the 140" in text and '"diversity"' in text for text in warnings)
 
 
 def advance_sums(

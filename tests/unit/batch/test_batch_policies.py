@@ -12,7 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import TypeAdapter
 
-from hpctrain.batch import AdaBatch, BatchConfig, Cosine, DiveBatch, Fixed, Goodput, NormTest
+from hpctrain.batch import (
+    AdaBatch,
+    BatchConfig,
+    Cosine,
+    DiveBatch,
+    Diversity,
+    Fixed,
+    Goodput,
+    NormTest,
+)
 from hpctrain.errors import ConfigError
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from tests.support.batch_inputs import (
@@ -74,8 +83,9 @@ ADAPTIVE = [
     NormTest,
     partial(NormTest, variant="ddp", may_shrink=True),
     Cosine,
+    Diversity,
 ]
-IDS = ["goodput", "adabatch", "divebatch", "normtest", "normtest-ddp", "cosine"]
+IDS = ["goodput", "adabatch", "divebatch", "normtest", "normtest-ddp", "cosine", "diversity"]
 
 
 def run_policy(policy, sequence):

@@ -105,3 +105,5 @@ def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypat
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
     assert policy.decide(PolicyInputs(0, 0, 0.0, 1000, 2)).batch_global == 32
     assert policy.decide(PolicyInputs(9, 288, 0.3, 1000, 2, noise)).batch_global == 400
+    unresolved = NoiseEstimate(9e9, 1000.0, float("inf"), resolved=False, s2=1.0, mu2=0.0, steps=9)
+    assert policy.decide(PolicyInputs(19, 4288, 4.3, 1000, 2, unresolved)).batch_global == 500
