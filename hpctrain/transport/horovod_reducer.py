@@ -83,7 +83,8 @@ class HorovodReducer:
 
     Raises:
         BackendError: Horovod is missing or incompatible, was built without CUDA and gets GPU
-            buckets, or is already running without a process set of these ranks.
+            buckets, or is already running without a process set of these ranks; or MPI lacks
+            MPI_THREAD_MULTIPLE.
     """
 
     name = "horovod"
@@ -112,6 +113,7 @@ class HorovodReducer:
         self._started: list[tuple[int, torch.Tensor, torch.Tensor]] = []
         self._on_gpu = device.type == "cuda"
         self._deferred: list[tuple[int, torch.Tensor]] = []
+        _require_thread_support(comm)
         self._hvd = _import_horovod()
         if not _supports_device(self._hvd, device):
             # Horovod would accept GPU tensors, its thread would die, and the run would hang.
@@ -223,7 +225,7 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
         stall_check_s: Horovod warns after waiting this long for a rank.
 
     Raises:
-        BackendError: Horovod cannot be loaded, or is running and accepts no further sets.
+        BackendError: Horovod cannot run here, or is running and accepts no further sets.
     """
     if comm.topology.n_nodes > 1 and os.environ.get(_DYNAMIC_SETS_ENV) != "1":
         return
@@ -234,6 +236,7 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
     sets = [tuple(sorted(group)) for group in groups.values() if 1 < len(group) < comm.size]
     if not sets:
         return
+    _require_thread_support(comm)
     hvd = _import_horovod()
     if any(ranks not in _HorovodState.sets for ranks in sets):
         _shutdown_horovod_if_unused(hvd)
@@ -247,6 +250,16 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
         )
     for ranks in missing:
         _HorovodState.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
+
+
+def _require_thread_support(comm: Communicator) -> None:
+    """Refuse an MPI that only one thread may call at a time; Horovod itself only warns. Local."""
+    if not comm.any_thread:
+        raise BackendError(
+            'exchange.dense_backend = "horovod" needs MPI_THREAD_MULTIPLE, but MPI runs at a lower '
+            "thread level, at which Horovod's thread can hang. Use an MPI library that supports it "
+            'and leave mpi4py.rc.thread_level unchanged, or set exchange.dense_backend = "mpi"'
+        )
 
 
 def _init_horovod(

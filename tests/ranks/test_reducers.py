@@ -16,7 +16,11 @@ from contract import reducers
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
-from hpctrain.transport.horovod_reducer import HorovodReducer, get_horovod_build_info
+from hpctrain.transport.horovod_reducer import (
+    HorovodReducer,
+    add_process_sets,
+    get_horovod_build_info,
+)
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.nccl_reducer import (
     FOREIGN_GROUP,
@@ -257,3 +261,12 @@ def test_horovod_waits_for_the_scripts_nccl_group(comm: Communicator, monkeypatc
     reducer.close()
     assert submitted == [0]
     assert bucket.tolist() == [2.0] * 3
+
+
+@pytest.mark.ranks(3)
+def test_horovod_is_refused_without_mpi_thread_multiple(comm: Communicator, monkeypatch) -> None:
+    monkeypatch.setattr(comm, "any_thread", False)
+    with pytest.raises(BackendError, match=r'MPI_THREAD_MULTIPLE.*dense_backend = "mpi"'):
+        HorovodReducer(comm, names=["a"])
+    with pytest.raises(BackendError, match="MPI_THREAD_MULTIPLE"):
+        add_process_sets(comm, (0, 0, 1), 60.0)

@@ -16,7 +16,7 @@ import zlib
 import mpi4py
 import numpy as np
 
-from hpctrain.errors import EXIT_PROCESS_LOST
+from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
@@ -75,21 +75,18 @@ def start() -> MpiCommunicator:
     read_node_timeout_s()  # refuses a wrong value before any rank can wait for this one
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
-    if not MPI.Is_initialized():
-        files = openmpi_tuning.find_mca_param_files(
-            os.environ, openmpi_tuning.find_loaded_library()
-        )
-        bridges = openmpi_tuning.find_virtual_bridges()
+    choice = openmpi_tuning.choose_mca_params(
+        library,
+        os.environ,
+        openmpi_tuning.find_mca_param_files(os.environ, openmpi_tuning.find_loaded_library()),
+        openmpi_tuning.find_virtual_bridges(),
+        openmpi_tuning.private_shm_dir(),
+        has_fabric=openmpi_tuning.has_fast_fabric(os.environ),
+    )
+    if MPI.Is_initialized():
+        _warn_if_ring_is_lost(choice)
+    else:
         openmpi_tuning.check_session_dir_owner(os.environ)
-        memory = openmpi_tuning.private_shm_dir()
-        choice = openmpi_tuning.choose_mca_params(
-            library,
-            os.environ,
-            files,
-            bridges,
-            memory,
-            has_fabric=openmpi_tuning.has_fast_fabric(os.environ),
-        )
         with openmpi_tuning.set_mca_params_in_env(choice):
             MPI.Init_thread(MPI.THREAD_MULTIPLE)
         if launch.family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
@@ -172,6 +169,19 @@ def get_mpi_info() -> dict[str, str]:
         "launcher": _MpiState.launcher,
         "allreduce": _MpiState.allreduce,
     }
+
+
+def _warn_if_ring_is_lost(choice: openmpi_tuning.OpenMpiTuning) -> None:
+    """Warn on rank 0 if hpctrain would have selected the ring, had it initialized MPI. Local."""
+    wanted = openmpi_tuning.describe_mpi_allreduce(choice, os.environ)
+    world = MPI.COMM_WORLD
+    if openmpi_tuning.is_forced_ring(wanted) and world.Get_size() > 1 and world.Get_rank() == 0:
+        warn_user(
+            "warning: the script has initialized MPI itself, so hpctrain cannot select the ring "
+            "all-reduce, and large sums over MPI or Horovod may be slower. Call hpctrain.rank() "
+            "before `from mpi4py import MPI` and hvd.init(), or accept Open MPI's own algorithm "
+            f"with {openmpi_tuning.RING_ENV}=never"
+        )
 
 
 def _abort_on_node_loss(reason: str) -> None:

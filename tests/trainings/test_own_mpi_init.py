@@ -1,0 +1,20 @@
+"""A script that initializes MPI itself learns that hpctrain cannot select the ring."""
+
+import pytest
+
+OWN_INIT = "from mpi4py import MPI"
+START = "import hpctrain; hpctrain.rank()"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "ring", "warnings"),
+    [(OWN_INIT, START, "always", 1), (OWN_INIT, START, "never", 0), (START, OWN_INIT, "always", 0)],
+)
+def test_one_warning_which_both_remedies_end(run_ranks, tmp_path, first, second, ring, warnings):
+    script = tmp_path / "train.py"
+    script.write_text(f"{first}\n{second}\nprint(MPI.Get_library_version())")
+    ended = run_ranks(2, script, env={"HPCTRAIN_RING": ring})
+    assert ended.returncode == 0, ended.stderr
+    if "Open MPI" not in ended.stdout:
+        pytest.skip("hpctrain selects the ring only in Open MPI")
+    assert ended.stderr.count("cannot select the ring") == warnings
