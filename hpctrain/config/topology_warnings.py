@@ -133,7 +133,7 @@ def ineffective_exchange_warnings(
         layout = f"one rank per {'node' if one_per_node else 'replica'}"
         yield f'{layout}: there is no {method} here; {remedy}set exchange.scope = "size:2"'
         return
-    by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
+    by_horovod = exchange.for_device(on_cpu=on_cpu).horovod_groups(replica_of, topology.node_of)
     if by_horovod and max(_count_group_members(ranks, by_horovod)) == 1:
         yield f"one rank per node: Horovod has no dense all-reduce to run here; {_MORE_RANKS}"
     warning = exchange.single_node_warning(on_cpu=on_cpu, share_gpus=share_gpus)

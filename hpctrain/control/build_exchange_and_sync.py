@@ -102,7 +102,8 @@ def build_exchange_and_optimizer(
         pool=pool,
     )
     with warn_if_slow("connecting the ranks to exchange gradients"):
-        if groups := run.exchange.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
+        effective = run.exchange.for_device(on_cpu=context.on_host)
+        if groups := effective.horovod_groups(replicas.replica_of_rank, comm.topology.node_of):
             register_horovod_process_sets(comm, groups, run.watchdog.warn_s)
         exchange = alias_renamed_methods(run.exchange.build(context))
     optimizer = (

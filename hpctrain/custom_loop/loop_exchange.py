@@ -209,9 +209,11 @@ class LoopExchange:
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
-        caution = self._config.caution(flat.shapes)
-        if caution and prints and self.comm.rank == 0 and self.comm.size > 1:
-            warn_user(f"warning: {caution}")
+        if prints and self.comm.rank == 0 and self.comm.size > 1:
+            if caution := self._config.caution(flat.shapes):
+                warn_user(f"warning: {caution}")
+            if self._config.for_device(on_cpu=context.on_host) is not self._config:
+                warn_user(f"exchange: {self.algorithm}")  # it differs from what the script names
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}

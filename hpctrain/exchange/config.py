@@ -118,6 +118,10 @@ class ExchangeSettings(KindConfig):
         """Return a warning if the method has no effect among the ranks of one node. Local."""
         return ""
 
+    def for_device(self, *, on_cpu: bool) -> ExchangeSettings:
+        """Return the settings that take effect with gradients on CPUs, or on GPUs. Local."""
+        return self
+
     def for_loop(self, optimiser: str) -> ExchangeSettings:
         """Return the settings to use in a script whose optimizer has this class name. Local.
 
@@ -404,8 +408,8 @@ class TopkSettings(Scoped):
     """
     dense_backend: Literal["auto", "horovod", "mpi"] = "auto"
     """Backend of the sum within a node: MPI shared memory (mpi, which auto uses), or Horovod's
-    all-reduce. Horovod needs `hierarchy` and gradients on CPUs. On GPUs, auto uses NCCL for all
-    dense sums if every rank has its own GPU, and mpi turns NCCL off.
+    all-reduce. Horovod needs `hierarchy`. On GPUs, both auto and horovod use NCCL for all dense
+    sums if every rank has its own GPU, and mpi turns NCCL off.
     """
     xi_every: int = Field(default=0, ge=0)
     """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
@@ -452,7 +456,7 @@ class TopkSettings(Scoped):
         """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
         from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
 
-        return find_summing_groups(self, comm)
+        return find_summing_groups(self.for_device(on_cpu=False), comm)
 
     def count_residuals(
         self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
@@ -464,17 +468,11 @@ class TopkSettings(Scoped):
         """Return True if the optimizer runs before the selection. Local."""
         return self.gives == "update"
 
-    def require_host(self, *, on_host: bool) -> None:
-        """Reject Horovod for gradients on GPUs, where NCCL sums within nodes. Local.
-
-        Raises:
-            ValueError: Horovod is selected and `on_host` is False.
-        """
-        if self.dense_backend == "horovod" and not on_host:
-            raise ValueError(
-                'exchange.dense_backend = "horovod" sums over the ranks of a node before top-k, '
-                'but on GPUs only NCCL does; drop it, or set train.device = "cpu"'
-            )
+    def for_device(self, *, on_cpu: bool) -> TopkSettings:
+        """Return these settings, but without Horovod on GPUs, where NCCL sums in a node. Local."""
+        if self.dense_backend == "horovod" and not on_cpu:
+            return self.model_copy(update={"dense_backend": "auto"})
+        return self
 
     @property
     def sends_all(self) -> bool:
@@ -504,7 +502,6 @@ class TopkSettings(Scoped):
                 f"this exchange sends float32 gradients, but train.dtype = "
                 f'"{train.dtype}"; use "float32", or exchange.kind = "dense"'
             )
-        self.require_host(on_host=train.device != "cuda")
         if self.gives == "gradient":
             return
         if not isinstance(optimiser, Sgd | AdamW):
@@ -567,7 +564,7 @@ class Topk(TopkSettings):
 
     def single_node_warning(self, *, on_cpu: bool, share_gpus: bool) -> str:
         """Return a warning if the node's ranks sum their gradients before the selection. Local."""
-        by_nccl = self.dense_backend == "auto" and not share_gpus
+        by_nccl = self.dense_backend != "mpi" and not share_gpus
         if not (self.hierarchy and (on_cpu or by_nccl)):
             return ""
         also = ' and exchange.dense_backend = "auto"' if self.dense_backend == "horovod" else ""

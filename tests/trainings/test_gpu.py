@@ -12,11 +12,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import tomllib
 import torch
 from torch import nn
 
 from hpctrain import attach, reconcile
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.control import build_exchange_and_sync
 from hpctrain.data.config import Source
 from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
@@ -176,6 +178,25 @@ def test_allreduce_by_nccl(tables, tmp_path, monkeypatch):
         with_nccl(monkeypatch)
         loss = train(tree, tmp_path / "gpu")
     assert loss == pytest.approx(expected, rel=0.02 if "exchange" in tables else 1e-4)
+
+
+def test_the_full_example_sums_by_nccl_in_place_of_horovod(tmp_path, monkeypatch, capfd):
+    tree = tomllib.loads((Path(__file__).parents[2] / "configs/full.toml").read_text())
+    tree |= {key: TREE[key] for key in ("data", "model", "evaluate")}
+    tree["train"] = {"samples": 384, "device": "cuda", "share_gpus": True}
+    tree["exchange"]["dense_below"] = 20
+    tree["sync"][0]["every"] = 2
+    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=tmp_path / "run")
+    monkeypatch.delattr(build_exchange_and_sync, "register_horovod_process_sets")
+
+    def rank_program(comm):
+        return run_training(ProcessGroupInfo(comm), loaded, options).complete
+
+    with one_gpu(monkeypatch):
+        with_nccl(monkeypatch)
+        assert all(run_threads(8, rank_program, node_of=[0, 0, 1, 1, 2, 2, 3, 3], only_waits=True))
+    log = " ".join("".join(capfd.readouterr()).split())
+    assert "dense sums by NCCL (top-k does not use Horovod on GPUs)" in log
 
 
 @pytest.mark.parametrize(("optimiser", "lr"), [("sgd", 0.5), ("adamw", 0.02)])

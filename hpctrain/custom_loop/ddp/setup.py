@@ -81,7 +81,8 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         )
         record.add_rules(synchronizer, flat)
         by_rule = synchronizer.rules.sync_group_indices
-    if labels := config.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
+    effective = config.for_device(on_cpu=flat.device.type == "cpu")
+    if labels := effective.horovod_groups(layout.replica_of_rank, comm.topology.node_of):
         register_horovod_process_sets(comm, labels, WatchdogConfig().warn_s)
     build_reducer = partial(
         DdpGradientReducer,

@@ -62,15 +62,13 @@ class TopkExchange(Exchange):
     """
 
     def __init__(self, config: TopkSettings, context: ExchangeContext) -> None:
+        requested_backend = config.dense_backend
+        config = config.for_device(on_cpu=context.on_host)
         self.gives = config.gives
         flat = self._flat = context.flat
         self._config, self._comm = config, context.comm
         if flat.grads_P.dtype != torch.float32:
             raise ConfigError(f"top-k sends float32 gradients; the model is {flat.grads_P.dtype}")
-        try:
-            config.require_host(on_host=context.on_host)
-        except ValueError as error:
-            raise ConfigError(str(error)) from None
         sizes = [region.stop - region.start for region in flat.slices]
         small = [config.comes_last(shape) for shape in flat.shapes]
         itemsize = flat.grads_P.element_size()
@@ -130,6 +128,8 @@ class TopkExchange(Exchange):
             self.algorithm += f"; dense sums {'by NCCL' if self._gpu_sums else 'on the host'}"
         if self._reducer:
             self.algorithm += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
+        if config.dense_backend != requested_backend:
+            self.algorithm += " (top-k does not use Horovod on GPUs)"
 
     @property
     def current(self) -> int:
