@@ -88,7 +88,7 @@ def build(
     if cuda and rocm:
         raise UsageError("--cuda or --rocm, not both: an image holds one build of torch.")
     if bad := [argument for argument in build_arg or [] if "=" not in argument]:
-        raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME= for an empty value).")
+        raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME=none for no value).")
     if not os.access(out.absolute().parent, os.W_OK):
         raise UsageError(f"{out}: its folder is missing or read-only. Give another place.")
     files = definitions.find_container_build_context(source)
@@ -96,6 +96,8 @@ def build(
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
     packages = requirements_build_args(requirements, binds) if requirements else []
     runtime = apptainer.find_container_runtime(program, required=not dry_run)
+    if not dry_run:
+        apptainer.check_builder_version(runtime)
     gpu_args = definitions.ROCM_ARGS_FILE if rocm else definitions.CUDA_ARGS_FILE
     argv = apptainer.apptainer_build_argv(
         definitions.DEFINITION_FILES[mpi.value],
@@ -135,7 +137,7 @@ def run(
     If you pass neither --ranks nor --launcher, the command starts a single process.
     """
     from hpctrain.launch import container as apptainer
-    from hpctrain.launch import hybrid_container_mpi as hybrid
+    from hpctrain.launch.container_binds import find_binds
     from hpctrain.launch.job_spec import split_command_line
     from hpctrain.launch.mpirun_session_dir import mpirun_session_dir_env
     from hpctrain.launch.site_profile import load_site_profile
@@ -158,11 +160,14 @@ def run(
             launcher_argv += _openmpi_export_flags(launcher_argv[0], site_env)
     site_binds = profile.binds if profile else []
     arguments = arguments or []
+    found_binds, warnings = find_binds(arguments, environment, Path.cwd())
+    for warning in warnings:
+        print_to_stderr(f"warning: {warning}")
     may_share = bool(launcher_argv) and (not profile or profile.sharens)
     exec_argv = apptainer.apptainer_exec_argv(
         str(image.absolute()),
         program=runtime,
-        binds=[*site_binds, *hybrid.find_folders_to_mount(arguments, environment), *(bind or [])],
+        binds=[*site_binds, *found_binds, *(bind or [])],
         flags=profile.container_flags if profile else [],
         gpu=apptainer.detect_apptainer_gpu_flag(),
         sharens=may_share and apptainer.supports_shared_namespace(runtime),

@@ -19,6 +19,8 @@ from hpctrain.transport.private_tmpdir import make_private_dir
 CONTAINER_RUNTIMES = ("apptainer", "singularity")
 MIN_SHARENS_VERSION = (1, 3)
 """Apptainer's first version with --sharens; Singularity has none."""
+_MIN_BUILDER_VERSIONS = {"apptainer": (1, 3), "singularity": (4, 0)}
+"""Older versions have no build arguments, or drop a default such as torch==2.13.0."""
 _INSTALLATION = Path("/opt/venv")
 """The Python environment of an image. Its MPI, in /opt/mpi, may be replaced by the site's."""
 
@@ -88,10 +90,19 @@ def apptainer_build_argv(
     if argument_file:
         argv += ["--build-arg-file", argument_file]
     for argument in arguments:
-        argv += ["--build-arg", argument]
+        argv += ["--build-arg", _quote_build_argument(argument)]
     for bind in binds:
         argv += ["--bind", bind]
     return [*argv, *flags, image, definition]
+
+
+def _quote_build_argument(argument: str) -> str:
+    """Protect the commas and quotes in a value, because the builders read --build-arg as CSV."""
+    if argument.startswith('"'):  # the user has quoted it
+        return argument
+    # `a=1,b=2` remains two arguments, as it is for the builders.
+    fields = re.split(r",(?=[a-z_]+=)", argument.replace('"', '""'))
+    return ",".join(f'"{field}"' if re.search('[,"]', field) else field for field in fields)
 
 
 def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
@@ -104,8 +115,7 @@ def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
             raise UsageError(
                 f"the bind {bind} would hide {_INSTALLATION}, where the image has hpctrain. In "
                 "--bind and the site profile, name only the subfolders that you need, such as "
-                "/opt/cray. The folders of the run and its files are bound too, so keep them in an "
-                "existing subfolder, such as /opt/runs"
+                "/opt/cray"
             )
 
 
@@ -155,9 +165,30 @@ def supports_shared_namespace(program: str) -> bool:
     Raises:
         BackendError: The runtime cannot be started, or hangs.
     """
+    name, version = _read_runtime_version(program)
+    return name == "apptainer" and version >= MIN_SHARENS_VERSION
+
+
+def check_builder_version(program: str) -> None:
+    """Refuse a runtime that is too old for the definition files. Local; runs `PROGRAM --version`.
+
+    Raises:
+        BackendError: The runtime is too old, cannot be started, or hangs.
+    """
+    name, version = _read_runtime_version(program)
+    if name and version < _MIN_BUILDER_VERSIONS[name]:
+        raise BackendError(
+            f"{program} has version {version[0]}.{version[1]}, but a build needs at least "
+            "Apptainer 1.3 or SingularityCE 4. Load a newer module, or build the image on another "
+            "machine and copy it here."
+        )
+
+
+def _read_runtime_version(program: str) -> tuple[str, tuple[int, int]]:
+    """Return "apptainer" or "singularity" and its version. An unknown program has the name ""."""
     result = run_command([program, "--version"], LOAD_APPTAINER_HINT)
-    version = re.match(r"apptainer version (\d+)\.(\d+)", result.stdout)
-    return version is not None and (int(version[1]), int(version[2])) >= MIN_SHARENS_VERSION
+    match = re.match(r"(apptainer|singularity)\S* version (\d+)\.(\d+)", result.stdout)
+    return (match[1], (int(match[2]), int(match[3]))) if match else ("", (0, 0))
 
 
 def container_cache_dir_env(

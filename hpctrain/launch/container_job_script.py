@@ -91,6 +91,7 @@ def render_container_launch(
         lines.append('[ ! -e /dev/kfd ] || options=(--rocm "${options[@]}")')
     if job.stages_data:
         lines.append('options+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
+    lines.append('echo "job $job: container options: ${options[*]:-none}"')
     lines.append(f'hpctrain=({shell_join(program)} "${{options[@]}}" "$image" hpctrain)')
     if site.preemptible is None and find_preemptible:
         lines += [*find_preemptible, *_UNPACK_IMAGE_SCRIPT.strip().splitlines()]

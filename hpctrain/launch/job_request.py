@@ -16,8 +16,8 @@ from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
+from hpctrain.launch.container_binds import find_binds
 from hpctrain.launch.download_dirs import configured_download_dirs
-from hpctrain.launch.hybrid_container_mpi import find_folders_to_mount
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
 from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
@@ -52,6 +52,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     variables = job_spec.parse_env_assignments(request.env)
     container = request.container
     rank_env = site.environment | variables
+    binds, bind_warnings = _find_container_mounts(request, runs, out, rank_env)
     gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
     folder = f"runs/{name}.job"
     options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
@@ -74,7 +75,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         gpu_kind=gpu_kind or (site.gpu_kind if gpus_per_node else ""),
         memory=_resolve_memory(request, site),
         container=container,
-        binds=_find_container_mounts(request, runs, out, rank_env) if container else (),
+        binds=tuple(binds),
         download_dirs=tuple(configured_download_dirs(os.environ).items()),
         stages_data=any("TMPDIR" in getattr(run.data, "stage", "") for _, run in configs),
         environment=variables,
@@ -88,7 +89,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         code=versioned_file_path(folder, "code.zip", 1) if request.freeze else "",
         retry_errors=request.retry_errors,
     )
-    return site, replace(job, warnings=_collect_warnings(configs, job, {**os.environ, **rank_env}))
+    warnings = _collect_warnings(configs, job, {**os.environ, **rank_env})
+    return site, replace(job, warnings=(*warnings, *bind_warnings))
 
 
 def _check_program_options(request: SubmitRequest) -> None:
@@ -197,16 +199,18 @@ def _resolve_requeue_mode(requested: str | None, site: Site) -> ResumeMode:
 
 def _find_container_mounts(
     request: SubmitRequest, runs: Sequence[GridSearchTrial], out: Path, variables: Mapping[str, str]
-) -> tuple[str, ...]:
-    """Return the host folders that must be bind-mounted into a batch job's container.
+) -> tuple[list[str], list[str]]:
+    """Return the host folders to bind-mount into a batch job's container, and warnings.
 
     The paths are resolved as this login node sees them.
     """
-    argv = ["train", *([str(request.config)] if request.config else []), f"--out={out}"]
+    if not request.container:
+        return [], []
+    argv = [str(request.config or ""), f"--out={out}", *request.program]
     overrides = (*request.set, *(text for run in runs for text in run.overrides))
     argv += [f"--set={text}" for text in overrides]
     # The temporary folder of a login node is not that of the job.
-    return tuple(find_folders_to_mount(argv, {**os.environ, **variables, "TMPDIR": ""}))
+    return find_binds(argv, {**os.environ, **variables, "TMPDIR": ""}, Path.cwd())
 
 
 def _job_name_from_out(out: Path | None) -> str | None:

@@ -60,6 +60,7 @@ def rendered(arguments: str) -> str:
         mock.patch("hpctrain.launch.job_request.find_hpctrain_executable", return_value=program),
         mock.patch.object(sys, "argv", ["hpctrain", *argv]),
         mock.patch.dict(os.environ, {"PATH": "/nowhere", "HOME": str(ROOT)}, clear=True),
+        mock.patch("hpctrain.launch.container_binds.DEFAULT_BINDS", [str(ROOT)]),
         contextlib.redirect_stdout(printed),
     ):
         cwd = os.getcwd()

@@ -133,6 +133,7 @@ build_launch() { # for the nodes that are its arguments
 }
 image=hpctrain.sif
 container=() options=()
+echo "job $job: container options: ${options[*]:-none}"
 hpctrain=(apptainer exec "${options[@]}" "$image" hpctrain)
 preemptible=
 container+=(apptainer exec)

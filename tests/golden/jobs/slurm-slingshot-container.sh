@@ -79,6 +79,7 @@ image=hpctrain-mpich.sif
 container=() options=(--bind /opt/cray --bind /var/spool/slurmd)
 [ ! -e /dev/nvidiactl ] || options=(--nv "${options[@]}")
 [ ! -e /dev/kfd ] || options=(--rocm "${options[@]}")
+echo "job $job: container options: ${options[*]:-none}"
 hpctrain=(apptainer exec "${options[@]}" "$image" hpctrain)
 preempt_mode=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)
 [ -n "$preempt_mode" ] ||

@@ -7,15 +7,17 @@ import os
 import shlex
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from hpctrain.cli.container import app
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.launch import container_binds
 from hpctrain.launch import container_image as images
-from hpctrain.launch import hybrid_container_mpi
 from hpctrain.launch.container import (
     apptainer_build_argv,
     apptainer_exec_argv,
@@ -24,9 +26,10 @@ from hpctrain.launch.container import (
     find_container_runtime,
     supports_shared_namespace,
 )
+from hpctrain.launch.container_binds import find_binds
 from hpctrain.launch.container_definitions import find_container_build_context
 from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi_matches, read_image_labels
-from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, find_folders_to_mount
+from hpctrain.launch.hybrid_container_mpi import detect_mpi_family
 from tests.support.isolation import system_path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -211,47 +214,33 @@ def test_srun_has_no_mpi_family_and_a_missing_launcher_is_reported():
 
 
 def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
+    monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
     for name in ("home/me/project", "data/digits", "configs", "local", "scratch"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "runs").symlink_to("scratch")
     config = tmp_path / "configs/my.toml"
     config.write_text(f'[data]\nroot = "{tmp_path}/data"\npath = "{tmp_path}/data/digits"\n')
     home = tmp_path / "home/me"
-    env = {"HOME": str(home), "TMPDIR": str(tmp_path / "local")}
+    monkeypatch.setattr("pwd.getpwuid", lambda _: SimpleNamespace(pw_dir=str(home)))
+    env = {"TMPDIR": str(tmp_path / "local")}
     argv = ["train", str(config), "--out", str(tmp_path / "runs/new"), "--resume", "auto"]
-    actual = find_folders_to_mount(argv, env, home / "project")
+    actual, _ = find_binds(argv, env, home / "project")
     names = ["configs", "data", "local", "runs", "scratch"]
     assert actual == [str(tmp_path / name) for name in names]
 
 
 def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
+    monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
     for name in ("work", "common/sets", "models", "far"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "common/base.toml").write_text(f'[data]\nroot = "{tmp_path}/far"\n')
     config = '\ufeffbase = "../common/base.toml"\n[model]\nstart = "../models/m.safetensors"\n'
     (tmp_path / "work/my.toml").write_text(config)
-    actual = find_folders_to_mount(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual, _ = find_binds(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("common", "far", "models", "work")]
     (tmp_path / "work/my.toml").write_text('base = "my.toml"\n[batch]\nplan = "../far"\n')
-    actual = find_folders_to_mount(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    actual, _ = find_binds(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
     assert actual == [str(tmp_path / name) for name in ("far", "work")]
-
-
-@pytest.mark.parametrize(
-    ("argv", "expected"),
-    [
-        (["train", "--out", "/opt/new/run"], ["/opt"]),
-        (["train", "--out=/opt/new/run"], ["/opt"]),
-        (["train", "--set", "data.root=/usr/share"], ["/usr/share"]),
-        (["train", "--set", "data.root=/usr/share", "--out", "/usr/x"], ["/usr"]),
-        (["train", "--set", "batch.plan=/usr/share/plan"], ["/usr/share"]),
-        (["train", "--resume", "never", "--set", "lr.base=0.1"], []),
-    ],
-)
-def test_folders_outside_home(argv, expected, tmp_path):
-    assert find_folders_to_mount(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
 
 
 # Commands
@@ -304,7 +293,7 @@ def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys)
     Path("cluster.toml").write_text(
         'scheduler = "slurm"\nlauncher = "srun"\nmpi = "mpich"\nsrun_mpi = "pmi2"\n'
         'container = "singularity"\nbinds = ["/opt/cray"]\ncontainer_flags = ["--no-home"]\n'
-        'environment = {FI_PROVIDER = "cxi", HPCTRAIN_DATA = "/usr/share"}\n'
+        'environment = {FI_PROVIDER = "cxi", HPCTRAIN_DATA = "/dev/shm"}\n'
     )
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
     assert run_command_line([*command, "--dry-run"]) == 0
@@ -312,7 +301,7 @@ def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys)
     assert "FI_PROVIDER=cxi" in argv
     assert argv[argv.index("srun") :] == [
         *["srun", "--mpi=pmi2", "-n", "4", "singularity", "exec"],
-        *["--bind", "/opt/cray", "--bind", "/usr/share", "--no-home", str(image), "hpctrain"],
+        *["--bind", "/opt/cray", "--bind", "/dev/shm", "--no-home", str(image), "hpctrain"],
     ]
 
 
@@ -453,6 +442,39 @@ def test_requirements_are_installed_with_the_torch_that_they_pin(tools, capsys, 
 def test_requirements_that_cannot_work_are_refused_before_the_build(tools, line, message):
     with pytest.raises(UsageError, match=message):
         build_with(b"numpy\n" + line)
+
+
+@pytest.mark.parametrize(
+    ("given", "passed"),
+    [
+        ("horovod=CC_LIST=80,90", '"horovod=CC_LIST=80,90"'),
+        ('horovod=FLAGS="-a -b"', '"horovod=FLAGS=""-a -b"""'),
+        ('"torch=torch>2,<3"', '"torch=torch>2,<3"'),
+        ("wheels=/mnt,torch=torch>2,<3", 'wheels=/mnt,"torch=torch>2,<3"'),
+    ],
+)
+def test_build_arguments_are_quoted_as_csv(given, passed):
+    assert apptainer_build_argv("x.def", "x.sif", arguments=[given])[3] == passed
+
+
+@pytest.mark.parametrize(
+    ("version", "builds"),
+    [
+        ("apptainer version 1.2.5", False),
+        ("apptainer version 1.3.0-1.el9", True),
+        ("singularity version 3.8.7", False),
+        ("singularity-ce version 3.11.5", False),
+        ("singularity-ce version 4.0.0", True),
+        ("a site's wrapper", True),
+    ],
+)
+def test_an_old_builder_is_refused(tools, monkeypatch, version, builds):
+    started = []
+    monkeypatch.setattr(os, "execvpe", lambda *command: started.append(command))
+    write_echo_program(tools, "apptainer", version)
+    with nullcontext() if builds else pytest.raises(BackendError, match="SingularityCE 4"):
+        app(["build", "out.sif"], standalone_mode=False)
+    assert bool(started) is builds
 
 
 def test_build_command_line():

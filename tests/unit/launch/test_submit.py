@@ -16,7 +16,7 @@ from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
 from hpctrain.data.dataset_registry import DATASETS
 from hpctrain.errors import ConfigError
-from hpctrain.launch import hybrid_container_mpi
+from hpctrain.launch import container_binds
 from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
 from tests.support.job_fakes import FakePrograms
 
@@ -337,7 +337,7 @@ def test_an_image_of_another_mpi_is_refused(submit, fakes):
 
 
 def test_container_binds_the_paths_of_profile_and_grid(submit, tmp_path, monkeypatch):
-    monkeypatch.setattr(hybrid_container_mpi, "DEFAULT_BINDS", ())
+    monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
     a, b, c = folders = [tmp_path / name for name in "abc"]
     for folder in folders:
         folder.mkdir()

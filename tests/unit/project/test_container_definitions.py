@@ -99,6 +99,26 @@ def test_every_argument_has_a_default_and_is_used(file):
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
+def test_singularity_finds_every_default_and_variable(file):
+    for stage in stages(file.read_text()):
+        assert all(stage.arguments.values()), "SingularityCE drops an empty default"
+        assert "APPTAINER_" not in stage.sections["post"]
+
+
+@pytest.mark.parametrize("value", ["none", "", "A=80,90"])
+def test_optional_arguments_reach_the_build_unless_they_are_none(value):
+    given = dict.fromkeys(("certificates", "wheels", "torch_index", "horovod"), value)
+    post = stages(rendered(FILES[0].read_text(), given))[0].sections["post"]
+    settings, last_step = post[: post.index("apt-get")], post[post.index("set --") :]
+    script = settings + last_step.replace("hpctrain horovod", "printenv")
+    seen = subprocess.check_output(["sh", "-ec", script], text=True).splitlines()
+    expected = "" if value == "none" else value
+    for name in ("PIP_CERT", "PIP_FIND_LINKS", "PIP_EXTRA_INDEX_URL"):
+        assert f"{name}={expected}" in seen
+    assert ("A=80,90" in seen) is bool(expected)
+
+
+@pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
 def test_the_two_stages_agree_on_their_common_arguments(file):
     build, final = (stage.arguments for stage in stages(file.read_text()))
     assert {name: build[name] for name in build.keys() & final.keys()} == {

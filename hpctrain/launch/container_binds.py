@@ -1,0 +1,127 @@
+"""Finds the host folders that a command needs, so that they are bind-mounted into its container."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
+from hpctrain.errors import ConfigError
+from hpctrain.launch.download_dirs import existing_download_dirs
+
+DEFAULT_BINDS = ("/tmp", "/var/tmp", "/proc", "/sys")
+"""Folders that Apptainer bind-mounts by default, in addition to the home folder and /dev."""
+
+_SYSTEM_FOLDER = re.compile(
+    r"""
+    # Sites keep data below these, as in /usr/workspace, so their other subfolders can be bound.
+    /opt | /run | /usr | /usr/local | /var | /var/lib
+    # These belong to the image with all that is in them.
+    | (/usr | /usr/local)? /(bin | sbin | lib | lib32 | lib64 | libexec | etc) (/.*)?
+    | (/usr | /usr/local) /(include | share | cuda(-[\d.]+)?) (/.*)?
+    | /opt/(venv | mpi | rocm(-[\d.]+)?) (/.*)?
+    """,
+    re.VERBOSE,
+)
+
+
+def find_binds(
+    arguments: Sequence[str], environ: Mapping[str, str], work_dir: Path
+) -> tuple[list[str], list[str]]:
+    """Find the host folders that must be bind-mounted for a command in a container. Local.
+
+    These are the working directory, $TMPDIR, the folders of downloads, and those of all paths in
+    the arguments and in the TOML files that they name. For a symbolic link, both the link and its
+    target are bound. Folders that the container sees anyway are omitted.
+
+    Args:
+        arguments: The arguments of the `hpctrain` command, including those of a user's script.
+        environ: The command's environment.
+        work_dir: The command's working directory.
+
+    Returns:
+        The folders, which all exist, and a warning for each system folder that is left out.
+    """
+    names = [str(work_dir), environ.get("HPCTRAIN_DATA", ""), environ.get("TMPDIR", "")]
+    names += existing_download_dirs(environ)
+    names += _paths_in_arguments(arguments, work_dir)
+    folders = set()
+    for name in names:
+        # A string that is no path leads to the working directory, which is bound anyway.
+        path = work_dir / os.path.expanduser(name)
+        with suppress(ValueError):  # the string has a null character
+            # normpath keeps a leading "//", under which a system folder would not be recognized.
+            folders.add(_nearest_folder(os.path.normpath(path).replace("//", "/")))
+            folders.add(_nearest_folder(os.path.realpath(_nearest_folder(str(path)))))
+            folders.add(_nearest_folder(os.path.realpath(path)))  # a file can be a link too
+
+    visible = list(DEFAULT_BINDS)
+    with suppress(KeyError):  # the user database does not know this user
+        visible.append(pwd.getpwuid(os.getuid()).pw_dir)  # Apptainer ignores $HOME
+    binds: list[str] = []
+    warnings = []
+    for folder in sorted(folders - {Path("/"), Path("/dev")}):
+        if _SYSTEM_FOLDER.fullmatch(str(folder)):
+            warnings.append(
+                f"{folder} is not bound automatically, because it would hide the image's own "
+                "files. If the run needs the host's files there, move them to another folder, or "
+                "name them in the site profile's `binds`"
+            )
+        elif not any(folder.is_relative_to(other) for other in (*visible, *binds)):
+            binds.append(str(folder))
+    return binds, warnings
+
+
+def _nearest_folder(path: str) -> Path:
+    """Return the deepest folder of an absolute path that exists and that --bind can name."""
+    folder = Path(path)
+    # Commas and colons are the separators of --bind.
+    while not os.path.isdir(folder) or re.search("[,:]", str(folder)):
+        folder = folder.parent
+    return folder
+
+
+def _paths_in_arguments(argv: Sequence[str], work_dir: Path) -> Iterator[str]:
+    """Yield each string that may be a path, in a command line and the TOML files that it names."""
+    for previous, argument in zip(("", *argv), argv, strict=False):
+        option = argument.partition("=")[0] if argument.startswith("-") else previous
+        value = re.sub(r"^([\w.+ -]+=)+", "", argument)  # drops `--data=` or `--set=data.root=`
+        if option == "--set":
+            with suppress(ConfigError):  # the run itself reports it
+                yield from _strings_in(parse_override_value(value.strip(), option))
+        elif option in ("--out", "--resume"):
+            yield from _paths_in_config(work_dir / os.path.expanduser(value) / "config.toml")
+        elif value.endswith(".toml"):
+            yield from _paths_in_config(work_dir / os.path.expanduser(value))
+        else:
+            yield from value.split(",")
+
+
+def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[str]:
+    """Yield a configuration file, its base files, and each string in them.
+
+    An invalid file is skipped: the run itself reports the error.
+    """
+    yield str(config)
+    try:
+        tree = parse_toml(read_config_text(config), str(config))
+    except (OSError, ConfigError):
+        return
+    base = tree.pop("base", None)
+    if isinstance(base, str) and config.resolve() not in visited:
+        base_file = config.parent / os.path.expanduser(base)
+        yield from _paths_in_config(base_file, (*visited, config.resolve()))
+    yield from _strings_in(tree)
+
+
+def _strings_in(value: object) -> Iterator[str]:
+    """Yield the strings of a TOML value, at any depth."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _strings_in(item)
