@@ -493,3 +493,20 @@ def test_buckets_overlap_although_the_input_layer_was_registered_last(world, fol
             optimizer.step()
     assert started[-1] == 2
     assert_equal_on_ranks(world, model)
+
+
+@pytest.mark.parametrize("exchange", [Dense(), TOPK], ids=["dense", "topk"])
+def test_a_nan_reaches_all_ranks_and_the_script_can_skip_its_update(world, folder, exchange):
+    model = DistributedDataParallel(Net())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    applied = []
+    with hpctrain.track(model, optimizer, out=folder, exchange=exchange) as track:
+        for step in track.steps(3):
+            inputs = torch.full((2, 12), torch.nan if step == world.rank == 1 else 1.0)
+            model(inputs).square().mean().backward()
+            if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+                optimizer.step()
+                applied.append(step)
+            optimizer.zero_grad()
+    assert applied == [0, 2]
+    assert vector(model).isfinite().all()

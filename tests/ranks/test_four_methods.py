@@ -1,0 +1,57 @@
+"""Horovod, top-k, Leader SGD and an adaptive batch size together, as arguments of `track`."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+
+import pytest
+
+from hpctrain.batch import Diversity
+from hpctrain.exchange import Topk
+from hpctrain.sync import Leader
+from hpctrain.transport.topology import Topology
+from tests.ranks import ddp_scripts
+from tests.ranks.ddp_scripts import Script, step_lines, vector
+from tests.support.fake_gpu import GPU
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
+from tests.support.needs import needs_horovod
+
+world, folder = ddp_scripts.world, ddp_scripts.folder
+pytestmark = pytest.mark.ranks(4)
+
+METHODS = {
+    "groups": "nodes:2",
+    "exchange": Topk(density=0.1, dense_below=100, scope="group", dense_backend="horovod"),
+    "sync": Leader(every=4, pull=0.5),
+    "batch": Diversity(batch_max=64),
+}
+SCRIPT = Script(METHODS, epochs=5, batch=2, clip=1.0, sgd=True)
+
+
+@pytest.fixture
+def nodes(world):
+    """Place the four ranks so that every method acts: three of them form the first group."""
+    placed = world.duplicate()
+    placed.topology = Topology.from_node_labels((0, 0, 1, 2))
+    return placed
+
+
+@needs_horovod
+def test_all_methods_act_and_resume_with_the_same_bits(nodes, folder):
+    SCRIPT.assert_resumes_exactly(nodes, folder, stop_at=50)
+    last = step_lines(nodes, folder / "whole")[-1]
+    assert last["horovod_allreduces"] > 0
+    assert last["density"] < 0.2
+    assert last["sync"]["0_leader.leader"] in (0, 1)
+    assert last["passes"] > 1
+
+
+def test_nccl_takes_the_place_of_horovod_on_gpus(nodes, folder, monkeypatch, capsys):
+    for module in ("horovod", "horovod.torch"):
+        monkeypatch.setitem(sys.modules, module, None)
+    with one_gpu_with_ddp():
+        model = replace(SCRIPT, device=GPU, epochs=1, batch=8).run(nodes, folder)
+        assert vector(model).isfinite().all()
+    note = "dense sums by NCCL (top-k does not use Horovod on GPUs)"
+    assert capsys.readouterr().err.count(note) == (nodes.rank == 0)
