@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import http.server
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -16,10 +18,10 @@ import pytest
 
 from tests.cluster.container_jobs import finish, hand_to_user, preempt
 from tests.cluster.images.build import image, install_wheel
-from tests.cluster.site import Site, reach
+from tests.cluster.site import ROOT, Site, reach
 from tests.cluster.slurm import Slurm
 from tests.support.full_run import activity
-from tests.support.recorded import lines
+from tests.support.recorded import lines, losses
 from tests.support.tutorial_pages import full_example_commands
 
 pytestmark = [pytest.mark.data, pytest.mark.timeout(2400)]
@@ -62,10 +64,9 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     assert "caution" not in log
     for text in (
         "8 ranks on 4 nodes (2+2+2+2)",
-        "dense, horovod:",
         "in a Horovod of 2 ranks",
-        "leader over group",
-        "sparse all-gather",
+        "2 replicas: leader over world",
+        "topk, gather of",
         "gradient diversity",
     ):
         assert text in log
@@ -75,3 +76,50 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     for attempt in (1, 2):
         assert min(activity(run, attempt).values()) > 0, activity(run, attempt)
     assert "complete" in slurm.call(*login, *shlex.split(status), cwd=site.folder)
+
+
+def final_tensors(run: Path) -> dict[str, str]:
+    """Return a digest of each tensor file in the last checkpoint."""
+    files = max(run.glob("checkpoints/step-*")).glob("*.safetensors")
+    return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
+
+
+def test_a_preempted_job_is_bitwise_identical_to_an_uninterrupted_one(
+    slurm: Slurm, site: Site, data_root: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    installed = tmp_path_factory.mktemp("wheel")
+    install_wheel(installed)
+    shutil.copy(ROOT / "configs/full.toml", site.folder)
+    shutil.copytree(data_root / "fashion-mnist", site.folder / "data/fashion-mnist")
+    hand_to_user(site)
+    site.prefix = ["env", f"PYTHONPATH={installed}", *site.prefix]
+    site.environment["HPCTRAIN_DATA"] = str(site.folder / "data")
+    options = ["--nodes=4", "--ranks-per-node=2", "--time=30m"]
+    options += [f"--container={image('openmpi').path}", "--set=record.every_steps=1"]
+    options += ["--set=data.limit_train=16000", "--set=data.limit_test=1000"]
+    whole, stopped = site.folder / "runs/whole", site.folder / "runs/stopped"
+
+    # This partition is never preempted, which saves unpacking the image.
+    job = site.submit("full.toml", *options, "--name=whole", "--queue=urgent")
+    table = slurm.wait(job, timeout_s=900)
+    assert table["JobState"] == "COMPLETED", site.log("runs/whole", job)
+
+    job = site.submit("full.toml", *options, "--name=stopped")
+    first_growth = next(line["step"] for line in lines(whole) if line["batch_global"] > 128)
+    first_election = next(line["step"] for line in lines(whole) if line["sync"])
+    reach(slurm, job, stopped, max(first_growth, first_election), limit_s=600)
+    step = preempt(slurm, site, job, stopped)
+    log = finish(slurm, site, job, stopped, timeout_s=900)
+
+    assert f"continues after step {step}" in log
+    assert "8 ranks on 4 nodes (2+2+2+2)" in log
+    assert losses(stopped) == losses(whole)
+    assert len(final_tensors(whole)) >= 8
+    assert final_tensors(stopped) == final_tensors(whole)
+    for attempt in (1, 2):
+        steps = [line for line in lines(stopped) if line["attempt"] == attempt]
+        sizes = [line["batch_global"] for line in steps]
+        counts = activity(stopped, attempt)
+        print(f"\nattempt {attempt}: batch sizes {sorted(set(sizes))}; {counts}")
+        assert max(sizes) > sizes[0]
+        assert min(counts.values()) > 0
