@@ -59,12 +59,18 @@ def _format_example_list() -> str:
     """Return a table of the bundled example configurations: name, data set and summary."""
     from textwrap import shorten
 
-    from hpctrain.config.example_configs import describe_example_config, list_example_configs
+    from hpctrain.config.example_configs import (
+        UNLISTED_EXAMPLES,
+        describe_example_config,
+        list_example_configs,
+    )
     from hpctrain.config.loader import load_config
     from hpctrain.data.required_files import example_dataset_name
 
     rows = [("example", "data set", "")]
     for name, path in list_example_configs().items():
+        if name in UNLISTED_EXAMPLES:
+            continue
         data = load_config(path).run.data
         without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
         data_set = example_dataset_name(data) or without_download

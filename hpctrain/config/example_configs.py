@@ -17,6 +17,8 @@ from hpctrain.errors import ConfigError, UsageError
 
 EXAMPLES_DIR = Path(__file__).with_name("examples")
 """The directory of the example files; in the repository, a link to configs/."""
+UNLISTED_EXAMPLES = ("flagship", "full-qsparse", "gpt-flagship")
+"""Examples of earlier releases that `full` has superseded. They are available only by name."""
 
 
 @dataclass

@@ -6,6 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
+from hpctrain.compat.released_constructors import accept_released_field_orders
+
 if TYPE_CHECKING:
     import numpy as np
     from torch import Tensor
@@ -95,6 +97,7 @@ SAME_SPLIT_HINT = "the validation set is the training set"
 """The `DataSets.question` hint for a validation set that is the training set."""
 
 
+@accept_released_field_orders
 @dataclass
 class DataSets:
     """A loaded dataset: its training and validation splits, their shapes and task, and metadata."""

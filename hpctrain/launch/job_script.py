@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from hpctrain import errors
+from hpctrain.compat.released_constructors import accept_released_parts
 from hpctrain.launch import attempt_loop, launcher_args
 from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
@@ -27,6 +28,7 @@ _GPU_PROBE_S = 180
 """The probe of GPUs imports torch, which can take a minute on a parallel file system."""
 
 
+@accept_released_parts
 @dataclass(frozen=True)
 class SchedulerBashSnippets:
     """The scheduler-specific bash snippets of a job script; each sequence item is one line."""
@@ -69,7 +71,13 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
 
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but never restarts.
+        TypeError: The snippets are those of a release before 0.5.0.
     """
+    if not isinstance(snippets, SchedulerBashSnippets):
+        raise TypeError(
+            "snippets with the fields of a release before 0.5.0 do not fit today's job script. "
+            "Give the fields of SchedulerBashSnippets, as hpctrain/launch/pbs_script.py does"
+        )
     if job.survives_node_failure and job.after_stop == "exit":
         raise errors.UsageError("--spare and --min-nodes: nothing restarts with --after-stop exit")
     blocks: list[Iterable[str]] = [

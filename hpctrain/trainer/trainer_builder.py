@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 
 from hpctrain.config.loader import LoadedConfig, load_config
+from hpctrain.config.replaced_example import replaced_example_warning
 from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_class_labels
 from hpctrain.config.run_config import Run
 from hpctrain.control.cpu_affinity import find_cpu_affinity
@@ -174,9 +175,13 @@ def build_run_manager(
         claimed_run = cleanup.enter_context(
             open_and_lock_run_folder(loaded.run.name, options.out, options.resume, comm)
         )
-        if claimed_run.checkpoint and loaded.source.startswith("embedded"):
-            # No configuration was named, so the resumed run keeps the one in its folder.
-            loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
+        if claimed_run.checkpoint:
+            replaced = replaced_example_warning(claimed_run.folder.path, loaded)
+            if replaced and comm.rank == 0:
+                warn_user(replaced)
+            # If no configuration was named, the resumed run also keeps the one in its folder.
+            if replaced or loaded.source.startswith("embedded"):
+                loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
         if comm.rank == 0:  # fails before the data are loaded, which can take minutes
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:

@@ -1,4 +1,4 @@
-"""Runs of earlier releases resume: one that names Horovod without it, and custom loops."""
+"""Runs, custom loops and commands of earlier releases still work under a launcher."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import pytest
 
 from tests.faults.conftest import ROOT, Jobs
 from tests.released.arithmetic import rounds_alike
+from tests.support.full_run import few_steps
+from tests.support.needs import needs_horovod
 from tests.support.recorded import losses
 
 RELEASED = ROOT / "tests" / "released"
@@ -49,3 +51,12 @@ def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs, na
     else:  # another processor or torch
         values = [float.fromhex(loss) for loss in reference]
         assert [float.fromhex(loss) for loss in actual] == pytest.approx(values, rel=1e-3)
+
+
+@needs_horovod
+def test_the_released_command_for_a_workstation_trains_todays_full_example(jobs: Jobs):
+    shutil.copy(ROOT / "configs/full.toml", jobs.folder)
+    command = "train full.toml --set exchange.scope=size:2 --set topology.groups=size:4"
+    job = jobs.command(8, *command.split(), *(f"--set={text}" for text in few_steps(jobs.folder)))
+    assert job.wait() == 0, job.text()
+    assert losses(jobs.folder / "runs/full-001")

@@ -1,4 +1,4 @@
-"""Job scripts that 0.4.0 wrote train with today's code, as a job does that is queued at an upgrade.
+"""Job scripts of releases train with today's code, as a job does that is queued at an upgrade.
 
 The schedulers and launchers are fakes, and hpctrain is real. `make.py.txt` in the folder of the
 release wrote the scripts.
@@ -20,7 +20,7 @@ from pbs_fake import Pbs
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 
-JOBS = Path(__file__).parents[1] / "released" / "0.4.0" / "jobs"
+RELEASED = Path(__file__).parents[1] / "released"
 SCRIPT = "runs/job.job/job-001.sh"
 
 
@@ -37,7 +37,12 @@ def fakes(tmp_path: Path) -> FakePrograms:
 def run_with_slurm(fakes: FakePrograms, work: Path) -> tuple[int, str]:
     # Open MPI does not start without a home folder.
     return fakes.run(
-        (work / SCRIPT).read_text(), work, SLURM_JOB_NUM_NODES=1, SLURM_CPUS_PER_TASK=1, HOME=work
+        (work / SCRIPT).read_text(),
+        work,
+        SLURM_JOB_NUM_NODES=1,
+        SLURM_JOB_NODELIST="n1",
+        SLURM_CPUS_PER_TASK=1,
+        HOME=work,
     )
 
 
@@ -54,9 +59,12 @@ def run_with_pbs(fakes: FakePrograms, work: Path) -> tuple[int, str]:
     return job["Exit_status"], (work / "runs/job.job/0.pbslab.OU").read_text()
 
 
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 @pytest.mark.parametrize(("scheduler", "run"), [("slurm", run_with_slurm), ("pbs", run_with_pbs)])
-def test_a_released_job_script_trains_and_reads_the_result(scheduler, run, fakes, tmp_path):
-    shutil.copytree(JOBS / scheduler, tmp_path / "runs/job.job")
+def test_a_released_job_script_trains_and_reads_the_result(
+    release, scheduler, run, fakes, tmp_path
+):
+    shutil.copytree(RELEASED / release / "jobs" / scheduler, tmp_path / "runs/job.job")
     code, output = run(fakes, tmp_path)
     assert code == 0, output
     assert "the launcher ended with 139, the run with 0" in output

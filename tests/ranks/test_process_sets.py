@@ -145,8 +145,12 @@ def test_a_large_allreduce_in_a_set_is_a_ring(comm):
 
 def test_all_four_methods_of_the_full_configuration_act(comm, rank_tmp_path):
     tree = tomllib.loads(FULL.read_text()) | {key: MLP[key] for key in ("data", "model", "record")}
-    tree["exchange"]["scope"], tree["train"] = "size:2", {"epochs": 5}
-    tree["batch"] |= {"batch_global": 32, "batch_max": 256, "eta": 0.5}
+    # Every method acts in the first group, which has two nodes, one of them with two ranks.
+    comm = on_nodes(comm, (0, 0, 1, 2))
+    tree["train"] = {"epochs": 5}
+    tree["exchange"]["dense_below"] = 100
+    tree["sync"][0]["every"] = 4
+    tree["batch"] |= {"batch_global": 32, "batch_max": 256}
     train(comm, tree, rank_tmp_path / "run")
     counts = activity(rank_tmp_path / "run")
     assert min(counts.values()) > 0, counts

@@ -1,9 +1,17 @@
-"""Reads from the folder of a run of configs/full.toml how often each of its methods acted."""
+"""Shortens a run of configs/full.toml, and reads how often each of its methods acted."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
+
+from tests.support.data_files import write_mnist
+
+
+def few_steps(root: Path) -> list[str]:
+    """Write one batch of tiny images, and return the overrides that train on them."""
+    write_mnist(root, n_train=128)
+    return [f"data.root={root}", "data.folder=mnist", "record.every_steps=1"]
 
 
 def activity(folder: Path, attempt: int | None = None) -> dict[str, int]:
@@ -29,7 +37,7 @@ def activity(folder: Path, attempt: int | None = None) -> dict[str, int]:
     return {
         "horovod_allreduces": sum(line.get("horovod_allreduces") or 0 for line in mine),
         "leader_elections": rounds("0_leader.leader_score") if contested else 0,
-        "sparse_gathers": rounds("1_qsparse.memory_norm"),
+        "sparse_gathers": sum(0 < (line.get("density") or 0) < 1 for line in mine),
         # Always of the whole run: the batch may have reached its limit before a resume.
         "batch_changes": sum(line.get("action") in ("grow", "shrink") for line in plan),
     }

@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import re
+import runpy
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -37,13 +39,18 @@ V030 = RELEASED / "0.3.0"
 V030_EXPECTED = json.loads((V030 / "expected.json").read_text())
 V040 = RELEASED / "0.4.0"
 V040_EXPECTED = json.loads((V040 / "expected.json").read_text())
+V050 = RELEASED / "0.5.0"
+V050_EXPECTED = json.loads((V050 / "expected.json").read_text())
+WITH_REPLICAS = ((V030, V030_EXPECTED), (V040, V040_EXPECTED), (V050, V050_EXPECTED))
 RELEASE_OF = {
-    name: release for release in (V030_EXPECTED, V040_EXPECTED) for name in release["runs"]
+    f"{folder.name}/{name}": release
+    for folder, release in WITH_REPLICAS
+    for name in release["runs"]
 }
 """The release that wrote each run with several replicas."""
 STOPPED_AT = {
     f"{folder.name}/{name}": run["stopped"]
-    for folder, expected in ((V020, V020_EXPECTED), (V030, V030_EXPECTED), (V040, V040_EXPECTED))
+    for folder, expected in ((V020, V020_EXPECTED), *WITH_REPLICAS)
     for name, run in (expected["runs"] | expected["scripts"]).items()
 }
 
@@ -107,16 +114,15 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
     ("name", "overrides"),
     [
         *((name, []) for name in RELEASE_OF),
-        ("sparseloco", ['sync=[{kind="sparseloco"}]']),
-        ("diloco", ['sync=[{kind="diloco", every=8}]']),
+        ("0.3.0/sparseloco", ['sync=[{kind="sparseloco"}]']),
+        ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
 def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
     """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
     release = RELEASE_OF[name]
-    folder = V030 if release is V030_EXPECTED else V040
-    run = shutil.copytree(folder / name, tmp_path / "run")
-    released = release["runs"][name]
+    run = shutil.copytree(RELEASED / name, tmp_path / "run")
+    released = release["runs"][Path(name).name]
     expected = released["losses"]
     result = resume(run, released["ranks"], released.get("per_node", 2), overrides)
     same = rounds_alike(release)
@@ -226,3 +232,10 @@ def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch
         ),
     )
     assert "asked 3 times" in Path("run/batch_plan.jsonl").read_text()
+
+
+def test_a_released_program_predicts():
+    given = {"run": V040 / "table", "table": V040 / "predictions/new.csv"}
+    rows = runpy.run_path(str(RELEASED / "programs/predicted.py.txt"), given)["rows"]
+    table = csv.DictReader(given["table"].read_text("utf-8").splitlines())
+    assert [row["material"] for row in rows] == [row["material"] for row in table]

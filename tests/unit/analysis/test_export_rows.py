@@ -110,7 +110,9 @@ def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
 def test_runs_of_releases_are_read_whole():
     rows = hpctrain.read(RELEASED)
     runs = {row["run"] for row in rows}
-    records = {file.parent.name: file.read_text() for file in RELEASED.rglob("metrics.jsonl")}
+    files = list(RELEASED.rglob("metrics.jsonl"))
+    names = unique_run_names([file.parent for file in files])
+    records = {name: file.read_text() for name, file in zip(names, files, strict=True)}
     assert runs == {name for name, text in records.items() if re.search('"(step|eval)", "', text)}
     assert all(row["training_loss"] or row["held_out_loss"] for row in rows)
     assert {row["exchange.kind"] for row in rows} >= {"dense", "topk", "delayed"}

@@ -76,10 +76,11 @@ def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
     )
 
 
-def test_the_list_has_every_example_with_its_data_set(capsys):
+def test_the_list_has_every_current_example_with_its_data_set(capsys):
     assert run_command_line(["config", "--example"]) == 0
     rows = [line.split(maxsplit=2) for line in capsys.readouterr().out.splitlines()[1:-2]]
-    assert [row[0] for row in rows] == sorted(path.stem for path in CONFIGS)
+    superseded = {"flagship", "full-qsparse", "gpt-flagship"}
+    assert [row[0] for row in rows] == sorted({path.stem for path in CONFIGS} - superseded)
     assert ["fashion-adabatch", "fashion-mnist", "fashion-cnn with AdaBatch"] in rows
 
 

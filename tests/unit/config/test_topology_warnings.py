@@ -32,8 +32,9 @@ def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
     ("name", "nodes", "ranks", "overrides"),
     [
         ("full", 4, 2, []),
-        ("full", 2, 2, []),
-        ("full", 1, 8, ["exchange.scope=size:2", "topology.groups=size:4"]),
+        ("full-qsparse", 4, 2, []),
+        ("full-qsparse", 2, 2, []),
+        ("full-qsparse", 1, 8, ["exchange.scope=size:2", "topology.groups=size:4"]),
         ("flagship", 4, 2, [HOROVOD]),
         ("flagship", 4, 2, ["topology.groups=switch"]),
         ("digits", 1, 1, []),
@@ -47,9 +48,16 @@ def test_no_warning_where_every_method_acts(name, nodes, ranks, overrides):
 @pytest.mark.parametrize(
     ("name", "nodes", "ranks", "overrides", "idle", "remedy"),
     [
-        ("full", 1, 4, [], "(leader and qsparse) do nothing", "exchange.scope=size:2"),
-        ("full", 4, 1, [], "one rank per node: there is no dense", "exchange.scope=size:2"),
-        ("full", 4, 2, ["topology.groups=node"], "leader over group", "topology.groups=size:4"),
+        ("full-qsparse", 1, 4, [], "(leader and qsparse) do nothing", "exchange.scope=size:2"),
+        ("full-qsparse", 4, 1, [], "one rank per node: there is no dense", "exchange.scope=size:2"),
+        (
+            "full-qsparse",
+            4,
+            2,
+            ["topology.groups=node"],
+            "leader over group",
+            "topology.groups=size:4",
+        ),
         ("flagship", 1, 4, [], "one group: the [[sync]] rules", "topology.groups=size:2"),
         ("flagship", 1, 4, [], "top-k does nothing", "exchange.hierarchy=false"),
         ("flagship", 2, 2, [], "one group: the [[sync]] rules", "topology.groups=size:2"),
@@ -59,6 +67,13 @@ def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides,
     (text,) = [text for text in warnings(name, nodes, ranks, *overrides) if idle in text]
     assert remedy.replace("=", " = ") in text.replace('"', "")
     assert not any(idle in text for text in warnings(name, nodes, ranks, *overrides, remedy))
+
+
+def test_top_k_with_horovod_is_checked_as_with_nccl_on_gpus():
+    settings = HOROVOD, "train.device=cuda"
+    assert warnings("fashion-topk", 4, 1, *settings) == []
+    (text,) = warnings("fashion-topk", 1, 4, *settings)
+    assert "top-k does nothing" in text
 
 
 def test_top_k_acts_between_the_gpus_of_a_node_only_without_nccl():
@@ -73,11 +88,11 @@ def test_top_k_acts_between_the_gpus_of_a_node_only_without_nccl():
 @pytest.mark.parametrize(
     ("name", "nodes", "ranks", "overrides", "fragment"),
     [
-        ("full", 1, 1, [], "one rank: the [[sync]] rules do nothing"),
+        ("full-qsparse", 1, 1, [], "one rank: the [[sync]] rules do nothing"),
         ("flagship", 4, 1, [HOROVOD], "Horovod has no dense all-reduce"),
-        ("full", 100, 2, [], "will be refused: batch.batch_global = 128 leaves"),
-        ("full", 1, 4, ["topology.groups=size:2"], "would cut a replica"),
-        ("full", 2, 2, ["topology.groups=[[0, 1]]"], "no group has rank(s) 2, 3"),
+        ("full-qsparse", 100, 2, [], "will be refused: batch.batch_global = 128 leaves"),
+        ("full-qsparse", 1, 4, ["topology.groups=size:2"], "would cut a replica"),
+        ("full-qsparse", 2, 2, ["topology.groups=[[0, 1]]"], "no group has rank(s) 2, 3"),
         ("fashion-gossip", 3, 1, ['sync=[{kind="gossip", matrix=[[1.0]]}]'], "are 3 replicas"),
     ],
 )
@@ -97,7 +112,6 @@ def test_other_warnings(name, nodes, ranks, overrides, fragment):
         (["exchange.scope=size:0"], "(allowed: world, switch, group, node, numa, size:N)"),
         (["exchange.scope=nod"], 'did you mean "node"'),
         (["exchange.kind=topk", HOROVOD, "exchange.hierarchy=false"], "no such sum"),
-        (["exchange.kind=topk", HOROVOD, "train.device=cuda"], "on GPUs only NCCL"),
     ],
 )
 def test_loading_refuses_what_no_start_would_take(overrides, fragment):
@@ -122,7 +136,9 @@ def test_a_run_that_began_on_one_rank_keeps_its_settings():
 
 def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
     text = (
-        (CONFIGS / "full.toml").read_text().replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
+        (CONFIGS / "full-qsparse.toml")
+        .read_text()
+        .replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
     )
     (tmp_path / "full.toml").write_text(text.replace("epochs = 3", "samples = 128"))
     loaded = load_config(
@@ -140,7 +156,7 @@ def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
     assert "parameters, float32, mixed precision in bfloat16" in shown
     assert "1 replica: leader over group every 4 steps" in shown
     assert "(top-k of 5 % by a sparse all-gather)" in shown
-    assert f"caution {warnings('full', 1, 2)[0]}" in shown
+    assert f"caution {warnings('full-qsparse', 1, 2)[0]}" in shown
 
 
 @pytest.mark.parametrize(("dense_below", "warns"), [(16384, True), (0, False)])

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.config.example_configs import UNLISTED_EXAMPLES
+
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += [ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md", ROOT / "configs/README.md"]
@@ -56,9 +58,10 @@ def test_pages_that_the_code_names_exist():
     assert not [page for page in named if not (ROOT / page).exists()]
 
 
-def test_the_index_of_configurations_lists_every_file():
+def test_the_index_of_configurations_lists_every_current_file():
     listed = re.findall(r"\]\(([\w-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
-    assert sorted(listed) == sorted(path.name for path in ROOT.glob("configs/*.toml"))
+    unlisted = [f"{name}.toml" for name in UNLISTED_EXAMPLES]
+    assert sorted(listed + unlisted) == sorted(path.name for path in ROOT.glob("configs/*.toml"))
 
 
 def test_the_index_of_benchmarks_lists_those_that_pages_name():

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import importlib
+import pkgutil
+import re
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests.released.signatures import incompatibilities, parameters_of
 
 RELEASED = Path(__file__).parents[2] / "released"
 NAMES = (RELEASED / "names.txt").read_text() + (RELEASED / "import_paths.txt").read_text()
@@ -50,3 +54,48 @@ def test_an_old_name_is_not_a_second_copy():
         if name.partition(".")[0] == "hpctrain" and getattr(module, "__file__", None):
             loaded.setdefault(module.__file__, set()).add(id(module))
     assert [file for file, copies in loaded.items() if len(copies) > 1] == []
+
+
+def released_signatures() -> dict[str, list[tuple[str, str, list[str]]]]:
+    """(release, name, parameters) by module."""
+    found: dict[str, list[tuple[str, str, list[str]]]] = {}
+    for file in sorted(RELEASED.glob("*/signatures.txt")):
+        for module, name, words in re.findall(r"(.+):(.+)\((.*)\)", file.read_text()):
+            parameters = words.replace(",", "").split()
+            found.setdefault(module, []).append((file.parent.name, name, parameters))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("module", "signatures"),
+    [
+        pytest.param(module, signatures, marks=marks_of(module), id=module)
+        for module, signatures in released_signatures().items()
+    ],
+)
+def test_no_argument_has_moved_or_gone(module, signatures):
+    # These take the calls of 0.4.0, although their signatures do not show it. The constructors
+    # are tested in test_released_constructors.py, and the methods take their bounds like `range`.
+    translated = {"DataSets", "Parts", "LoopHandle.epochs", "LoopHandle.steps"}
+    faults = []
+    for release, name, old in signatures:
+        if release != "0.4.0" or name not in translated:
+            new = parameters_of(pkgutil.resolve_name(f"{module}:{name}"))
+            faults += [f"{name} of {release}: {fault}" for fault in incompatibilities(old, new)]
+    assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize(
+    ("new", "faults"),
+    [
+        (lambda a, b=1, d=1, *, e=1, c=1: None, []),
+        (lambda a=1, b=1, c=1: None, []),
+        (lambda a, d=1, b=1, *, c=1: None, ["b has moved"]),
+        (lambda a, *, b=1, c=1: None, ["b has moved"]),
+        (lambda a, /, b=1, *, c=1: None, ["a is gone"]),
+        (lambda a, b=1, **others: None, ["c is gone"]),
+        (lambda a, b, *, c=1, d: None, ["b is now required", "d is now required"]),
+    ],
+)
+def test_a_changed_signature_would_be_found(new, faults):
+    assert incompatibilities(["a", "b=", "*", "c="], parameters_of(new)) == faults

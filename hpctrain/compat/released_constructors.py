@@ -1,0 +1,99 @@
+"""Keeps the calls of earlier releases working for the two dataclasses whose fields have moved."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields, make_dataclass
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type[Any])
+
+_FIELDS_INSERTED_INTO_DATA_SETS = (
+    (),
+    ("matched_by_value", "warnings"),  # since 0.4.0
+    ("matched_by_value", "warnings", "input_columns"),  # since 0.2.0 and 0.3.0
+    ("processes",),  # since 0.1.0, whose last field was `found`
+)
+_FIELDS_OF_PARTS = (
+    # 0.3.0 and 0.4.0
+    "submit_command directives array_index_var editable_settings signal_traps identify_attempt "
+    "job_id node_count threads launch walltime queue_command detect_time_limit restart_in_place "
+    "stop_file_condition requeue chain",
+    # 0.2.0
+    "submit directives index numbers start begin job_id nodes threads launch walltime look "
+    "at_limit again unless_asked requeue chain",
+    # The two commits of 0.1.0
+    "submit directives index numbers start begin job_id threads launch walltime look at_limit "
+    "again unless_asked requeue chain",
+    "submit directives index numbers start begin threads launch walltime unless_asked requeue "
+    "chain",
+)
+
+
+def accept_released_field_orders(cls: _Class) -> _Class:
+    """Let `DataSets` take positional arguments in the order of any release.
+
+    Wherever two orders first differ, only one has a string or a dictionary, which tells them apart.
+    """
+    init = cls.__init__
+    annotations = {field.name: str(field.type) for field in fields(cls)}
+
+    def fits(name: str, value: object) -> bool:
+        if isinstance(value, str) or annotations[name] == "str":
+            return isinstance(value, str) and annotations[name] == "str"
+        return not (name == "processes" and isinstance(value, Mapping))
+
+    @functools.wraps(init)
+    def init_by_name(self: object, *args: Any, **kwargs: Any) -> None:
+        for inserted in _FIELDS_INSERTED_INTO_DATA_SETS:
+            order = [name for name in annotations if name not in inserted]
+            named = dict(zip(order, args, strict=False))
+            is_bound = len(named) == len(args) and not named.keys() & kwargs.keys()
+            # The first five fields have never moved, so their types do not matter.
+            if is_bound and all(fits(name, named[name]) for name in order[5 : len(args)]):
+                init(self, **named, **kwargs)
+                return
+        raise TypeError(
+            f"DataSets got {len(args)} positional arguments, which fit the order of no release. "
+            'Name those after the third, as in DataSets(train, test, spec, columns="...")'
+        )
+
+    cls.__init__ = init_by_name
+    return cls
+
+
+def accept_released_parts(cls: _Class) -> _Class:
+    """Let a call of `Parts` with an earlier release's fields return a dataclass of those fields."""
+
+    @functools.wraps(cls.__init__)  # so that `inspect.signature` shows today's fields
+    def new(called: type, *args: Any, **kwargs: Any) -> object:
+        # `copy` and `pickle` give no arguments, and a subclass may have its own.
+        if called is not cls or not (args or kwargs) or _takes_parts(cls, args, kwargs):
+            return object.__new__(called)
+        for released in map(_make_released_parts, _FIELDS_OF_PARTS):
+            if _takes_parts(released, args, kwargs):
+                return released(*args, **kwargs)
+        raise TypeError(
+            f"{cls.__name__} got {len(args)} positional arguments and the keywords {[*kwargs]}, "
+            f"which fit no release. Name each argument of {inspect.signature(cls)}"
+        )
+
+    cls.__new__ = staticmethod(new)
+    return cls
+
+
+@functools.cache
+def _make_released_parts(names: str) -> type:
+    optional = ("find_preemptible", Sequence[str], ())
+    return make_dataclass("Parts", [*names.split(), optional], frozen=True)
+
+
+def _takes_parts(cls: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    try:
+        named = inspect.signature(cls).bind(*args, **kwargs).arguments
+    except TypeError:
+        return False
+    # Twelve positional arguments fit 0.1.0 and 0.5.0, which have this string in different places.
+    return len(args) != 12 or bool(kwargs) or isinstance(named["threads"], str)

@@ -1,0 +1,99 @@
+"""The example `full` got other methods after 0.5.0. Its released commands and runs keep working."""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.example_configs import EXAMPLES_DIR, render_example_config
+from hpctrain.config.loader import load_config
+from hpctrain.config.replaced_example import replaced_example_warning
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.threads import run_threads
+from tests.released.arithmetic import rounds_alike
+from tests.support.full_run import few_steps
+from tests.support.job_fakes import FakePrograms
+from tests.support.recorded import lines, losses
+
+RELEASED = Path(__file__).parents[1] / "released"
+EXPECTED = json.loads((RELEASED / "0.5.0/expected.json").read_text())
+FULL = EXAMPLES_DIR / "full.toml"
+
+
+def train(config, run, nodes, per_node):
+    options = TrainCommandOptions(out=run, resume="auto")
+    outcomes = run_threads(
+        nodes * per_node,
+        lambda comm: run_training(ProcessGroupInfo(comm), config, options),
+        node_of=[rank // per_node for rank in range(nodes * per_node)],
+    )
+    assert all(outcome.complete for outcome in outcomes)
+    assert losses(run)
+    assert all(map(math.isfinite, losses(run).values()))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "per_node", "overrides"),
+    [
+        (1, 8, ["exchange.scope=size:2", "topology.groups=size:4"]),
+        (1, 4, ["exchange.scope=size:2"]),
+        (4, 1, []),
+        (5, 2, ["batch.batch_max=640"]),
+    ],
+)
+def test_the_settings_that_released_manuals_advise_train(nodes, per_node, overrides, tmp_path):
+    train(load_config(FULL, [*overrides, *few_steps(tmp_path)]), tmp_path / "run", nodes, per_node)
+
+
+def test_what_the_released_submit_command_queues_trains(tmp_path, monkeypatch):
+    fakes = FakePrograms(tmp_path / "fakes")
+    fakes.add("sbatch", "#!/bin/sh\necho 7\n")
+    monkeypatch.setenv("PATH", str(fakes.bin), prepend=":")
+    monkeypatch.chdir(tmp_path)
+    Path("full.toml").write_text(render_example_config("full"))
+    command = "submit full.toml --scheduler slurm --nodes 4 --ranks-per-node 2 --time 30m"
+    assert run_command_line(command.split()) == 0
+    queued = load_config("runs/full.job/config-001.toml", few_steps(tmp_path))
+    train(queued, tmp_path / "run", 4, 2)
+
+
+def test_the_earlier_file_is_available_by_name():
+    kept = load_config(EXAMPLES_DIR / "full-qsparse.toml", ["name=full"])
+    assert kept.run == load_config(RELEASED / "configs/full.toml").run
+
+
+def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(tmp_path, capfd):
+    run = shutil.copytree(RELEASED / "0.5.0/full", tmp_path / "run")
+    released = EXPECTED["runs"]["full"]
+    train(load_config(FULL, released["overrides"]), run, 2, 2)
+    assert capfd.readouterr().err.count(f"ignores {FULL}") == 1
+    resumed = [line for line in lines(run, "eval") if line["attempt"] == 2]
+    actual = {f"eval {line['step']}": line["loss"] for line in resumed}
+    tolerance = 0 if rounds_alike(EXPECTED) else 1e-3
+    assert actual == pytest.approx(released["losses"], rel=tolerance, abs=0)
+
+    # Today's code has now rewritten config.toml. The methods still stay, and --set still counts.
+    train(load_config(FULL, ["train.epochs=17"]), run, 2, 2)
+    stored = load_config(run / "config.toml").run
+    assert (stored.train.epochs, stored.exchange.kind) == (17, "dense")
+
+
+@pytest.mark.parametrize(
+    ("run", "example", "overrides", "keeps"),
+    [
+        ("0.3.0/full", "full", [], True),
+        ("0.5.0/full", "full", ["name=mine", "batch.kind=fixed"], True),
+        ("0.5.0/full", "full-qsparse", [], False),
+        ("0.5.0/full", "flagship", [], False),
+        ("0.5.0/ortholoco", "full", [], False),
+    ],
+)
+def test_only_the_replaced_example_is_ignored(run, example, overrides, keeps):
+    requested = load_config(EXAMPLES_DIR / f"{example}.toml", overrides)
+    assert bool(replaced_example_warning(RELEASED / run, requested)) is keeps
