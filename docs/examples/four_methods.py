@@ -27,7 +27,7 @@ from hpctrain.sync import Leader
 EPOCHS = 3
 WARMUP_EPOCHS = 0.2
 INITIAL_BATCH = 128
-LEARNING_RATE = 0.16  # for the 64 samples that each of two groups gets at first
+LEARNING_RATE = 0.12  # for the 64 samples that each of two groups gets at first
 PIXEL_MEAN, PIXEL_STD = 0.2860, 0.3530
 
 parser = argparse.ArgumentParser()
@@ -79,7 +79,7 @@ track = hpctrain.track(
     loader=loader,
     scheduler=scheduler,
     groups="nodes:2",
-    exchange=Topk(density=0.01, scope="group", dense_backend="horovod"),
+    exchange=Topk(density=0.05, scope="group", dense_backend="horovod"),
     sync=Leader(every=16, pull=0.5),
     batch=Diversity(batch_max=2048),
 )
