@@ -80,7 +80,7 @@ def accept_released_parts(cls: _Class) -> _Class:
             f"which fit no release. Name each argument of {inspect.signature(cls)}"
         )
 
-    cls.__new__ = staticmethod(new)
+    cls.__new__ = staticmethod(new)  # type: ignore[assignment]
     return cls
 
 
