@@ -25,7 +25,6 @@ FIGURES = {
     "two_faults": "benchmarks.faults.two_faults_report:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "time_to_target": "benchmarks.convergence.time_to_target:draw",
-    "replicas": "benchmarks.convergence.time_to_target:draw_replicas",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
     "critical_batch": "studies.critical_batch:draw",
     "decentralised": "studies.decentralised:draw",

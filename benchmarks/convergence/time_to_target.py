@@ -152,17 +152,6 @@ def draw(results: Path) -> Figure:
     return draw_curves(results / "time_to_target.json", "Top-k", ("hpctrain top-k 1 %", *baselines))
 
 
-def draw_replicas(results: Path) -> Figure:
-    """Plot the local SGD methods beside Horovod."""
-    systems = (
-        "hpctrain Qsparse 3 %, every 8",
-        "hpctrain local SGD, every 32",
-        "hpctrain Leader SGD, every 32, pull 0.5",
-        "Horovod float32",
-    )
-    return draw_curves(results / "replicas.json", "Local SGD methods", systems)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     commands = {

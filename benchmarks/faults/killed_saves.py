@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.killed_saves [--kills 50]
 
-Eight ranks run as threads of a forked process, with the rules of configs/full.toml and a checkpoint
+Eight ranks run as threads of a forked process, with the rules of full-qsparse.toml and a checkpoint
 that they write together. Each attempt must resume from the newest committed checkpoint, and the run
 must end with the validation loss of one that was never killed.
 """

@@ -1,4 +1,4 @@
-"""Run a shortened configs/full.toml on 8 virtual nodes of 2 ranks under SLURM, and lose a node.
+"""Run a shortened full-qsparse.toml on 8 virtual nodes of 2 ranks under SLURM, and lose a node.
 
     python -m benchmarks.faults.lost_node      (root; about 10 minutes)
 
@@ -26,7 +26,7 @@ def main() -> None:
     ):
         site, run, began_s = Site(Path(folder), slurm), Path(folder, "runs/full"), time.monotonic()
         job = site.submit(
-            str(ROOT / "configs/full.toml"), "--nodes", "8", "--min-nodes", "6",
+            str(ROOT / "configs/full-qsparse.toml"), "--nodes", "8", "--min-nodes", "6",
             "--ranks-per-node", "2", "--time", "1h", *(f"--set={text}" for text in SETTINGS),
         )  # fmt: skip
         try:

@@ -49,7 +49,7 @@ CASES: dict[str, dict[str, Any]] = {
         ],
     },
 }
-"""The sections that each method adds. "full" has the exchange and rules of configs/full.toml."""
+"""The sections that each method adds. "full" has the exchange and rules of full-qsparse.toml."""
 
 
 @dataclass(frozen=True)
