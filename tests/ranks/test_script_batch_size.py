@@ -186,8 +186,10 @@ def test_the_bound_of_the_diversity_is_kept_or_reported(world, folder, policy, m
             if track.update_due():
                 optimizer.step()
                 optimizer.zero_grad()
-    assert capfd.readouterr().err.count("above the 19 that") == (policy is Goodput)
+    messages = capfd.readouterr().err
+    assert messages.count("above the 19 that") == (policy is Goodput)
     if policy is Diversity:
+        assert "permits 19; whole batches of the loader give 16" in messages
         last = step_lines(world, folder)[-1]
         assert (last["batch_global"], last["lr"]) == (16, pytest.approx(0.002))
 

@@ -182,7 +182,11 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     def _log(self, decision: Decision, *, announce: bool) -> None:
         assert self._log_decision is not None
-        self._log_decision(self._clock.samples, self._round_to_passes(decision), announce)
+        rounded = self._round_to_passes(decision)
+        if announce and rounded != decision:
+            reason = f"{decision.reason}; whole batches of the loader give {rounded.batch_global}"
+            rounded = replace(rounded, reason=reason)
+        self._log_decision(self._clock.samples, rounded, announce)
 
     def _round_to_passes(self, decision: Decision) -> Decision:
         """Return the decision with its batch size rounded to whole passes."""
