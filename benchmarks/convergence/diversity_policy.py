@@ -48,6 +48,7 @@ TASKS = {
     "gpt-dense": ("gpt-dense", "lr.kind=sqrt", "lr.reference_batch=16"),
 }
 """For each task, a file in configs/ and the keys that differ from it."""
+SEEDS = (11, 12)
 WAYS = ("initial", "diversity", "equal-steps", "replay")
 
 
@@ -87,9 +88,9 @@ def train(task: str, way: str, seed: int, settings: list[str]) -> Result:
 def print_table() -> None:
     """Print each way's mean loss and steps, also relative to those of the initial batch size."""
     for task in TASKS:
-        initial = latest_runs(task, "initial").values()
+        initial = [run for seed, run in latest_runs(task, "initial").items() if seed in SEEDS]
         for way in WAYS:
-            runs = latest_runs(task, way).values()
+            runs = [run for seed, run in latest_runs(task, way).items() if seed in SEEDS]
             if not runs or not initial:
                 continue
             cells = [task, way, f"batches up to {[run['plan'][-1][1] for run in runs]}"]
@@ -106,7 +107,7 @@ def main() -> None:
     training = commands.add_parser("train")
     training.add_argument("task", choices=TASKS)
     training.add_argument("ways", nargs="+", choices=WAYS)
-    training.add_argument("--seeds", nargs="+", type=int, default=[11, 12])
+    training.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     training.add_argument("--set", action="append", default=[], dest="settings")
     args = parser.parse_args()
 

@@ -43,6 +43,8 @@ VARIANTS = {
     "powersgd": DENSE,
 }
 """The keys in which each variant differs from full.toml."""
+SEEDS = (11, 12, 13)
+"""The seeds of the reported runs, on which nothing is tuned."""
 PEERS = ("horovod", "powersgd")
 _POWERSGD_RANK = 4
 _TRAINING_IMAGES = 60_000
@@ -98,12 +100,14 @@ def print_tables() -> None:
     """Print the means of the stored trainings, and each stored timing."""
     cases = defaultdict(list)
     for run in whole_runs.read_results(LOG):
-        cases[" ".join([run["variant"], *run["settings"]])].append(run)
+        purpose = "result:" if run["seed"] in SEEDS else "tuning:"
+        cases[" ".join([purpose, run["variant"], *run["settings"]])].append(run)
     for case, runs in cases.items():
         seeds = ", ".join(f"{run['seed']}: {run['accuracy']:.2%}" for run in runs)
         accuracy = mean(run["accuracy"] for run in runs)
         steps = mean(run["steps"] for run in runs)
-        megabytes = mean(run["mb_between_nodes"] for run in runs)
+        traffic = [run["mb_between_nodes"] for run in runs if run["mb_between_nodes"]]
+        megabytes = mean(traffic or [math.nan])  # a run on one node sends nothing
         print(f"{case} | {accuracy:.2%} ({seeds}) | {steps:.0f} steps | {megabytes:.0f} MB")
     for run in whole_runs.read_results(TIMES_LOG):
         times = ", ".join(f"{name} {run[name]:.1f}" for name in TIME_FIELDS if name in run)
@@ -116,7 +120,7 @@ def main() -> None:
     commands.add_parser("table")
     training = commands.add_parser("train")
     training.add_argument("variants", nargs="+", choices=[v for v in VARIANTS if v not in PEERS])
-    training.add_argument("--seeds", nargs="+", type=int, default=[11, 12, 13])
+    training.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     training.add_argument("--set", action="append", default=[], dest="settings")
     training.add_argument("--nodes", type=int, default=NODES, help="1 speeds up a dense run")
     timing = commands.add_parser("time")

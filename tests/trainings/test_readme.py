@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import hpctrain
-from hpctrain.batch import Goodput
+from hpctrain.batch import Diversity
 from hpctrain.exchange import Dense, Topk
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
@@ -81,7 +81,7 @@ def test_the_snippets_of_the_guide_train_when_pasted_into_its_script(snippet, ru
 def test_its_table_holds_arguments_of_track():
     arguments = re.findall(r"^\| `(\w+)=(.+?)` \|", README, re.M)
     assert arguments
-    classes = {kind.__name__: kind for kind in (Dense, Topk, OrthoLoCo, Goodput)}
+    classes = {kind.__name__: kind for kind in (Dense, Topk, OrthoLoCo, Diversity)}
     for name, value in arguments:
         assert name in inspect.signature(hpctrain.track).parameters
         eval(value, classes)

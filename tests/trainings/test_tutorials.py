@@ -79,7 +79,7 @@ def test_the_ddp_script_is_the_example():
 def test_top_k_leaders_and_the_adaptive_batch_size_all_act(follow, tmp_path):
     follow(pages.METHODS)
     runs = [tmp_path / "runs" / name for name in ("dense", "topk", "leaders", "adaptive")]
-    assert min(lines(run, "eval")[-1]["accuracy"] for run in runs) > 0.93
+    assert min(lines(run, "eval")[-1]["accuracy"] for run in runs) > 0.97
     dense, topk, leaders, adaptive = (lines(run, "totals")[-1] for run in runs)
     assert topk["bytes_sent_intra"] < dense["bytes_sent_intra"] / 10
     assert leaders["bytes_sent_intra"] >= topk["bytes_sent_intra"]
