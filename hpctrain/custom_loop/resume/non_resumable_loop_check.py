@@ -9,13 +9,16 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import sysconfig
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
 from hpctrain.custom_loop.loader.wrappers import find_members
-from hpctrain.custom_loop.resume.prefetched_batch_warning import parse_frame_source
+from hpctrain.custom_loop.resume.loop_source import (
+    is_library_frame,
+    look_up_variable,
+    parse_frame_source,
+)
 
 _TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
 """Names of calls that show a training loop, unlike one that computes statistics of the data."""
@@ -64,7 +67,7 @@ class NonResumableLoopChecker:
                 and node.lineno == frame.f_lineno
                 and _callee_name(node) == "cycle"
                 and node.args
-                and _lookup_variable_in_frame(node.args[0], frame, loader) is loader
+                and look_up_variable(node.args[0], frame, loader) is loader
             ):
                 self._warn(
                     "data",
@@ -96,13 +99,7 @@ class NonResumableLoopChecker:
         if key in self._checked_lines:
             return None
         self._checked_lines.add(key)
-        file = Path(frame.f_code.co_filename)
-        is_library = (
-            frame.f_globals.get("__name__", "").startswith("hpctrain.")
-            or not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
-            or file.is_relative_to(sysconfig.get_path("stdlib"))
-        )
-        return None if is_library else parse_frame_source(frame)
+        return None if is_library_frame(frame) else parse_frame_source(frame)
 
 
 def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
@@ -293,7 +290,7 @@ def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
 
     for node in ast.walk(call):
         if isinstance(node, (ast.Name, ast.Attribute)):
-            value = _lookup_variable_in_frame(node, frame, None)
+            value = look_up_variable(node, frame, None)
             if is_tracked(value):
                 return ast.unparse(node)
             if not inspect.isgenerator(value) and (paths := find_members(value, is_tracked)):
@@ -301,16 +298,6 @@ def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
     variables = {**frame.f_globals, **frame.f_locals}
     names = [name for name, value in variables.items() if is_tracked(value)]
     return "track" if "track" in names or len(names) != 1 else names[0]
-
-
-def _lookup_variable_in_frame(node: ast.expr, frame: FrameType, default: object) -> object:
-    """Look up a variable or attribute expression in a frame; else return `default`."""
-    if isinstance(node, ast.Name):
-        return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
-    if isinstance(node, ast.Attribute):
-        owner = _lookup_variable_in_frame(node.value, frame, None)
-        return inspect.getattr_static(owner, node.attr, default)
-    return default
 
 
 def _format_location(frame: FrameType) -> str:

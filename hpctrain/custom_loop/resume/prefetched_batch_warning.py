@@ -12,19 +12,15 @@ variable is found in the source: the loop body reads it before assigning it.
 from __future__ import annotations
 
 import ast
-import linecache
 from collections.abc import Callable, Iterator
-from functools import lru_cache
 from types import FrameType
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from hpctrain.custom_loop.resume.loop_source import find_carried_variables, parse_frame_source
 from hpctrain.data.nested_batch import iter_leaves
-
-_COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
-_NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 
 def warn_on_prefetched_batches(
@@ -52,19 +48,6 @@ def warn_on_prefetched_batches(
         yield step
 
 
-def parse_frame_source(frame: FrameType) -> ast.Module:
-    """Parse the source file of a stack frame; return an empty module if there is none. Local."""
-    return _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-
-
-@lru_cache(maxsize=8)
-def _parse(source: str) -> ast.Module:
-    try:
-        return ast.parse(source)
-    except SyntaxError:  # a notebook cell with magic commands
-        return ast.Module([], [])
-
-
 def _has_nonscalar_tensor(value: Any) -> bool:
     """Return True if the value holds a non-scalar tensor or array, such as a batch."""
     return any(isinstance(t, (Tensor, np.ndarray)) and t.ndim > 0 for t in iter_leaves(value))
@@ -78,61 +61,5 @@ def _loop_carried_variables(frame: FrameType) -> list[str]:
     line = frame.f_lineno
     for node in ast.walk(parse_frame_source(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
-            flow = _ReadBeforeWriteAnalysis()
-            flow.analyze_statements(node.body, set())
-            return sorted(flow.read_before_assignment & flow.assigned)
+            return find_carried_variables(node)
     return []
-
-
-class _ReadBeforeWriteAnalysis:
-    """Static analysis that finds the variables which a loop body reads before assigning them.
-
-    It assumes that inner loops run at least once.
-    """
-
-    def __init__(self) -> None:
-        self.read_before_assignment: set[str] = set()
-        self.assigned: set[str] = set()
-
-    def analyze_statements(self, body: list[Any], defined: set[str]) -> set[str]:
-        """Record which variables a list of AST statements reads before assigning them.
-
-        Returns the variables that are certainly assigned after these statements.
-
-        Args:
-            body: The statements of the block.
-            defined: The variables that are certainly assigned in this step before the block.
-        """
-        for statement in body:
-            if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
-                continue
-            read, assigned = _read_and_assigned_names(statement)
-            self.read_before_assignment |= read - defined
-            self.assigned |= assigned
-            defined = defined | assigned
-            if isinstance(statement, ast.If):
-                in_body = self.analyze_statements(statement.body, defined)
-                defined = in_body & self.analyze_statements(statement.orelse, defined)
-                continue
-            for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
-                defined = self.analyze_statements(getattr(statement, inner, []), defined)
-        return defined
-
-
-def _read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:
-    """Return the variables that a statement reads and assigns, ignoring nested statements."""
-    read: set[str] = set()
-    assigned: set[str] = set()
-    if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
-        read.add(node.target.id)
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, _NESTED_BLOCKS):
-            continue
-        if isinstance(child, ast.Name):
-            (assigned if isinstance(child.ctx, ast.Store) else read).add(child.id)
-        inner_read, inner_assigned = _read_and_assigned_names(child)
-        if isinstance(child, _COMPREHENSIONS):
-            inner_read, inner_assigned = inner_read - inner_assigned, set()
-        read |= inner_read
-        assigned |= inner_assigned
-    return read, assigned

@@ -1,0 +1,122 @@
+"""Reads the source of a script's loops, for the warnings about what a resume would change.
+
+A variable is named by its source text, such as `step`, `self.step` or `sums['loss']`.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import sysconfig
+from functools import lru_cache
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+Loop = ast.For | ast.While
+_COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
+_NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
+
+
+def is_library_frame(frame: FrameType) -> bool:
+    """Return True if a stack frame runs hpctrain, the standard library or an installed package."""
+    file = Path(frame.f_code.co_filename)
+    return (
+        str(frame.f_globals.get("__name__")).startswith("hpctrain.")
+        or not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
+        or file.is_relative_to(sysconfig.get_path("stdlib"))
+    )
+
+
+def parse_frame_source(frame: FrameType) -> ast.Module:
+    """Parse the source file of a stack frame; return an empty module if there is none. Local."""
+    return _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+
+
+@lru_cache(maxsize=8)
+def _parse(source: str) -> ast.Module:
+    try:
+        return ast.parse(source)
+    except SyntaxError:  # a notebook cell with magic commands
+        return ast.Module([], [])
+
+
+def look_up_variable(node: ast.expr, frame: FrameType, default: object) -> object:
+    """Return a variable's value in a frame, or `default`. It runs none of the script's code."""
+    if isinstance(node, ast.Name):
+        return frame.f_locals.get(node.id, frame.f_globals.get(node.id, default))
+    if isinstance(node, ast.Attribute):
+        owner = look_up_variable(node.value, frame, None)
+        return inspect.getattr_static(owner, node.attr, default)
+    if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
+        owner = look_up_variable(node.value, frame, None)
+        if isinstance(owner, dict):
+            return dict.get(owner, node.slice.value, default)
+    return default
+
+
+def find_carried_variables(loop: Loop) -> list[str]:
+    """Return the variables that a loop reads before it assigns them in the same iteration."""
+    read_by_header, loop_variables = read_and_assigned_names(loop)
+    flow = _ReadBeforeWriteAnalysis()
+    if isinstance(loop, ast.While):
+        flow.read_before_assignment |= read_by_header - loop_variables
+    flow.analyze_statements(loop.body, loop_variables)
+    # The items and attributes of an object that the loop creates are new in each iteration.
+    new_objects = tuple(name + end for name in flow.assigned | loop_variables for end in ".[")
+    carried = flow.read_before_assignment & flow.assigned
+    return sorted(name for name in carried if not name.startswith(new_objects))
+
+
+class _ReadBeforeWriteAnalysis:
+    """Static analysis that finds the variables which a loop body reads before assigning them.
+
+    It assumes that inner loops run at least once.
+    """
+
+    def __init__(self) -> None:
+        self.read_before_assignment: set[str] = set()
+        self.assigned: set[str] = set()
+
+    def analyze_statements(self, body: list[Any], defined: set[str]) -> set[str]:
+        """Record which variables a list of AST statements reads before assigning them.
+
+        Returns the variables that are certainly assigned after these statements.
+
+        Args:
+            body: The statements of the block.
+            defined: The variables that are certainly assigned in this step before the block.
+        """
+        for statement in body:
+            if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
+                continue
+            read, assigned = read_and_assigned_names(statement)
+            self.read_before_assignment |= read - defined
+            self.assigned |= assigned
+            defined = defined | assigned
+            if isinstance(statement, ast.If):
+                in_body = self.analyze_statements(statement.body, defined)
+                defined = in_body & self.analyze_statements(statement.orelse, defined)
+                continue
+            for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
+                defined = self.analyze_statements(getattr(statement, inner, []), defined)
+        return defined
+
+
+def read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:
+    """Return the variables that some code reads and assigns, ignoring nested statements."""
+    read: set[str] = set()
+    assigned: set[str] = set()
+    if isinstance(node, (ast.Name, ast.Attribute, ast.Subscript)):
+        (assigned if isinstance(node.ctx, ast.Store) else read).add(ast.unparse(node))
+    if isinstance(node, ast.AugAssign):
+        read.add(ast.unparse(node.target))
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, _NESTED_BLOCKS):
+            inner_read, inner_assigned = read_and_assigned_names(child)
+            read |= inner_read
+            assigned |= inner_assigned
+    if isinstance(node, _COMPREHENSIONS):
+        return read - assigned, set()
+    return read, assigned
