@@ -36,6 +36,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from hpctrain.control.forked_children import restore_handlers_in_children
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.transport import profile_marks
 from hpctrain.transport.launcher_env import detect_launcher_from_env
@@ -201,7 +202,9 @@ class StopRequestWatcher:
     def __enter__(self) -> StopRequestWatcher:
         if threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
-                self._old_handlers[number] = signal.signal(number, self._handle_signal)
+                handler = signal.signal(number, self._handle_signal)
+                # None: a handler that was not installed from Python and cannot be put back from it.
+                self._old_handlers[number] = signal.SIG_DFL if handler is None else handler
         if self._stop_file:
             # A stat on a shared file system can take seconds, so the training loop makes none.
             threading.Thread(target=self._watch_stop_file, name="stop file", daemon=True).start()
@@ -212,8 +215,7 @@ class StopRequestWatcher:
         if threading.current_thread() is not threading.main_thread():
             return  # the watchdog is ending the process, and only the main thread can set handlers
         for number, handler in self._old_handlers.items():
-            # None: a handler that was not installed from Python and cannot be put back from it.
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            signal.signal(number, handler)
         self._old_handlers.clear()
 
     def poll_stop_reason(self, save_s: float, late: int = 0) -> int:
@@ -286,3 +288,16 @@ class StopRequestWatcher:
         self._signaled = max(self._signaled, code)
         if code != INT:  # later runs of the same script must stop too
             _early_signal = code
+
+
+def _find_displaced_handlers() -> dict[int, Any]:
+    """Return the earlier handler of each signal that a `StopRequestWatcher` handles now."""
+    displaced: dict[int, Any] = {}
+    for number in _SIGNALS:
+        handler = signal.getsignal(number)
+        while isinstance(watcher := getattr(handler, "__self__", None), StopRequestWatcher):
+            handler = displaced[number] = watcher._old_handlers.get(number, signal.SIG_DFL)
+    return displaced
+
+
+restore_handlers_in_children(_find_displaced_handlers)

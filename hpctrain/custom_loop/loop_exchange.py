@@ -123,6 +123,7 @@ class LoopExchange:
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
+        hooks.watch_scalers()
         hooks.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_scaler})
         hooks.subscribe(
             Stage.EXCHANGE,

@@ -50,6 +50,19 @@ def shield_workers_from_signals() -> Iterator[None]:
         _WORKERS.update(worker for worker in active_children() if worker not in before)
 
 
+def start_shielded_workers(start: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+    """Return the iterator `start(loader)`, whose workers ignore the stop signals. Local."""
+    init_fn = loader.worker_init_fn
+    if not loader.num_workers or isinstance(init_fn, IgnoreStopSignals):
+        return start(loader)
+    loader.worker_init_fn = IgnoreStopSignals(init_fn)
+    try:
+        with shield_workers_from_signals():
+            return start(loader)
+    finally:
+        loader.worker_init_fn = init_fn
+
+
 def _kill_remaining_workers() -> None:
     with suppress(ValueError):  # in another thread
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler takes it for a failure

@@ -42,6 +42,8 @@ class PositionTrackingLoader(ABC):
         self.batches = self.samples = 0
         """Batches consumed in all passes, and their samples summed over all ranks."""
         self.last_batch_samples = 0
+        self.restored_state: dict[str, Any] = {}
+        """What `load_state_dict` was given, in the units of the job that saved it."""
         self.on_batch_boundary: Callable[[], None] | None = None
         """Called before each batch, when all work on the previous one is done."""
         self.on_fetched: Callable[[bool], None] | None = None
@@ -83,6 +85,7 @@ class PositionTrackingLoader(ABC):
         """True if an endless iterator, which outlives the loop's iterations, reads the passes."""
         # A reference cycle would keep the loader's worker processes alive.
         self._warn = partial(PositionTrackingLoader._warn_about_loader, weakref.proxy(self))
+        self.lookahead.warn = self._warn
         self._loop_source = NonResumableLoopChecker(self._warn)
 
     def _init_resume_checks(self, loader: Any, ranks: int) -> None:
@@ -327,6 +330,7 @@ class PositionTrackingLoader(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
+        self.restored_state = state
         self.num_passes = state["passes"]
         self.passes_in_iteration = state["done"]
         self._peek_ranges = state["looks"]
@@ -337,6 +341,10 @@ class PositionTrackingLoader(ABC):
         self._is_resuming = True
         self._endless = state.get("endless", False)
         self._epochs.restore_saved_epochs(state.get("epochs", {}))
+
+    def resume_at(self, batch: int) -> None:
+        """Make the restored epoch continue after this number of batches. Local."""
+        self._consumed = batch * self._batches_per_step
 
     def _adapt_to_changed_sizes(self, state: dict[str, Any]) -> None:
         """Warn if the batch size or data set length differs from the checkpoint's.

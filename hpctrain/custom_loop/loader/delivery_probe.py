@@ -4,6 +4,7 @@ A wrapper may be any generator or object, and hpctrain sees only its requests to
 look the same for a wrapper that fetches ahead and for a loop that skips a batch. The difference is
 whether a batch has reached the loop in between, which only Python's profile hook can tell. The hook
 is set from the first batch of a pass until the loop begins to compute, so other steps never pay.
+While a profiler holds that hook, the trace hook reports the same events.
 """
 
 from __future__ import annotations
@@ -32,32 +33,44 @@ class _ProfileHook(threading.local):
 
     def __init__(self) -> None:
         self.probes: list[DeliveryProbe] = []
-        self._previous: Any = None
 
-    def add(self, probe: DeliveryProbe) -> None:
-        if not self.probes:
-            self._previous = sys.getprofile()
-            sys.setprofile(self._dispatch)
+    def add(self, probe: DeliveryProbe) -> bool:
+        """Set a hook that nobody else uses; return False if there is none."""
+        self._release()
         self.probes.append(probe)
+        if sys.getprofile() is None:
+            sys.setprofile(self._dispatch)
+        elif sys.gettrace() is None:
+            sys.settrace(self._dispatch)
+            for frame in _stack(sys._getframe()):  # the hook alone sees only new calls
+                frame.f_trace = self._dispatch
+        else:
+            return False
+        return True
 
     def remove(self, probe: DeliveryProbe) -> None:
-        if probe not in self.probes:
-            return
-        self.probes.remove(probe)
-        if self.probes:
-            return
-        if hasattr(self._previous, "enable"):  # cProfile, which is not a function
-            self._previous.enable()
-        else:
-            sys.setprofile(self._previous)
+        if probe in self.probes:
+            self.probes.remove(probe)
+            if not self.probes:
+                self._release()
 
-    def _dispatch(self, frame: FrameType, event: str, value: Any) -> None:
+    def _release(self) -> None:
+        """Remove the hook, unless a profiler or a debugger has replaced it meanwhile."""
+        if sys.getprofile() == self._dispatch:
+            sys.setprofile(None)
+        if sys.gettrace() == self._dispatch:
+            sys.settrace(None)
+
+    def _dispatch(self, frame: FrameType, event: str, value: Any) -> Any:
+        if not self.probes:  # a profiler has put back the hook that it had found
+            self._release()
         if event == "return" and value is not None:  # also a `yield`
             for probe in list(self.probes):
                 probe.on_return(frame, value)
         elif event == "call" and _begins_training(frame):
             for probe in list(self.probes):
                 probe.on_training(frame)
+        return self._dispatch  # as a trace hook, it must ask for the frame's further events
 
 
 _HOOK = _ProfileHook()
@@ -99,10 +112,10 @@ class DeliveryProbe:
             loop = next((caller for caller in frames if not _is_iterator_code(caller)), frames[-1])
             self._loop = loop.f_code
 
-    def watch(self) -> None:
-        """Set the profile hook until the loop gets a batch or begins to compute."""
+    def watch(self) -> bool:
+        """Set a hook until the loop gets a batch or begins to compute; False if none is free."""
         self.has_delivered = False
-        _HOOK.add(self)
+        return _HOOK.add(self)
 
     def pause(self) -> None:
         """Remove the profile hook."""

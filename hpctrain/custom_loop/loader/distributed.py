@@ -96,6 +96,7 @@ class DistributedLoader(PositionTrackingLoader):
         _check_same_subset(loader.dataset, comm)
         self._wrapped, self._comm, self._set_weight = loader, comm.duplicate(), set_weight
         self._on_start, self._loss_weight = on_start, 1.0
+        self.per_rank = per_rank
         self._batches_per_step = comm.size if per_rank else 1
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rank_sampler = sampler = per_rank_loader.RankBatchSampler()

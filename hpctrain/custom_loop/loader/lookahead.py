@@ -8,7 +8,9 @@ resumed wrapper fills up with the same batches, and applies the same random tran
 from __future__ import annotations
 
 import sys
+import traceback
 from collections import deque
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from hpctrain.custom_loop.loader.delivery_probe import DeliveryProbe
@@ -25,7 +27,7 @@ _MAX_IDLE_STEPS = 8
 
 
 class Lookahead:
-    """Measures in each pass how far a loader is read ahead of the loop, and repeats those batches.
+    """Measures how far a loader is read ahead of the loop, and repeats those batches.
 
     Every method is local.
     """
@@ -35,6 +37,11 @@ class Lookahead:
         """The loop's RNG state; None turns the measurement off."""
         self.generators: dict[str, Any] = {}
         """The script's own random generators, from which a wrapper may draw."""
+        self.warn: Callable[[str, str], None] = lambda category, text: None
+        self._reader: tuple[object, ...] = ()
+        """The lines of code through which the current pass is read."""
+        self._direct_readers: set[tuple[object, ...]] = set()
+        """The readers that were seen to fetch nothing ahead, and are not measured again."""
         self._probe = DeliveryProbe()
         self._is_measuring = False
         self._depth = 0
@@ -87,7 +94,10 @@ class Lookahead:
         self._probe.pause()
         if not carries_over:
             self.close()
-            self._probe, self._is_measuring = DeliveryProbe(), self.rng is not None
+            stack = traceback.walk_stack(sys._getframe(1))
+            self._reader = tuple((frame.f_code, line) for frame, line in stack)
+            self._probe = DeliveryProbe()
+            self._is_measuring = self.rng is not None and self._reader not in self._direct_readers
         self._fetched_in_pass = self._draining_steps = 0
 
     def pause(self) -> None:
@@ -98,6 +108,8 @@ class Lookahead:
         probe.pause()
         if probe.has_trained and (not self.depth or len(probe.counts) > 1):
             self._depth, self._is_measuring = self.depth, False
+            if probe.counts[:1] == [1]:
+                self._direct_readers.add(self._reader)
         elif probe.num_fetched >= _MAX_MEASURED_BATCHES:
             self._depth, self._is_measuring = self.depth if probe.counts else 0, False
 
@@ -121,7 +133,7 @@ class Lookahead:
         self._idle_steps = 0
         if self._is_measuring:
             self._probe.record_fetch(batch, sys._getframe(1))
-            self._probe.watch()
+            self._watch()
 
     def end_pass(self) -> None:
         """Note that the loader has no further batch, while the wrapper still has its own."""
@@ -130,7 +142,16 @@ class Lookahead:
             return
         self._states.pop()  # no batch came with it
         self._draining_steps = self.depth + 1
-        self._probe.watch()
+        self._watch()
+
+    def _watch(self) -> None:
+        if not self._probe.watch():
+            self.close()
+            self.warn(
+                "data",
+                "is read under both a profiler and a debugger or tracer. If a wrapper fetches "
+                "batches ahead, hpctrain cannot count them, and a resume loses them. Turn one off",
+            )
 
     def close(self) -> None:
         """Forget the wrapper, which holds no batch that the loop will train on."""

@@ -25,7 +25,7 @@ from hpctrain.custom_loop.loader.sampler_state import (
 from hpctrain.custom_loop.loader.stream_state_check import warn_of_unsaved_stream_state
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.data.shared_rng import ACTIVE_RNG
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
+from hpctrain.data.worker_signals import start_shielded_workers
 from hpctrain.errors import warn_user
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
@@ -117,7 +117,7 @@ class ResumableLoader(PositionTrackingLoader):
             iter_members["batch"] = property(lambda _: self.batch)
         fetch_members = {
             torch_compat.INDEX_SAMPLER: property(lambda _: self._sampler_proxy),
-            torch_compat.GET_ITERATOR: lambda obj: self._create_iterator(partial(get_iter, obj)),
+            torch_compat.GET_ITERATOR: lambda _: self._create_iterator(get_iter),
         }
         if self._loader is self._source:
             self._undo = [_patch_instance_class(self._loader, iter_members | fetch_members)]
@@ -216,22 +216,20 @@ class ResumableLoader(PositionTrackingLoader):
             "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
 
-    def _create_iterator(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    def _create_iterator(self, start: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
         """Create torch's `DataLoader` iterator, with workers that ignore the job's stop signals.
 
         `start` is the function that creates it.
         """
         source = self._source
-        init_fn, generator = source.worker_init_fn, source.generator
-        source.worker_init_fn = IgnoreStopSignals(init_fn)
+        generator = source.generator
         if self._recreates_iterator:
             source.generator = torch.Generator()  # or it would draw from the loop's RNG
             self._recreates_iterator = False
         try:
-            with shield_workers_from_signals():
-                return start()
+            return start_shielded_workers(start, source)
         finally:
-            source.worker_init_fn, source.generator = init_fn, generator
+            source.generator = generator
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's position in the data and its sampler's state, for a checkpoint.
@@ -354,8 +352,21 @@ def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], Non
     def reduce_untracked(self: Any, protocol: Any) -> tuple[Any, ...]:
         return _unpickle_plain_loader, (base, vars(self).copy())
 
-    namespace = {**names, "__reduce_ex__": reduce_untracked, **members}
-    _SET_CLASS(obj, type(base.__name__, (base,), namespace))
+    # The members serve `obj` alone, so no other object or class may get them from `type(obj)`.
+    def create_untracked(_: type, /, *args: Any, **kwargs: Any) -> Any:
+        return base(*args, **kwargs)
+
+    def derive_untracked(cls: type) -> None:
+        if "first_batch" not in vars(cls):  # else this function is patching `obj` once more
+            cls.__bases__ = tuple(base if kind is patched else kind for kind in cls.__bases__)
+
+    untracked = {
+        "__reduce_ex__": reduce_untracked,
+        "__new__": create_untracked,
+        "__init_subclass__": derive_untracked,
+    }
+    patched: type = type(base.__name__, (base,), names | untracked | members)
+    _SET_CLASS(obj, patched)
     return partial(_SET_CLASS, obj, base)
 
 

@@ -1,20 +1,16 @@
 """Tells the steps of a script's loop from its other work, for the account of node-hours.
 
 A step lasts from the request for its batch to its last optimizer step, or to the next batch if it
-has none, as in a gradient accumulation. What follows the update is outside steps. So is the time
-from `model.eval()` to `model.train()`, since many loops evaluate at the top of an iteration.
+has none, as in a gradient accumulation. What follows the update is outside steps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
 
 from torch import nn
 
 from hpctrain.control.activity_timer import ActivityTimer
-from hpctrain.custom_loop.method_patches import observe_method
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 
 
@@ -24,12 +20,10 @@ class LoopTimer:
     def __init__(self, timer: ActivityTimer, position: LoopPosition, model: nn.Module) -> None:
         self._timer = timer
         self._position = position
-        self._model = model
         self._is_in_step = False
 
     def watch_script(self, cleanup: ExitStack) -> None:
-        """Observe the tracked loaders and the model's mode, until `cleanup` closes."""
-        cleanup.enter_context(observe_method(type(self._model), "train", self._on_mode_change))
+        """Observe the tracked loaders until `cleanup` closes."""
         for loader in self._position.loaders.values():
             loader.on_fetched = self._end_fetch
             cleanup.callback(setattr, loader, "on_fetched", None)
@@ -52,15 +46,3 @@ class LoopTimer:
     def _end_fetch(self, has_batch: bool) -> None:
         self._timer.mark("input", self._position.step)
         self._is_in_step = has_batch
-
-    def _on_mode_change(
-        self, train: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any
-    ) -> Any:
-        if module is not self._model:
-            return train(module, *args, **kwargs)
-        was_training = module.training
-        result = train(module, *args, **kwargs)
-        if module.training != was_training:
-            was_step = was_training and self._is_in_step
-            self._timer.mark("steps" if was_step else "outside_steps", self._position.step)
-        return result

@@ -8,6 +8,7 @@ uninterrupted one, and all later dropout masks would differ.
 from __future__ import annotations
 
 import json
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,7 +20,7 @@ from torch.utils.data import DataLoader
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.method_patches import observe_method
-from hpctrain.data.worker_signals import IgnoreStopSignals
+from hpctrain.data.worker_signals import IgnoreStopSignals, start_shielded_workers
 from hpctrain.state import Counter, State
 
 _KEY = "started_loaders"
@@ -39,7 +40,15 @@ class PersistentWorkerStarts:
         """True from the first batch on. A loader that is created later draws in every job."""
 
     def watch(self, patches: ExitStack) -> None:
-        """Observe all data loaders until `patches` is closed."""
+        """Observe all data loaders, and shield their workers, until `patches` is closed."""
+        if threading.current_thread() is threading.main_thread():  # no other handles signals
+            kinds: list[type] = [DataLoader]
+            if torchdata := sys.modules.get("torchdata.stateful_dataloader"):
+                kinds.append(torchdata.StatefulDataLoader)
+            # The first observer runs last, so `_start` sees only the shield of a tracked pass.
+            for kind in kinds:
+                shield = observe_method(kind, torch_compat.GET_ITERATOR, start_shielded_workers)
+                patches.enter_context(shield)
         patches.enter_context(observe_method(DataLoader, "__init__", self._create))
         patches.enter_context(observe_method(DataLoader, torch_compat.GET_ITERATOR, self._start))
 

@@ -1,7 +1,7 @@
 """Warn about training state that the script uses but did not give to `track`.
 
-torch has a hook for an optimizer's step, but none for that of a scheduler, a `GradScaler` or an
-`AveragedModel`. Their methods are therefore wrapped until the run closes.
+torch has a hook for an optimizer's step, but none for that of a scheduler or a `GradScaler`. Their
+`step` is therefore wrapped, but only if the process has such an object that is not saved.
 """
 
 from __future__ import annotations
@@ -12,12 +12,15 @@ from contextlib import ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
+from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim import Optimizer, lr_scheduler, swa_utils
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.method_patches import observe_method
+from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
 from hpctrain.params.dtensor import local_shard
@@ -48,25 +51,52 @@ class UnsavedStateChecker:
         self.ignored_categories: set[str] = set()
         """Categories of state that a framework callback saves in its own way."""
         self._patches = ExitStack()
-        for kind in set(filter(_is_scheduler_class, vars(lr_scheduler).values())):
-            if "step" in vars(kind):
-                self._watch(kind, "step", self.on_scheduler_step)
-        self._watch(GradScaler, "step", self.on_grad_scaler_step)
-        self._watch(swa_utils.AveragedModel, "update_parameters", self.on_averaged_model_update)
+        self._watched: set[type] = set()
+        self._finder = InstanceFinder(lr_scheduler.LRScheduler, GradScaler)
+        self._watch_unsaved_objects()
+        self._patches.enter_context(register_module_buffer_registration_hook(self._on_buffer_set))
 
     def close(self) -> None:
         """Stop watching for schedulers, scalers and EMA models that checkpoints would miss."""
         self._patches.close()
 
-    def _watch(self, cls: type, name: str, notify: Callable[..., None]) -> None:
-        """Call `notify` with the arguments of each call of a method from this thread."""
+    def check_new_objects(self) -> None:
+        """Look for schedulers and scalers that the script has created since the last call."""
+        for scheduler in filter(_is_scheduler, self._watch_unsaved_objects()):
+            self.on_scheduler_step(scheduler)  # its constructor has made the first step
+
+    def _watch_unsaved_objects(self) -> list[Any]:
+        """Watch the steps of new schedulers and scalers that are not saved, and return these."""
+        unsaved = [obj for obj in self._finder.find_new() if not self._is_saved(obj)]
+        for obj in unsaved:
+            if isinstance(obj, GradScaler):
+                self._watch_step(GradScaler, self.on_grad_scaler_step)
+            elif getattr(obj, "optimizer", None) in self._state.optimizers:
+                # The arguments of `step` have a known meaning only in torch's own classes.
+                kind = next(k for k in type(obj).__mro__ if k.__module__ == lr_scheduler.__name__)
+                self._watch_step(kind, self.on_scheduler_step)
+        return unsaved
+
+    def _on_buffer_set(self, module: nn.Module, name: str, _: Tensor | None) -> None:
+        """Notice the update of an `AveragedModel`, which ends with `self.n_averaged += 1`."""
+        if name != "n_averaged" or torch.compiler.is_compiling():
+            return
+        is_update = isinstance(module, swa_utils.AveragedModel) and hasattr(module, name)
+        if is_update and threading.get_ident() == self._thread:
+            self.on_averaged_model_update(module)
+
+    def _watch_step(self, cls: type, notify: Callable[..., None]) -> None:
+        """Call `notify` with the arguments of each call of `cls.step` from this thread."""
+        if cls in self._watched:
+            return
+        self._watched.add(cls)
 
         def observer(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             if threading.get_ident() == self._thread:
                 notify(*args, **kwargs)
             return method(*args, **kwargs)
 
-        self._patches.enter_context(observe_method(cls, name, observer))
+        self._patches.enter_context(observe_method(cls, "step", observer))
 
     def warn_of_unsaved_lr_and_hooks(self) -> None:
         """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
@@ -74,6 +104,7 @@ class UnsavedStateChecker:
         It is called after the first optimizer step, and also finds schedulers that step once per
         epoch.
         """
+        self.check_new_objects()
         reachable = _nested_stateful_objects(self._state.objects.values())
         schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
         for optimizer in self._state.optimizers:
@@ -108,7 +139,7 @@ class UnsavedStateChecker:
             self._warn_unsaved("scaler", text, "scaler=scaler")
 
     def on_averaged_model_update(self, averaged: Any, *_: Any, **__: Any) -> None:
-        """Warn if the `AveragedModel` that is about to be updated is not checkpointed."""
+        """Warn if the `AveragedModel` that is being updated is not checkpointed."""
         if self._is_new_unsaved_object(averaged):
             text = "the AveragedModel is not saved, so the average starts afresh after a resume"
             self._warn_unsaved("average", text, "ema=averaged_model")
@@ -151,8 +182,11 @@ class UnsavedStateChecker:
             return False
         self._checked |= list(filter(_is_scheduler, _nested_stateful_objects([value]).values()))
         self._checked.add(value)
+        return not self._is_saved(value)
+
+    def _is_saved(self, value: Any) -> bool:
         roots = [*self._state.objects.values(), *self._state.modules.values()]
-        return id(value) not in _nested_stateful_objects(roots)
+        return id(value) in _nested_stateful_objects(roots)
 
     def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
         self._scheduler_checked.add(optimizer)
@@ -166,10 +200,6 @@ class UnsavedStateChecker:
 
 def _is_scheduler(value: Any) -> bool:
     return isinstance(value, lr_scheduler.LRScheduler)
-
-
-def _is_scheduler_class(value: Any) -> bool:
-    return isinstance(value, type) and issubclass(value, lr_scheduler.LRScheduler)
 
 
 def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:

@@ -80,7 +80,7 @@ class OptimizerStep:
     is_given: bool
     """True if the script has given this optimizer to hpctrain together with the model."""
     scaler: GradScaler | None
-    """The enabled scaler through which the loop makes the step."""
+    """The enabled scaler through which the loop makes the step; known after `watch_scalers`."""
     has_closure: bool = False
     evaluations: int = 0
     """How often the step has evaluated its closure so far."""
@@ -133,14 +133,14 @@ class UpdateHooks:
         eager = torch.compiler.disable
         stack.enter_context(register_optimizer_step_pre_hook(eager(self._examine)))
         stack.enter_context(register_optimizer_step_post_hook(eager(self._on_any_step)))
-        stack.enter_context(observe_method(GradScaler, "step", self._on_scaler_step))
-        if isinstance(scaler, GradScaler):  # `attach` takes anything that has `get_scale`
-            stack.enter_context(observe_method(type(scaler), "update", self._on_scaler_update))
+        self._watches_scalers = False
 
     def subscribe(
         self, stage: Stage, listeners: Mapping[Event, Callable[[Any], object]]
     ) -> Callable[[], None]:
         """Call each listener at its event, until `close` or the returned function is called."""
+        if Event.UPDATE_SKIPPED in listeners or Event.SCALER_UPDATED in listeners:
+            self.watch_scalers()
         entries = {event: (stage, listener) for event, listener in listeners.items()}
         for event, entry in entries.items():
             # The list is replaced, since a listener may subscribe while an event is being reported.
@@ -176,6 +176,16 @@ class UpdateHooks:
                 hook.remove()
         self._listeners.clear()
         self.gradients.close()
+
+    def watch_scalers(self) -> None:
+        """Patch `GradScaler` until `close`, for its events. A plain `track` does not need that."""
+        if self._watches_scalers:
+            return
+        self._watches_scalers = True
+        stack = self._cleanup
+        stack.enter_context(observe_method(GradScaler, "step", self._on_scaler_step))
+        if isinstance(self.scaler, GradScaler):  # `attach` takes anything that has `get_scale`
+            stack.enter_context(observe_method(type(self.scaler), "update", self._on_scaler_update))
 
     def _report(self, event: Event, subject: object) -> None:
         for _, listener in self._listeners.get(event, ()):

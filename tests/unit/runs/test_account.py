@@ -211,8 +211,10 @@ def test_a_scripts_evaluation_and_input_are_told_from_its_steps(
     account = json.loads(describe_runs(tmp_path, as_json=True))["account"]
     (attempt,) = account["attempts"]
     # The wait for the first batch is start-up.
-    assert (attempt["seconds"]["counted_steps"], attempt["seconds"]["outside_steps"]) == (87, 2000)
-    assert account["step_shares"] == {"input": 7 / 87, "communication": None, "computing": None}
+    steps, outside = (2087, 0) if place == "top of the step" else (87, 2000)
+    seconds = attempt["seconds"]
+    assert (seconds["counted_steps"], seconds["outside_steps"]) == (steps, outside)
+    assert account["step_shares"] == {"input": 7 / steps, "communication": None, "computing": None}
 
 
 def test_a_host_that_waits_for_its_gpu_after_the_update_is_still_in_its_step(monkeypatch):

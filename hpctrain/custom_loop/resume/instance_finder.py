@@ -1,0 +1,38 @@
+"""Finds the instances of classes in the process, without patching their constructors."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import traceback
+from typing import Any
+from weakref import WeakValueDictionary
+
+
+class InstanceFinder:
+    """Reports each instance of some classes, or of their subclasses, once. Local."""
+
+    def __init__(self, *bases: type) -> None:
+        self._bases = bases
+        self._found: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._counts: list[int] = []
+
+    def find_new(self) -> list[Any]:
+        """Return the instances that no earlier call has returned."""
+        kinds = list(self._bases)
+        for kind in kinds:
+            kinds.extend(kind.__subclasses__())
+        # A search takes as long as a garbage collection. Each instance refers to its class, so
+        # there is nothing new if the reference counts are the same and no known instance has died.
+        counts = list(map(sys.getrefcount, kinds))
+        if self._counts == [*counts, len(self._found)]:
+            return []
+        candidates = gc.get_referrers(*kinds)
+        if gc.get_freeze_count():  # gc.freeze() hides objects from that search
+            for frame, _ in traceback.walk_stack(sys._getframe(1)):
+                candidates += frame.f_locals.values()
+        instances = (obj for obj in candidates if issubclass(type(obj), self._bases))
+        new = {id(obj): obj for obj in instances if id(obj) not in self._found}
+        self._found.update(new)
+        self._counts = [*counts, len(self._found)]
+        return list(new.values())
