@@ -28,6 +28,7 @@ CATEGORIES = (
     "data",
     "changed",
     "gradients",
+    "pause",
 )
 """The names that `track(ignore_warnings=...)` accepts (docs/guides/training-scripts.md)."""
 
