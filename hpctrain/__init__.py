@@ -80,3 +80,4 @@ sys.meta_path.insert(0, MovedNameFinder())
 importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_import()
 # Records the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.env_vars")
+importlib.import_module("hpctrain.custom_loop.exit_code_tracking").patch_exit_to_record_code()

@@ -217,6 +217,14 @@ def _read_recorded_hpctrain_version(path: Path) -> str | None:
     return None
 
 
+def add_locale_advice(message: str) -> str:
+    """Add advice to an error message that has names which the locale cannot encode. Local."""
+    if message.isascii() or sys.getfilesystemencoding() != "ascii":
+        return message
+    advice = "This locale allows only ASCII in file names and arguments. Set PYTHONUTF8=1."
+    return f"{message}\n{advice}"
+
+
 def warn_user(text: str) -> None:
     """Print a message for the user to stderr, prefixed with "hpctrain: ". Local."""
     print(escape_control_chars(f"hpctrain: {text}"), file=sys.stderr, flush=True)

@@ -27,7 +27,14 @@ from hpctrain.cli import startup_timeout
 from hpctrain.cli.arguments import Checkpoint, ConfigArgument, RunArgument, SetOption, Walltime
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
-from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, WriteError
+from hpctrain.errors import (
+    EXIT_COMPLETE,
+    EXIT_USAGE,
+    HpctrainError,
+    UsageError,
+    WriteError,
+    add_locale_advice,
+)
 from hpctrain.launch.submit_options import MAX_COUNT
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
@@ -358,7 +365,7 @@ def run_command_line(arguments: list[str]) -> int:
         if arguments[0] in _JOB_COMMANDS:
             report_failure(error)
             code = exit_code_for_exception(error)
-        _report_startup_error(rank, str(error))
+        _report_startup_error(rank, add_locale_advice(str(error)))
         return code
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -13,7 +13,6 @@ import typer
 from hpctrain.cli.arguments import Walltime
 from hpctrain.cli.console_output import print_to_stderr, unmute_stderr_on_all_ranks
 from hpctrain.errors import UsageError
-from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
 
 _ACCELERATOR_FILES = (
     "/dev/nvidia[0-9]*",
@@ -56,6 +55,7 @@ def run(
     """
     from hpctrain.control.stop_request import block_sigusr1_until_import
     from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
+    from hpctrain.runs.frozen.import_hooks import add_startup_hook
     from hpctrain.transport.compile_caches import use_private_compile_caches
     from hpctrain.units import parse_duration_option
 
@@ -74,11 +74,9 @@ def run(
         from hpctrain.launch.frozen_code import use_frozen_code
 
         use_frozen_code(in_this_process=False)
-    if os.environ.get(REPORTS_ENV):  # a script may fail before it imports hpctrain
-        from hpctrain.launch.frozen_code import add_startup_hook
-
-        os.environ["HPCTRAIN_REPORT_START"] = "1"
-        add_startup_hook()
+    # The hook sees how the script ends, also before its own import of hpctrain.
+    os.environ["HPCTRAIN_REPORT_START"] = "1"
+    add_startup_hook()
     if ddp:
         _export_torchrun_env(out.parent if out else Path())
     use_private_compile_caches()

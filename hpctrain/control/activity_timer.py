@@ -24,7 +24,7 @@ from hpctrain.transport.control_allreduce import SummedStepStats
 Span = Activity | Literal["input", "control"]
 """Waiting for input, and hpctrain's control messages between two batches, are parts of steps."""
 _MAX_CHECKPOINTS = 100
-"""Only the latest checkpoints are remembered, because the record is rewritten every second."""
+"""Only the latest checkpoints are remembered, because the record is rewritten often."""
 
 _previous_training_end_s: float | None = None
 

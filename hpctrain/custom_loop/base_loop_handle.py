@@ -86,7 +86,7 @@ class LoopHandle:
         if self._context.observer is None and not comm.is_simulated:
             self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
-            exit_code_tracking.patch_exit_to_record_code()
+            exit_code_tracking.record_exit_code(0)  # the script has caught any earlier exit
             atexit.register(self._finish_or_abort_at_exit)
         if self.rank == 0 and not model.is_confirmed_by_track:
             confirm_methods(model, {}, self.size)
@@ -506,6 +506,9 @@ class LoopHandle:
 
         If the script is exiting with an error, abort all ranks instead. Collective.
         """
+        guard = self._context.abort_guard
+        assert guard is not None
+        guard.abort_after_missed_exception()
         if code := exit_code_tracking.recorded_exit_code():
             self._abort_other_ranks(code)
             self._close(code, collective=False)
@@ -519,8 +522,7 @@ class LoopHandle:
                     "the checkpoint at the end of the script failed. If saving needs something "
                     "that the script has ended, such as its process group, call join() before that"
                 )
-            assert self._context.abort_guard is not None
-            self._context.abort_guard.abort_with_exception(error)
+            guard.abort_with_exception(error)
 
     def _finish_training(self) -> None:
         """End a successful training: wait for all ranks, then remove the model's hooks.
@@ -627,8 +629,6 @@ class SharedTrainingServices:
         if self._watchdog:
             self._watchdog.stop_without_waiting() if code else self._watchdog.close()
             self._watchdog = None
-        if self.abort_guard and not self.handles:
-            exit_code_tracking.restore_exit()
 
     def log_job_abort(self, code: int) -> None:
         """Record in the output directory that this rank is aborting the job with `code`. Local.

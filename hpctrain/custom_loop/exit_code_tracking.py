@@ -10,9 +10,7 @@ from typing import NoReturn
 
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 
-_exit_code: list[int] = []
-_ORIGINALS: list[tuple[object, str, object]] = []
-"""The module, the name and the original of each function that is wrapped."""
+_exit_code = 0
 
 
 class _ExitCodeRecorder:
@@ -24,35 +22,30 @@ class _ExitCodeRecorder:
 
     def __init__(self, error: SystemExit) -> None:
         self.code = exit_code_for_exception(error)
-        _exit_code[:] = [self.code]
+        record_exit_code(self.code)
 
     def __del__(self) -> None:
-        if sys.is_finalizing() or _exit_code != [self.code]:
+        if sys.is_finalizing() or _exit_code != self.code:
             return
         if sys._getframe().f_back is not None and threading.main_thread().is_alive():
-            _exit_code[:] = [0]
+            record_exit_code(0)
 
 
 def patch_exit_to_record_code() -> None:
     """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded. Local.
 
-    A plain `raise SystemExit` is recorded when it leaves a tracked loop; see `record_system_exit`.
+    `import hpctrain` calls it, because `sys.exit(main())` looks up the function before it trains.
+    `hpctrain run` also sees a plain `raise SystemExit`; otherwise see `record_system_exit`.
     """
-    if _ORIGINALS:
-        return
-    _exit_code[:] = [recorded_exit_code()]
     for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
         if hasattr(module, name):  # `python -S` lacks the last two
-            _ORIGINALS.append((module, name, getattr(module, name)))
             setattr(module, name, _exit_and_record)
 
 
-def restore_exit() -> None:
-    """Undo `patch_exit_to_record_code`. Local."""
-    while _ORIGINALS:
-        module, name, original = _ORIGINALS.pop()
-        if getattr(module, name) is _exit_and_record:
-            setattr(module, name, original)
+def record_exit_code(code: int) -> None:
+    """Record the code with which the script is exiting, or 0 if it continues. Local."""
+    global _exit_code
+    _exit_code = code
 
 
 def record_system_exit() -> None:
@@ -74,7 +67,7 @@ def record_system_exit() -> None:
 
 def recorded_exit_code() -> int:
     """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
-    return _exit_code[-1] if _exit_code else 0
+    return _exit_code
 
 
 def _exit_and_record(code: object = None) -> NoReturn:
@@ -89,6 +82,6 @@ def _attach_exit_code_recorder(error: SystemExit) -> SystemExit:
     Returns the same exception.
     """
     on_main_thread = threading.current_thread() is threading.main_thread()
-    if _exit_code and on_main_thread and "_hpctrain_marker" not in vars(error):
+    if on_main_thread and "_hpctrain_marker" not in vars(error):
         vars(error)["_hpctrain_marker"] = _ExitCodeRecorder(error)
     return error

@@ -26,6 +26,7 @@ from hpctrain.runs.frozen import archive, import_hooks
 from hpctrain.runs.frozen.archive import FROZEN_CODE_ENV as FROZEN_CODE_ENV
 from hpctrain.runs.frozen.archive import ArchiveError, FrozenCode
 from hpctrain.runs.frozen.changes import LIBRARY_FOLDERS
+from hpctrain.runs.frozen.import_hooks import add_startup_hook
 from hpctrain.runs.status import get_job_number, parse_job_number
 
 _JOBS_FORMAT = 1
@@ -123,14 +124,6 @@ def use_frozen_code(*, in_this_process: bool) -> None:
     add_startup_hook()
     if in_this_process:
         import_hooks.install_hooks(code)
-
-
-def add_startup_hook() -> None:
-    """Make the Python programs that this process starts run our sitecustomize.py first. Local."""
-    startup = str(Path(archive.__file__).with_name("startup"))
-    search_path = os.environ.get("PYTHONPATH", "")
-    if not search_path.startswith(startup):
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, search_path)))
 
 
 def _is_from_submit(submitted: Path, job: str) -> bool:

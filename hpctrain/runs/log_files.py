@@ -59,7 +59,8 @@ def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[l
     logger = logging.getLogger(_LOGGER_NAME)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        handlers: list[logging.Handler] = [_WarnOnceFileHandler(path)]
+        file = _WarnOnceFileHandler(path, encoding="utf-8", errors="backslashreplace")
+        handlers: list[logging.Handler] = [file]
     except OSError as error:
         raise make_write_error(path, error) from None
     handlers[0].setFormatter(logging.Formatter(_LOG_FORMAT))

@@ -37,7 +37,7 @@ ALLOCATION_ENV = "HPCTRAIN_ALLOCATION"
 """The environment variable in which job scripts pass the job id, node count and Unix start time."""
 _USAGE_FILE = "node_hours.json"
 _FORMAT = 1
-_WRITE_INTERVAL_S = 1.0
+_WRITE_INTERVAL_S = 30.0
 """If rank 0 is killed, the steps of up to this interval count as noticing the failure."""
 _FINAL_WRITE_TIMEOUT_S = 5.0
 
@@ -122,7 +122,8 @@ class NodeHourMeter:
         self._claim = latest_lock_number(run)
         self._file = run / LEASES_DIR / f"{self._claim:08d}" / _USAGE_FILE
         self._warned = False
-        self._stop_event = threading.Event()
+        self._is_closed = False
+        self._write_due = threading.Event()
         self._thread = threading.Thread(target=self._writer_loop, name="node-hours", daemon=True)
 
     def __enter__(self) -> NodeHourMeter:
@@ -133,11 +134,16 @@ class NodeHourMeter:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def request_write(self) -> None:
+        """Make the background thread write the record now. Local."""
+        self._write_due.set()
+
     def close(self) -> None:
         """Write the record for the last time, and wait at most 5 s for that. Local."""
-        if self._stop_event.is_set():
+        if self._is_closed:
             return
-        self._stop_event.set()
+        self._is_closed = True
+        self.request_write()
         self._thread.join(_FINAL_WRITE_TIMEOUT_S)
 
     def total_node_seconds(self) -> float:
@@ -148,9 +154,12 @@ class NodeHourMeter:
 
     def _writer_loop(self) -> None:
         with exclude_own_thread_from_monitor():  # these writes would make a hung rank look busy
-            while not self._stop_event.wait(_WRITE_INTERVAL_S):
+            is_last = False
+            while not is_last:
+                self._write_due.wait(_WRITE_INTERVAL_S)
+                self._write_due.clear()
+                is_last = self._is_closed
                 self._write_usage()
-        self._write_usage()
 
     def _current_usage(self) -> JobNodeUsage:
         return replace(self._job, seen_s=time.time())

@@ -12,6 +12,7 @@ import importlib
 import io
 import marshal
 import os
+import pkgutil
 import resource
 import runpy
 import select
@@ -196,6 +197,9 @@ def run_command(request: Request) -> None:
         runpy._run_module_as_main(rest[0])
     elif first == "-c":
         exec(compile(rest[0], "<string>", "exec"), vars(main))
+    elif pkgutil.get_importer(os.path.abspath(first)):  # a path hook has accepted the script
+        sys.path[0] = os.path.abspath(first)
+        runpy._run_module_as_main("__main__", False)
     else:
         main.__file__ = os.path.abspath(first)
         with open(first, "rb") as file:

@@ -69,7 +69,8 @@ def request_worker(descriptors: list[int], blocked: set[int]) -> tuple[socket.so
         raise StartCold("options of the interpreter")
     if not is_option and not os.path.isfile(arguments[0]):
         raise StartCold("the script is not a file")
-    if "/frozen/startup" in os.environ.get("PYTHONPATH", ""):
+    is_job = os.environ.get("HPCTRAIN_CODE") or os.environ.get("HPCTRAIN_REPORTS")
+    if is_job and "/frozen/startup" in os.environ.get("PYTHONPATH", ""):
         raise StartCold("frozen code")  # its hooks rely on how Python itself starts a script
     if descriptors[:3] != [0, 1, 2]:
         raise StartCold("a closed standard stream")

@@ -1,4 +1,4 @@
-"""Makes Python read frozen source files in place of the present ones.
+"""Makes Python read frozen source files in place of the present ones, and starts the script.
 
 Every module keeps its path, so `__file__`, `sys.path` and ordinary `open` calls do not change.
 
@@ -11,11 +11,12 @@ import io
 import linecache
 import os
 import pkgutil
+import runpy
 import sys
 import threading
 import traceback
 import warnings  # noqa: F401 - without it, Python prints a warning's line from the present file
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from importlib import machinery
 from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
@@ -31,6 +32,14 @@ _LOADERS = (
     (SourceFileLoader, machinery.SOURCE_SUFFIXES),
     (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
 )
+
+
+def add_startup_hook() -> None:
+    """Make the Python programs that this process starts run our sitecustomize.py first. Local."""
+    startup = os.path.join(os.path.dirname(__file__), "startup")
+    search_path = os.environ.get("PYTHONPATH", "")
+    if not search_path.startswith(startup):
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (startup, search_path)))
 
 
 def get_active_code() -> FrozenCode | None:
@@ -60,23 +69,45 @@ def install_hooks(code: FrozenCode) -> None:
     _replace_exception_printers()
 
 
-def redirect_main_script(code: FrozenCode) -> None:
-    """Make `python SCRIPT` run the frozen script. Call it while Python starts. Local.
+def redirect_main_script(resolve: Callable[[str], str]) -> None:
+    """Make `python SCRIPT` load the script through `runpy`. Call it while Python starts. Local.
 
     Python first offers the script's path to the path hooks, since it may be a zip application. If
     one accepts, Python runs that finder's `__main__` and never opens the file.
+
+    Args:
+        resolve: Returns the real path of a file.
     """
-    if not code.has_file(sys.argv[0]):
-        return
-    script = code.resolve(sys.argv[0])
+    script = resolve(sys.argv[0])
 
     def accept_script(path: str) -> _MainScript:
-        if code.resolve(path) != script:
+        if resolve(path) != script:
             raise ImportError("not the main script")
         sys.path_hooks.remove(accept_script)
         return _MainScript(path, os.path.dirname(script))
 
     sys.path_hooks.insert(0, accept_script)
+
+
+def observe_main_module(on_exit: Callable[[SystemExit], None]) -> None:
+    """Report the `SystemExit` that ends `python -m` or a redirected script. Local.
+
+    Python has no hook for that, but it starts both by calling one function of `runpy`.
+    """
+    run_main = runpy._run_module_as_main  # type: ignore[attr-defined]
+
+    def run_and_observe(*arguments: object) -> None:
+        runpy._run_module_as_main = run_main  # type: ignore[attr-defined]
+        try:
+            run_main(*arguments)
+        except SystemExit as request:
+            on_exit(request)
+            raise
+        except BaseException as error:
+            error.__traceback__ = _skip_startup_frames(error.__traceback__)
+            raise
+
+    runpy._run_module_as_main = run_and_observe  # type: ignore[attr-defined]
 
 
 class _FolderFinder(FileFinder):
@@ -168,8 +199,7 @@ class _MainScript:
         variables = vars(sys.modules["__main__"])
         # multiprocessing and Lightning recognize a script by its lack of a spec.
         variables.update(__spec__=None, __package__=None, __loader__=loader)
-        program = loader.get_code("__main__")
-        assert program is not None
+        program = compile(loader.get_data(self._path), self._path, "exec", dont_inherit=True)
         try:
             exec(program, variables)
         finally:
@@ -240,11 +270,15 @@ def _replace_exception_printers() -> None:
 def _print_exception(
     kind: type[BaseException], error: BaseException | None, trace: TracebackType | None
 ) -> None:
-    """Print a traceback without the frames that started the main script."""
+    traceback.print_exception(kind, error, _skip_startup_frames(trace))
+
+
+def _skip_startup_frames(trace: TracebackType | None) -> TracebackType | None:
+    """Return a traceback without the frames that started the main script."""
     entry = trace
     while entry and entry.tb_frame.f_code is not _MainScript.run_script.__code__:
         entry = entry.tb_next
-    traceback.print_exception(kind, error, entry.tb_next if entry else trace)
+    return entry.tb_next if entry else trace
 
 
 def _print_thread_exception(failure: threading.ExceptHookArgs) -> None:

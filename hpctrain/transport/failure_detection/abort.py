@@ -26,6 +26,10 @@ from hpctrain.transport.failure_detection.failure_reports import report_failure
 
 log = logging.getLogger(__name__)
 
+_Hook = Callable[..., object]
+_PRINTING_PACKAGES = ("hpctrain", "torch", "typer", "exceptiongroup", "apport_python_hook")
+"""Packages that install an exception hook without being asked."""
+_HOOK_TIMEOUT_S = 10.0
 _EXIT_TIMEOUT_S = 60.0
 _DELAY_PER_RANK_S = 0.3
 _MAX_DELAY_S = 1.0
@@ -45,7 +49,16 @@ MPI_Abort would bury the message.
 
 
 def _format_error(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
+    return errors.add_locale_advice(f"{type(error).__name__}: {error}")
+
+
+def _find_script_hook(hook: _Hook | None) -> _Hook | None:
+    """Return an exception hook, or None if it would only repeat the traceback on every rank."""
+    while str(getattr(hook, "__module__", "")).partition(".")[0] in _PRINTING_PACKAGES:
+        # Such a hook may wrap the script's, as that of `init_process_group` does.
+        cells = getattr(hook, "__closure__", None) or ()
+        hook = next((cell.cell_contents for cell in cells if callable(cell.cell_contents)), None)
+    return None if hook in (sys.__excepthook__, threading.__excepthook__) else hook
 
 
 class AbortAllRanksGuard:
@@ -77,9 +90,14 @@ class AbortAllRanksGuard:
         self._abort_all = abort_all
         self._all_ranks_exit = all_ranks_exit
         self._lock = threading.Lock()
+        self._script_hook: _Hook | None = None
+        self._script_thread_hook: _Hook | None = None
+        self._has_seen_exception = False
 
     def install_excepthooks(self) -> None:
         """Set `sys.excepthook` and `threading.excepthook` to end all ranks on an error. Local."""
+        self._script_hook = _find_script_hook(sys.excepthook)
+        self._script_thread_hook = _find_script_hook(threading.excepthook)
         sys.excepthook = self._main_thread_excepthook
         threading.excepthook = self._worker_thread_excepthook
 
@@ -166,6 +184,27 @@ class AbortAllRanksGuard:
             )
         self.abort_all_ranks(code, text)
 
+    def abort_after_missed_exception(self) -> None:
+        """At exit, abort if an exception went only to a hook that the script set later. Local."""
+        error = getattr(sys, "last_value", None)
+        is_interactive = hasattr(sys, "ps1")  # such a session continues after an exception
+        if error is None or is_interactive or self._has_seen_exception:
+            return
+        if not self.is_clean_exit(error):
+            self.abort_with_exception(error)
+
+    def _call_script_hook(self, hook: _Hook, error: BaseException, *arguments: object) -> None:
+        """Call the script's own exception hook, and abort if it takes too long."""
+        timer = threading.Timer(_HOOK_TIMEOUT_S, self.abort_with_exception, (error,))
+        try:
+            report_failure(error)  # another rank may abort this one meanwhile
+            timer.start()
+            with contextlib.suppress(SystemExit):  # the exception decides the exit code
+                hook(*arguments)
+        except BaseException:  # whatever it is, the others must not wait
+            traceback.print_exc()
+        timer.cancel()
+
     def _exit_together_or_abort(self, error: BaseException) -> NoReturn:
         """End the job after an uncaught exception, by a normal exit or by aborting all ranks.
 
@@ -182,6 +221,7 @@ class AbortAllRanksGuard:
     def _main_thread_excepthook(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
+        self._has_seen_exception = True
         if isinstance(sys.stderr, io.StringIO):
             # A later init_process_group buffers this hook's output until it returns; it never does.
             sys.stderr = sys.__stderr__
@@ -193,11 +233,15 @@ class AbortAllRanksGuard:
             timer.daemon = True
             timer.start()
             raise SystemExit(0)
+        if self._script_hook:
+            self._call_script_hook(self._script_hook, error, kind, error, trace)
         self._exit_together_or_abort(error)
 
     def _worker_thread_excepthook(self, args: threading.ExceptHookArgs) -> None:
         if args.exc_value is None or isinstance(args.exc_value, SystemExit):
             return
+        if self._script_thread_hook:
+            self._call_script_hook(self._script_thread_hook, args.exc_value, args)
         report_failure(args.exc_value)
         thread = args.thread.name if args.thread else "?"
         text = "".join(traceback.format_exception(args.exc_value))

@@ -121,7 +121,7 @@ def test_hooks_catch_uncaught_exceptions(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
-    monkeypatch.setattr(threading, "excepthook", threading.excepthook)
+    monkeypatch.setattr(threading, "excepthook", threading.__excepthook__)
     fake = Fake()
     fake.guard.install_excepthooks()
 
@@ -174,3 +174,42 @@ def test_a_clean_exit_exception_acts_like_sys_exit(monkeypatch):
     finally:
         sys.excepthook, threading.excepthook = hooks
     assert (left.value.code, fake.codes) == (0, [])
+
+
+@pytest.mark.parametrize("ending", [lambda: None, lambda: 1 / 0, sys.exit])
+@pytest.mark.parametrize("owner", [sys, threading])
+def test_the_scripts_hook_runs_before_the_abort(owner, ending, monkeypatch):
+    fake = Fake()
+    monkeypatch.setattr(owner, "excepthook", lambda *_: (fake.codes.append(-1), ending()))
+    fake.guard.install_excepthooks()
+    failure = (KeyError, KeyError("label"), None)
+    arguments = failure if owner is sys else [threading.ExceptHookArgs((*failure, None))]
+    with pytest.raises(SystemExit):
+        owner.excepthook(*arguments)
+    assert fake.codes == [-1, 70]
+
+
+def test_a_hook_that_hangs_does_not_prevent_the_abort(monkeypatch):
+    guard = Fake().guard
+    aborted = threading.Event()
+    waits = []
+    monkeypatch.setattr("hpctrain.transport.failure_detection.abort._HOOK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(guard, "abort_with_exception", lambda error: aborted.set())
+    monkeypatch.setattr(sys, "excepthook", lambda *_: waits.append(aborted.wait(60)))
+    guard.install_excepthooks()
+    sys.excepthook(KeyError, KeyError("label"), None)
+    assert waits == [True]
+
+
+@pytest.mark.parametrize("has_own_hook", [False, True])
+def test_torchs_hook_neither_hides_the_scripts_nor_prints_again(has_own_hook, monkeypatch, capsys):
+    import torch.distributed as dist
+
+    monkeypatch.setattr(sys, "excepthook", print if has_own_hook else sys.__excepthook__)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.destroy_process_group()
+    Fake().guard.install_excepthooks()
+    with pytest.raises(SystemExit):
+        sys.excepthook(KeyError, KeyError("label"), None)
+    output = capsys.readouterr()
+    assert (output.out.count("label"), output.err.count("label")) == (has_own_hook, 1)

@@ -1,4 +1,4 @@
-"""Prepares a Python process that a job starts, and then runs any other sitecustomize.
+"""Prepares a Python process of a job or of `hpctrain run`, and runs any other sitecustomize.
 
 Every Python of the job runs this file to get the frozen code, also one without hpctrain. Only a
 rank's own program imports the package, which also installs signal handlers.
@@ -7,6 +7,7 @@ rank's own program imports the package, which also installs signal handlers.
 import importlib.util
 import os
 import sys
+from functools import lru_cache
 from types import ModuleType
 
 _FOLDER = os.path.dirname(__file__)
@@ -14,6 +15,7 @@ _OLDEST_PYTHON = (3, 10)
 """An older interpreter belongs to a tool of the system, and is left alone."""
 
 
+@lru_cache(maxsize=None)  # noqa: UP033 - older interpreters lack `cache`
 def _load_module(name: str) -> ModuleType:
     """Load a module of the parent folder without its package."""
     path = os.path.join(os.path.dirname(_FOLDER), name + ".py")
@@ -34,19 +36,33 @@ def _use_frozen_code(path: str) -> None:
         code = _load_module("archive").FrozenCode(path)
         hooks = _load_module("import_hooks")
         hooks.install_hooks(code)
-        hooks.redirect_main_script(code)
+        if code.has_file(sys.argv[0]):
+            hooks.redirect_main_script(code.resolve)
     except Exception as error:
         sys.stderr.write("hpctrain: " + str(error) + "\n")
         sys.stderr.flush()
         os._exit(getattr(error, "exit_code", 71 if isinstance(error, OSError) else 70))
 
 
-def _report_early_failures() -> None:
-    """Tell the job script how the program fails, even in its first import."""
-    if importlib.util.find_spec("hpctrain"):
+def _observe_program() -> None:
+    """Find out how a rank's program ends, even in its first import."""
+    if not importlib.util.find_spec("hpctrain"):
+        return
+    # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
+    from hpctrain.custom_loop.exit_code_tracking import record_exit_code
+    from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+
+    if os.environ.get("HPCTRAIN_REPORTS"):
         from hpctrain.transport.failure_detection.failure_reports import report_early_failures
 
         report_early_failures()
+    hooks = _load_module("import_hooks")
+    hooks.observe_main_module(lambda request: record_exit_code(exit_code_for_exception(request)))
+    script = sys.argv[0]
+    code = hooks.get_active_code()
+    is_redirected = code and code.has_file(script)
+    if script.endswith(".py") and os.path.isfile(script) and not is_redirected:
+        hooks.redirect_main_script(os.path.realpath)
 
 
 def _run_other_sitecustomize() -> None:
@@ -66,4 +82,4 @@ if __name__ == "sitecustomize":
     _run_other_sitecustomize()
     # Removed, because a failure of the program's own subprocesses is for the program to handle.
     if os.environ.pop("HPCTRAIN_REPORT_START", "") and sys.version_info >= _OLDEST_PYTHON:
-        _report_early_failures()
+        _observe_program()

@@ -1,0 +1,132 @@
+"""A script's exit code decides its run's state, and `hpctrain run` starts it as Python does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpctrain.launch.frozen_code import freeze_code
+from hpctrain.runs.status import read_status
+
+RUN = ("-m", "hpctrain", "run")
+TRAINING = """
+import os, sys, torch, hpctrain
+
+def main():
+    model = torch.nn.Linear(2, 1)
+    if "RANK" in os.environ:
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    track = hpctrain.track(model, optimizer, out="run")
+    for step in track.steps(4):
+        if step == 2 and str(track.rank) in sys.argv:
+            return 3
+        optimizer.zero_grad()
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+"""
+
+
+def python(*argv: str, **variables: str) -> tuple[int, str, str]:
+    env = os.environ | variables
+    command = [sys.executable, *argv]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
+    return done.returncode, done.stdout, done.stderr
+
+
+def state() -> str:
+    return read_status(Path("run")).state
+
+
+@pytest.mark.parametrize(
+    ("command", "ending", "expected"),
+    [
+        (["train.py"], "sys.exit(main())", (3, "failed")),
+        (["train.py"], "main(); sys.excepthook = print; 1 / 0", (70, "failed")),
+        ([*RUN, "train.py"], "main(); raise SystemExit('bad')", (1, "failed")),
+        ([*RUN, sys.executable, "-m", "train"], "raise SystemExit(main())", (3, "failed")),
+        ([*RUN, "train.py"], "try: sys.exit(main())\nexcept SystemExit: pass", (0, "complete")),
+    ],
+)
+def test_the_state_follows_the_exit_code(command, ending, expected):
+    Path("train.py").write_text(TRAINING + ending)
+    code, _, errors = python(*command, "0")
+    assert (code, state()) == expected, errors
+
+
+def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks):
+    for ending, failing_ranks, expected in (
+        ("sys.exit(main())", "01", (3, "failed")),
+        ("raise SystemExit(main())", "01", (3, "failed")),
+        ("raise SystemExit(main())", "", (0, "complete")),
+        ("raise SystemExit(main())", "01", (0, "complete")),
+    ):
+        Path("train.py").write_text(TRAINING + ending)
+        done = run_ranks(2, *RUN, "--ddp", "train.py", *failing_ranks)
+        assert (done.returncode, state()) == expected, done.stderr
+    assert read_status(Path("run")).step == 4
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_run_sees_a_raised_exit_in_a_fresh_interpreter(is_frozen):
+    Path("train.py").write_text("""import atexit
+from hpctrain.custom_loop.exit_code_tracking import recorded_exit_code
+atexit.register(lambda: print(recorded_exit_code()))
+raise SystemExit(3)
+""")
+    archive = str(freeze_code(Path("job"), ["train.py"])) if is_frozen else ""
+    assert python(*RUN, "train.py", HPCTRAIN_CODE=archive) == (3, "3\n", "")
+
+
+UNTRACKED = """
+import multiprocessing, signal, sys
+
+class Sample:
+    pass
+
+if __name__ == "__main__":
+    print(__file__, __spec__, sys.argv, sys.orig_argv, sys.path, sorted(globals()))
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        print(type(pool.apply(Sample)))
+    signal.signal(signal.SIGUSR1, lambda *_: print("handled"))
+    signal.raise_signal(signal.SIGUSR1)
+    raise KeyError("the end")
+"""
+
+
+@pytest.mark.cold
+def test_an_untracked_script_runs_as_under_python():
+    Path("train.py").write_text(UNTRACKED)
+    expected = python("train.py", "--lr=1")
+    found = python(*RUN, "train.py", "--lr=1")
+    assert "handled" in expected[1]
+    assert found[:2] == expected[:2]
+    if sys.version_info >= (3, 11):  # before, a traceback keeps the frames that started the script
+        assert found[2] == expected[2]
+    assert not Path("__pycache__").exists()
+
+
+def test_sigusr1_before_the_scripts_imports_stops_its_training():
+    early = "import signal; signal.raise_signal(signal.SIGUSR1)"
+    Path("train.py").write_text(early + TRAINING + "sys.exit(main())")
+    code, _, errors = python(*RUN, "train.py")
+    assert (code, state()) == (75, "stopped"), errors
+
+
+@pytest.mark.cold
+def test_an_ascii_locale_is_named_and_does_not_break_the_log():
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    assert "PYTHONUTF8=1" in python("-m", "hpctrain", "status", "caf\xe9", **locale)[2]
+    program = r"""import pathlib
+from hpctrain.runs.log_files import log_to_file
+with log_to_file(pathlib.Path("log"), rank=0, size=1, attempt=1) as log:
+    log.info("caf\xe9 \udcc3")
+"""
+    assert python("-c", program, **locale) == (0, "", "")
+    assert "caf\xe9" in Path("log").read_text("utf-8")
