@@ -258,6 +258,16 @@ class StopRequestWatcher:
         """The earliest known end of the job, in seconds since the epoch; inf without a limit."""
         return min(self._walltime_end_s, self._slurm_end_s)
 
+    @property
+    def pause_s(self) -> float:
+        """The seconds since the loop last polled; 0 before its first poll."""
+        return 0.0 if self._last_poll_s is None else self._clock() - self._last_poll_s
+
+    @property
+    def is_signaled(self) -> bool:
+        """True if this rank has received a stop signal."""
+        return self._signaled != NONE
+
     def _refresh_slurm_end_time(self) -> None:
         from hpctrain.runs.schedulers.slurm import (
             SlurmScheduler,  # `import hpctrain` loads this file

@@ -52,6 +52,8 @@ class PositionTrackingLoader(ABC):
         """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
         self.passes_to_skip = 0
         """Passes that were completed before the resume; they now yield nothing."""
+        self.on_passes_skipped: Callable[[], None] | None = None
+        """Called in the last of these passes."""
         self.is_finished = False
         """True if training ended early in a previous attempt, so that all passes are empty."""
         self.passes_in_iteration = 0
@@ -190,6 +192,8 @@ class PositionTrackingLoader(ABC):
         if self.passes_to_skip:
             was_peek = bisect(self._peek_ranges, self.num_passes - self.passes_to_skip) % 2
             self.passes_to_skip -= 1
+            if not self.passes_to_skip and self.on_passes_skipped and self._is_loop_thread():
+                self.on_passes_skipped()
             if was_peek:  # the script needs that batch again; the restore undoes its effects
                 yield from self._peek_batch()
             return

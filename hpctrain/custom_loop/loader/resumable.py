@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial, partialmethod
+from functools import partial, partialmethod, wraps
 from itertools import islice
 from typing import Any
 
@@ -353,8 +353,11 @@ def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], Non
         return _unpickle_plain_loader, (base, vars(self).copy())
 
     # The members serve `obj` alone, so no other object or class may get them from `type(obj)`.
-    def create_untracked(_: type, /, *args: Any, **kwargs: Any) -> Any:
-        return base(*args, **kwargs)
+    @wraps(base.__init__)
+    def init_untracked(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if not vars(self):  # else the script initializes `obj` again
+            _SET_CLASS(self, base)
+        base.__init__(self, *args, **kwargs)
 
     def derive_untracked(cls: type) -> None:
         if "first_batch" not in vars(cls):  # else this function is patching `obj` once more
@@ -362,7 +365,7 @@ def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], Non
 
     untracked = {
         "__reduce_ex__": reduce_untracked,
-        "__new__": create_untracked,
+        "__init__": init_untracked,
         "__init_subclass__": derive_untracked,
     }
     patched: type = type(base.__name__, (base,), names | untracked | members)

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from torch import nn
-
 from hpctrain.control.activity_timer import ActivityTimer
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 
@@ -17,7 +15,7 @@ from hpctrain.custom_loop.resume.loop_position import LoopPosition
 class LoopTimer:
     """Marks the activities of a script's loop on an `ActivityTimer`. All methods are local."""
 
-    def __init__(self, timer: ActivityTimer, position: LoopPosition, model: nn.Module) -> None:
+    def __init__(self, timer: ActivityTimer, position: LoopPosition) -> None:
         self._timer = timer
         self._position = position
         self._is_in_step = False
