@@ -174,6 +174,9 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             **self._options,
         )
         self._lock = None
+        checkpoint = lock.run.checkpoint
+        if checkpoint and checkpoint.size != communicator_or_world(self._comm).size:
+            state.continue_after_batch(max(loader.batch for loader in tracker.loaders))
         tracker.allow_pruned_parameters()
         for hook_state in ddp_state.comm_hook_states(trainer.strategy.model):
             tracker.warn(

@@ -76,6 +76,17 @@ class LightningTrainerState:
         checkpoint.run_load_hooks(trainer, saved, lambda name: model.tensors[name].tensor, states)
         self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
 
+    def continue_after_batch(self, batch: int) -> None:
+        """Set the epoch's batch counters to the loader's position on another world size.
+
+        Otherwise the epoch would have more or fewer steps than its schedule expects.
+        """
+        trainer = self._trainer
+        has_fixed_length = trainer.num_training_batches == trainer.limit_train_batches
+        if self.resumes_mid_epoch and not has_fixed_length:
+            counters = trainer.fit_loop.epoch_loop.batch_progress.current
+            counters.ready = counters.started = counters.processed = counters.completed = batch
+
     def restore_pruning_masks(self) -> None:
         """Give the model the pruning masks that it was saved with.
 

@@ -6,6 +6,7 @@ therefore given a directory with only that file; everything else is restored in 
 
 from __future__ import annotations
 
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -14,9 +15,11 @@ from dataclasses import asdict
 from functools import partial, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any, Literal
 
 import torch
+from torch.optim.lr_scheduler import LambdaLR
 
 from hpctrain.callbacks.framework_base import (
     FrameworkCheckpointer,
@@ -127,6 +130,8 @@ def track(
     state.save_to_json(str(Path(callback.resume_dir.name, _TRAINER_STATE_FILE)))
     callback.resume_step = state.global_step
     callback.patch("_load_from_checkpoint", lambda *_: None)  # on_train_begin restores the model
+    if lock.run.checkpoint.size != communicator_or_world(comm).size:
+        callback.follow_new_epoch_length()
     return callback.resume_dir.name
 
 
@@ -174,12 +179,44 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self.resume_step = 0
         """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
+        self._steps_per_epoch = 0
+        """The updates in an epoch if the world size has changed since the checkpoint, else 0."""
         self._attributes: AttributeCheckpointer | None = None
         self._patches = ExitStack()
 
     def patch(self, name: str, method: Callable[..., Any]) -> None:
         """Replace a method of the Trainer until the run closes. Local."""
         replace_method(self._patches, self._trainer, name, method)
+
+    def follow_new_epoch_length(self) -> None:
+        """Make the Trainer resume in the saved epoch, although epochs have another length. Local.
+
+        It would divide the old step count by the new length.
+        """
+        trainer = self._trainer
+        init_state = trainer._init_training_state
+
+        def init_resized_state(max_steps: int, steps_per_epoch: int, *args: Any) -> Any:
+            self._steps_per_epoch = steps_per_epoch
+            epoch, batch = init_state(max_steps, steps_per_epoch, *args)
+            if trainer.args.max_steps <= 0:
+                epoch = int(trainer.state.epoch)
+            return epoch, batch
+
+        self.patch("_init_training_state", init_resized_state)
+
+    def _align_step_and_loader(self, args: Any, state: Any, loader: PositionTrackingLoader) -> None:
+        """Make the step count and the loader's position agree on another world size. Local."""
+        n_accumulated = args.gradient_accumulation_steps
+        if args.max_steps <= 0:  # a fixed number of steps is counted as before
+            state.global_step = int(state.epoch) * self._steps_per_epoch
+            state.global_step += loader.batch // n_accumulated
+            if self._ended:  # possibly inside an epoch, whose rest the loader has dropped
+                state.global_step = math.ceil(state.epoch * self._steps_per_epoch)
+        loader.resume_at(state.global_step % self._steps_per_epoch * n_accumulated)
+        run_epoch = self._trainer._run_epoch
+        position = {"steps_trained_in_current_epoch": loader.batch}
+        self.patch("_run_epoch", lambda **arguments: run_epoch(**arguments | position))
 
     def _leave_trainer(self) -> None:
         """Remove this callback and its patches from the Trainer. Local."""
@@ -213,6 +250,16 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         def is_accumulating() -> bool:  # the Trainer fetches an update's batches at once
             return bool((tracked.batch - tracked.lookahead.num_held) % n_accumulated)
 
+        schedule = scheduler = kwargs["lr_scheduler"]
+        is_trainers = self._trainer._created_lr_scheduler and isinstance(scheduler, LambdaLR)
+        if self._steps_per_epoch and is_trainers:
+            # The Trainer has made it for the new length, so it only has to follow the step count.
+            def load_moved(saved: dict[str, Any]) -> None:
+                scheduler.load_state_dict(saved)
+                scheduler.last_epoch = state.global_step
+
+            schedule = SimpleNamespace(state_dict=scheduler.state_dict, load_state_dict=load_moved)
+
         self._tracker = FrameworkCheckpointer(
             kwargs["model"],
             self._trainer.model_wrapped,
@@ -222,13 +269,17 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             self._methods,
             self._trainer.accelerator.scaler,
             loader=loader,
-            schedule=kwargs["lr_scheduler"],
+            schedule=schedule,
             trainer=self,
             **self._options,
         )
         self._tracker.call_on_close(self._leave_trainer)
         self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders
+        if self._steps_per_epoch and _transformers.trainer_utils.has_length(loader):
+            self._align_step_and_loader(args, state, tracked)
+            if is_trainers:  # after a loop's end, nothing need be restored a second time
+                scheduler.last_epoch = state.global_step
         if self._ended:
             self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new: do not undo it
             self._ended = False

@@ -203,6 +203,38 @@ def mark_optimizer_stepped(optimizer: Any) -> None:
     optimizer._opt_called = True
 
 
+# Learning rate schedulers
+
+_LENGTHS = ("T_max", "T_0", "total_steps", "total_iters", "total_size", "step_size")
+SCHEDULE_SETTINGS = (*_LENGTHS, "milestones", "_milestones", "_schedule_phases", "step_ratio")
+"""The attributes of torch's schedulers that depend on a schedule's length."""
+SCHEDULE_PROGRESS = ("last_epoch", "_step_count", "_last_lr", "T_cur", "T_i")
+"""The attributes of torch's schedulers that a step changes."""
+
+
+def nested_schedulers(scheduler: Any) -> list[Any]:
+    """Return a scheduler, followed by all that it holds at any depth."""
+    members = getattr(scheduler, "_schedulers", ())
+    return [scheduler, *(inner for member in members for inner in nested_schedulers(member))]
+
+
+def schedule_lengths(scheduler: Any) -> list[int]:
+    """Return the length or period, in steps, of each of a scheduler's parallel parts.
+
+    It is 0 for a part that declares none, such as a `LambdaLR`, or whose formula is not torch's.
+    """
+    if isinstance(scheduler, torch.optim.lr_scheduler.SequentialLR):
+        start = int(max(scheduler._milestones, default=0))
+        return [n and start + n for n in schedule_lengths(scheduler._schedulers[-1])]
+    if isinstance(scheduler, torch.optim.lr_scheduler.ChainedScheduler):
+        return [n for member in scheduler._schedulers for n in schedule_lengths(member)]
+    methods = (type(scheduler).get_lr, type(scheduler).step)
+    if not all(method.__module__.startswith("torch.") for method in methods):
+        return [0]
+    lengths = [getattr(scheduler, key, 0) for key in _LENGTHS]
+    return [int(max(*lengths, *getattr(scheduler, "milestones", ())))]
+
+
 # DataLoader
 
 LoaderIterator = _BaseDataLoaderIter

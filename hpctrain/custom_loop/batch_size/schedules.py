@@ -69,10 +69,14 @@ class ScheduleFollower:
     def state(self) -> State:
         """Return what is known about the schedulers, for a checkpoint."""
         known = [self._positions, self._advances, self._epoch, self._n_batches]
-        return State(counters={"known": json.dumps(known)})
+        steps = [scheduler.last_epoch for scheduler in self._schedulers]
+        return State(counters={"known": json.dumps(known), "steps": json.dumps(steps)})
 
     def load_state(self, state: State) -> None:
         """Restore what was known about the schedulers, unless their number has changed."""
         positions, advances, epoch, self._n_batches = json.loads(str(state.counters["known"]))
         if len(advances) == len(self._schedulers):
+            if positions:  # on another world size, the schedulers may have been moved
+                for index, step in enumerate(json.loads(str(state.counters.get("steps", "[]")))):
+                    positions[index] += self._schedulers[index].last_epoch - step
             self._positions, self._advances, self._epoch = positions, advances, epoch

@@ -20,6 +20,7 @@ from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
+from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
@@ -100,6 +101,7 @@ class ScriptCheckpointState:
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
+        self._rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
 
     def _unwrap_loaders(self) -> None:
         """Replace each wrapper among the objects with its loader and its random generators."""
@@ -304,6 +306,13 @@ class ScriptCheckpointState:
                     optimizer.load_state(parts[name])
         for opt in self.optimizers:
             match_optimizer_state_strides(opt)
+
+    def rescale_schedules(self, old_ranks: int, parts: Mapping[str, State]) -> None:
+        """Adapt the schedulers that `restore_objects` has loaded to this world size. Local."""
+        for name, optimizer in self._optimizer_adapters.items():
+            if name in parts and optimizer.lacks_param_groups(parts[name]):
+                return  # it is restored only before the first batch
+        self._rescaler.rescale(old_ranks, int(parts["loop"].counters.get("done") or 0))
 
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""

@@ -1,0 +1,203 @@
+"""A learning rate schedule continues at the same fraction of the training on another world size."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from fractions import Fraction
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler as lr
+from torch.utils.data import DataLoader, DistributedSampler
+
+import hpctrain
+from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
+from hpctrain.errors import EXIT_STOPPED
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.transport.threads import RankError, run_threads
+
+pytestmark = pytest.mark.slow
+
+EPOCHS, SAMPLES = 4, 24
+
+
+def warm_cosine(optimizer, steps, warmup):
+    first = lr.LinearLR(optimizer, 0.1, total_iters=warmup)
+    second = lr.CosineAnnealingLR(optimizer, steps - warmup)
+    return lr.SequentialLR(optimizer, [first, second], [warmup])
+
+
+def linear_lambda(optimizer, steps):
+    return lr.LambdaLR(optimizer, lambda step: 1 - step / steps)
+
+
+SCHEDULES = {
+    "cosine": lambda o, n: lr.CosineAnnealingLR(o, n, eta_min=0.01),
+    "one cycle": lambda o, n: lr.OneCycleLR(o, 0.1, n),
+    "polynomial": lambda o, n: lr.PolynomialLR(o, n, 2),
+    "step": lambda o, n: lr.StepLR(o, n // 4),
+    "milestones": lambda o, n: lr.MultiStepLR(o, [n * 3 // 8, n * 3 // 4]),
+    "restarts": lambda o, n: lr.CosineAnnealingWarmRestarts(o, n // 4, 2),
+    "cyclic": lambda o, n: lr.CyclicLR(o, 0.01, 0.1, n // 4),
+    "warmup": lambda o, n: warm_cosine(o, n, n // 2),
+    "fixed warmup": lambda o, n: warm_cosine(o, n, 5),
+    "chained": lambda o, n: lr.ChainedScheduler(
+        [lr.LinearLR(o, 0.1, total_iters=n // 2), lr.CosineAnnealingLR(o, n)]
+    ),
+}
+
+
+def step_each_batch(scheduler, epoch, loader):
+    scheduler.step()
+
+
+def job(out, ranks, build, stop_after=None, after_batch=step_each_batch, loading="tracked"):
+    """Train until the end or for `stop_after` batches, and return each batch's learning rate."""
+    rates = []
+
+    def script(comm):
+        data = list(range(SAMPLES))
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        loader = DataLoader(data, 1, sampler=DistributedSampler(data, comm.size, comm.rank))
+        if loading == "shared":
+            track = hpctrain.attach(model, optimizer, comm=comm)
+            loader = track.share(DataLoader(data, 1), per_rank=True)
+        scheduler = build(optimizer, EPOCHS * len(loader))
+        given = {"scheduler": scheduler, "out": out}
+        if loading != "untracked":
+            given["loader"] = loader
+        if loading == "shared":
+            track.track(**given)
+        else:
+            track = hpctrain.track(model, optimizer, comm=comm, **given)
+        for epoch in track.epochs(EPOCHS):
+            if loading != "shared":
+                loader.sampler.set_epoch(epoch)
+            for _ in loader:
+                if comm.rank == 0:
+                    rates.append(optimizer.param_groups[0]["lr"])
+                    if len(rates) == stop_after:
+                        track._context.resume_manager._run_manager.stop._stop_file_seen = True
+                optimizer.zero_grad()
+                model(torch.zeros(1)).square().backward()
+                optimizer.step()
+                after_batch(scheduler, epoch, loader)
+        track.join()
+
+    if stop_after is None:
+        run_threads(ranks, script)
+    else:
+        with pytest.raises(RankError) as stopped:
+            run_threads(ranks, script)
+        assert stopped.value.__cause__.code == EXIT_STOPPED
+    return rates
+
+
+def plain_rates(build, steps):
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1, momentum=0.9)
+    scheduler = build(optimizer, steps)
+    rates = []
+    for _ in range(steps):
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        scheduler.step()
+    return rates
+
+
+def changes(out):
+    return [text for category, text in read_resume_warnings(out) if category == "changed"]
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+def test_it_ends_like_a_run_that_always_had_the_last_size(name, tmp_path):
+    build = SCHEDULES[name]
+    for ranks, batches in [(3, 10), (1, 7), (2, 2)]:
+        job(tmp_path, ranks, build, batches)
+    rates = job(tmp_path, 2, build)
+    assert rates == pytest.approx(plain_rates(build, 48)[-len(rates) :])
+    assert not changes(tmp_path)
+
+
+@pytest.mark.parametrize("loading", ["tracked", "shared", "untracked"])
+def test_the_log_says_what_has_changed(loading, tmp_path, capfd):
+    job(tmp_path, 2, lr.CosineAnnealingLR, 5, loading=loading)
+    rates = job(tmp_path, 1, lr.CosineAnnealingLR, loading=loading)
+    assert rates == pytest.approx(plain_rates(lr.CosineAnnealingLR, 96)[-len(rates) :])
+    text = capfd.readouterr().err
+    assert text.count(f"of 48, and continues at step {96 - len(rates)} of 96") == 1
+    assert ("the global batch size was 2 and is now 1" in text) == (loading != "untracked")
+
+
+def test_a_fixed_number_of_steps_stays(tmp_path):
+    def build(optimizer, steps):
+        return lr.OneCycleLR(optimizer, 0.1, 200)
+
+    rates = job(tmp_path, 2, build, 15) + job(tmp_path, 1, build)
+    assert rates == plain_rates(build, len(rates))
+    assert not changes(tmp_path)
+
+
+def test_a_schedule_that_counts_epochs_stays(tmp_path):
+    def build(optimizer, steps):
+        return linear_lambda(optimizer, EPOCHS)
+
+    def step_each_epoch(scheduler, epoch, loader):
+        if loader.batch == len(loader):
+            scheduler.step()
+
+    job(tmp_path, 2, build, 15, step_each_epoch)
+    rates = job(tmp_path, 1, build, None, step_each_epoch)
+    assert list(dict.fromkeys(rates)) == plain_rates(build, EPOCHS)[1:]
+    assert not changes(tmp_path)
+
+
+def test_a_change_that_the_loop_has_made_to_the_rate_is_kept(tmp_path):
+    def halve_once(scheduler, epoch, loader):
+        scheduler.step()
+        if (epoch, loader.batch) == (0, 3):
+            scheduler.optimizer.param_groups[0]["lr"] /= 2
+
+    job(tmp_path, 2, lr.CosineAnnealingLR, 15, halve_once)
+    doubled = [2 * rate for rate in job(tmp_path, 1, lr.CosineAnnealingLR)]
+    assert doubled == pytest.approx(plain_rates(lr.CosineAnnealingLR, 96)[-len(doubled) :])
+
+
+def test_a_lambda_gets_a_warning_whose_line_works(tmp_path):
+    def as_advised(scheduler, epoch, loader):
+        scheduler.last_epoch = epoch * len(loader) + loader.batch - 1
+        scheduler.step()
+
+    job(tmp_path, 2, linear_lambda, 15)
+    rates = job(tmp_path, 1, linear_lambda, None, as_advised)[1:]
+    assert rates == plain_rates(linear_lambda, 96)[-len(rates) :]
+    (warning,) = changes(tmp_path)
+    assert "scheduler.last_epoch = epoch * len(loader) + loader.batch - 1" in warning
+
+
+def test_a_length_that_is_out_of_proportion_gets_a_warning(tmp_path):
+    job(tmp_path, 2, lr.CosineAnnealingLR, 15)
+    job(tmp_path, 1, lambda optimizer, steps: lr.CosineAnnealingLR(optimizer, 3 * steps))
+    assert any("cannot tell" in text for text in changes(tmp_path))
+
+
+@pytest.mark.parametrize("rounding", [math.ceil, math.floor, Fraction])
+def test_gradient_accumulation_never_steps_past_the_end(rounding):
+    """An epoch's last, partial update is applied, is dropped, or continues in the next epoch."""
+    rescaler = ScheduleRescaler(None, {}, {}, None)
+    lengths = itertools.permutations([9, 12, 13, 18, 31], 2)
+    for (old, new), every, epoch in itertools.product(lengths, [2, 3, 4], range(5)):
+        old_updates, updates = rounding(Fraction(old, every)), rounding(Fraction(new, every))
+        for old_batch in range(old):
+            step = epoch * old_updates + Fraction(old_batch, every)
+            if step % 1:  # a checkpoint waits for the update
+                continue
+            batch = old_batch * (new - 1) // old
+            rescaler._stretch = Fraction(new, old)
+            rescaler._repeated = old_batch * rescaler._stretch - batch
+            total = int(5 * updates)
+            moved = rescaler._convert_step(int(step), int(5 * old_updates), total)
+            left = total - int(epoch * updates + Fraction(batch, every))
+            assert total - 3 - new / old <= moved + left <= total, (old, new, every, step)
