@@ -7,29 +7,44 @@ the name of the first training, and the subfolder of the one that began last.
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 
+from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.run_folder import make_write_error
+from hpctrain.runs.status import read_status
 
 TRAININGS_FILE = "trainings"
+SCRIPT_UNFINISHED_FILE = "script-unfinished"
+"""Marks a complete training until its script has ended successfully: others may follow it."""
 
 
-def choose_training_folder(root: Path, out: str, first: str | None) -> Path:
+def choose_training_folder(
+    root: Path, out: str, first: str | None, earlier: Collection[str] = ()
+) -> Path:
     """Return the run folder of a training whose `out=` the launcher overrides. Local, on rank 0.
 
     Args:
         root: The launcher's run folder, which the first training gets.
         out: The training's own `out=`.
         first: The `out=` of this process's first training, unless this is that training.
+        earlier: The `out=` of all trainings that this process has begun before.
 
     Raises:
+        UsageError: The name is new, and the script has not continued an interrupted training.
         WriteError: The folder cannot be written.
     """
     recorded, name = _read_lines(root), _name_subfolder(out)
     first_name = recorded[0] if recorded else name if first is None else _name_subfolder(first)
     if name == first_name:
         return root
+    if not (root / name).exists() and (skipped := _find_skipped_training(root, earlier)):
+        raise UsageError(
+            f"track(out={out!r}) would begin a new training, but {skipped} is unfinished. out= "
+            "must be the same in every job, so leave times and job ids out of it. To give up the "
+            "unfinished training, remove its folder"
+        )
     try:
         write_atomic(root / TRAININGS_FILE, f"{first_name}\n{name}\n".encode())
     except OSError as error:
@@ -41,6 +56,19 @@ def find_current_training(root: Path) -> Path:
     """Return the folder of the training that began last: `root` or a subfolder of it. Local."""
     recorded = _read_lines(root)
     return root / recorded[1] if len(recorded) == 2 else root
+
+
+def _find_skipped_training(root: Path, earlier: Collection[str]) -> Path | None:
+    """Return the folder of an interrupted training that this process has not continued."""
+    begun = {root / _name_subfolder(out) for out in earlier}
+    for folder in sorted(set(root.glob("training-*")) - begun):
+        status = read_status(folder)
+        if status is None or status.state == "complete":
+            continue
+        # A script that went on after a failure, as a search does, has given that training up.
+        if status.state != "failed" or folder == find_current_training(root):
+            return folder
+    return None
 
 
 def _name_subfolder(out: str) -> str:

@@ -101,7 +101,7 @@ def _report_resume_matches(ranks: Sequence[_RankResumeComparison]) -> Finding:
     """
     first, compared = ranks[0], min(rank.n_compared for rank in ranks)
     updates = first.baseline.history
-    stops = [stop for stop in first.stops if stop < compared]
+    stops = [stop for stop in first.stops if stop < compared or stop == len(updates)]
     if not stops:
         return report_resume_not_tested([], "two runs drift apart by rounding before the stop")
     points = " and ".join(
@@ -157,6 +157,8 @@ class _RankResumeComparison:
             pairs = [*zip(self.baseline.history[self.n_compared :], job.history, strict=False)]
             if job_index:
                 self._collect_unrestored_state(self.jobs[job_index - 1], job)
+                if fault := self._compare_final_state(self.jobs[job_index - 1], job):
+                    return fault
             for index, (expected, actual) in enumerate(pairs):
                 mismatch = next(self._iter_step_mismatches(expected, actual), None)
                 if mismatch and not job_index:
@@ -171,6 +173,15 @@ class _RankResumeComparison:
             noise = 10 * self._max_rounding_error * bool(self.drift)
             for a, b in pairs[-3:]:
                 self.ignored |= {d.path for d in diff_state_snapshots(a.state, b.state, noise)}
+        return None
+
+    def _compare_final_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> Finding | None:
+        """Report a difference after a resume at the last loop's end, which no update can show."""
+        expected, actual = stopped.at_loop_end, job.at_loop_end
+        if job.history or expected is None or actual is None:
+            return None
+        if mismatch := next(self._iter_step_mismatches(expected, actual), None):
+            return self.report_fault(*mismatch, self.n_compared, {"line": actual.line})
         return None
 
     def _collect_unrestored_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> None:
@@ -299,7 +310,11 @@ class _RankResumeComparison:
         lost.sort(key=lambda d: d.baseline.owner != named)
         if others := [d for d in lost if d.baseline.owner != named]:
             text += f". Lost at the stop: {unsaved_state_report.format_unrestored_values(others)}"
-        fixes = [unsaved_state_report.suggest_checkpoint_fixes(lost)] * bool(lost)
+        # A tracked object that the resume has restored differs only because of what was lost.
+        n_entries = sum(d.baseline.owner == named for d in self.lost)
+        was_restored = n_entries == 1 and self.lost[-1].baseline.is_tracked
+        causes = others if was_restored and others else lost
+        fixes = [unsaved_state_report.suggest_checkpoint_fixes(causes)] * bool(causes)
         if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
             fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
         fields = {"cause": cause, "update": update, "rank": self.rank}

@@ -25,6 +25,7 @@ from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.errors import EXIT_STOPPED
 from hpctrain.launch import torch_distributed_env
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.verify import run_user_script, state_snapshot, training_trace
@@ -59,6 +60,8 @@ class ResumeJobSettings:
     """The update of this job after which SIGUSR1 is raised; 0 for none."""
     last_update: int = 0
     """The update of this job after which the process ends; 0 lets rank 0 decide."""
+    last_loop: int | None = None
+    """The number of the loop at whose end the process ends, as if it were killed there."""
 
 
 @dataclass
@@ -76,6 +79,10 @@ class ResumeStepRecord:
     files: list[str] = field(default_factory=list)
     weights: list[tuple[str, ValueSummary]] = field(default_factory=list)
     state: StateSnapshot = field(default_factory=dict)
+    loop: int = 0
+    """The number of the outermost loop over `epochs` or `steps` that began last."""
+    ends_loop: bool = False
+    """True for the last update of a loop that has run to its end."""
 
 
 @dataclass
@@ -91,6 +98,8 @@ class ResumeJobTrace(TrainingTrace):
     at_stop: StateSnapshot | None = None
     shortened: bool = False
     half_precision: bool = False
+    at_loop_end: ResumeStepRecord | None = None
+    """The weights and learning rates at the end of the plan's `last_loop`."""
 
 
 class ResumeJobRecorder:
@@ -111,6 +120,7 @@ class ResumeJobRecorder:
         self._manager: Any = None
         self._loop_start_s = 0.0
         """The monotonic time at which the loop requested its first batch; 0 before that."""
+        self._is_in_loop = False
         self._forward_depth = self._step_depth = 0
 
     def install_recording_hooks(self) -> None:
@@ -122,6 +132,7 @@ class ResumeJobRecorder:
 
         monkeypatch(ResumeManager, "__init__", self._capture_tracked)
         monkeypatch(ResumeManager, "on_batch_boundary", self._snapshot_at_start_or_stop)
+        monkeypatch(ResumeManager, "_end_outer_loop", self._record_loop_end)
         monkeypatch(nn.Module, "__call__", self._record_inputs)
         monkeypatch(Tensor, "backward", self._record_loss)
         torch_optimizer.register_optimizer_step_pre_hook(self._before_optimizer_step)
@@ -172,9 +183,41 @@ class ResumeJobRecorder:
         except SystemExit:
             self.trace.at_stop = self._snapshot_script_state().snapshot
             raise
+        loop = self._manager.position.loops.outer_loop
+        if not self._is_in_loop or loop != self._update.loop:
+            # A job that resumes here has not seen what came before, so no job records it.
+            self._is_in_loop = True
+            self._update = ResumeStepRecord(loop=loop)
         if not self._loop_start_s:
-            self._loop_start_s, self._update = time.monotonic(), ResumeStepRecord()
+            self._loop_start_s = time.monotonic()
             self.trace.at_start = self._snapshot_script_state().snapshot
+
+    def _record_loop_end(self, end_loop: Any, manager: Any) -> None:
+        """Note the update with which a loop has ended, and exit if the plan says so."""
+        end_loop(manager)
+        self._is_in_loop = False
+        loop = manager.position.loops.outer_loop
+        if self.trace.history and self.trace.history[-1].loop == loop:
+            self.trace.history[-1].ends_loop = True
+        if loop == self._plan.last_loop and not manager.checkpoints.is_replaying:
+            self.trace.at_loop_end = ResumeStepRecord()
+            self._record_state(self.trace.at_loop_end, manager._optimizers)
+            self.trace.at_stop = self.trace.at_loop_end.state
+            manager.log_exit_and_unlock(EXIT_STOPPED)
+            self.end()
+
+    def _record_state(self, record: ResumeStepRecord, optimizers: list[Any]) -> None:
+        """Add the script's variables, and the optimizers' rates and weights, to a record."""
+        walk = self._snapshot_script_state()
+        record.epoch = self._manager.position.epoch
+        record.line = training_trace.user_code_location()
+        record.state = walk.snapshot
+        for optimizer in optimizers:
+            record.learning_rates += _summarize_values(g.get("lr") for g in optimizer.param_groups)
+            for number, parameter in enumerate(optimizer_parameters(optimizer)):
+                name = walk.parameter_names.get(id(parameter), f"parameter {number}")
+                record.weights += [(name, value) for value in _summarize_values([parameter])]
+                self.trace.half_precision |= parameter.element_size() < 4
 
     def _record_inputs(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
@@ -206,19 +249,11 @@ class ResumeJobRecorder:
         exits the process.
         """
         self._step_depth -= 1
-        if self._step_depth or not self._loop_start_s or self.trace.at_stop is not None:
+        if self._step_depth or not self._is_in_loop or self.trace.at_stop is not None:
             return
-        update, self._update, walk = self._update, ResumeStepRecord(), self._snapshot_script_state()
-        update.epoch, update.line = (
-            self._manager.position.epoch,
-            training_trace.user_code_location(),
-        )
-        update.state = walk.snapshot
-        update.learning_rates = _summarize_values(g.get("lr") for g in optimizer.param_groups)
-        for number, parameter in enumerate(optimizer_parameters(optimizer)):
-            name = walk.parameter_names.get(id(parameter), f"parameter {number}")
-            update.weights += [(name, value) for value in _summarize_values([parameter])]
-            self.trace.half_precision |= parameter.element_size() < 4
+        update = self._update
+        self._update = ResumeStepRecord(loop=update.loop)
+        self._record_state(update, [optimizer])
         self.trace.history.append(update)
         self.last_progress_s, count = time.monotonic(), len(self.trace.history)
         if count == self._plan.stop_after:

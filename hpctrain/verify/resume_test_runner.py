@@ -15,6 +15,8 @@ from hpctrain.verify.resume_test_job import ResumeJobSettings, ResumeJobTrace, R
 
 JobLauncher = Callable[[Path, dict[str, str]], str]
 """Runs the job in a directory with these environment variables, and returns its last output."""
+_MAX_LOOP_ENDS = 8
+"""A resume is tried at the end of this many loops at most, since each costs a launch."""
 
 
 def run_resume_test(
@@ -52,10 +54,19 @@ def run_resume_test(
     if any(job.error for job in baseline) or total < 2:
         return [report_resume_not_tested(baseline)]
     jobs: list[list[ResumeJobTrace]] = []
-    for stop in [*choose_interruption_steps(baseline[0].history[:total]), 0]:
+    updates = baseline[0].history[:total]
+    stops = sorted({*choose_interruption_steps(updates), *_find_loop_ends(updates)})
+    for stop in [*stops, 0]:
         done = sum(len(job[0].history) for job in jobs)
+        if 0 < stop <= done:  # the stop before it had to wait for some updates
+            continue
         plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
-        plan = replace(plan, stop_after=max(stop - done, 0), last_update=total - done)
+        last = updates[(stop or total) - 1]
+        if last.ends_loop:  # the job must outlive that update, to write the loop's checkpoint
+            plan = replace(plan, stop_after=0, last_update=total - done + 1, last_loop=last.loop)
+        else:
+            stop_after = max(stop - done, 0)
+            plan = replace(plan, stop_after=stop_after, last_update=total - done, last_loop=None)
         jobs.append(run(f"job-{len(jobs)}", "stopped", plan))
         findings = compare_resumed_run(baseline, jobs)
         has_failed = findings and findings[-1].level in ("warning", "fault")
@@ -66,6 +77,16 @@ def run_resume_test(
         for category, text in read_resume_warnings(folder / "run-stopped")
     ]
     return [*warned, *findings]
+
+
+def _find_loop_ends(updates: Sequence[ResumeStepRecord]) -> list[int]:
+    """Return the optimizer steps after which a loop runs out, or is left for the next one."""
+    ends = []
+    for number, update in enumerate(updates, start=1):
+        is_left = number < len(updates) and updates[number].loop != update.loop
+        if update.ends_loop or is_left:
+            ends.append(number)
+    return ends[:_MAX_LOOP_ENDS]
 
 
 def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:

@@ -45,6 +45,7 @@ later:*) # a script's second training stops, after its first has completed
     mkdir -p "$out/training-b"; printf 'training-a\ntraining-b\n' >"$out/trainings"
     cp "$FAKE/complete" "$out/status.json"
     cp "$FAKE/stopped" "$out/training-b/status.json"; exit 1 ;;
+between:*) cp "$FAKE/complete" "$out/status.json"; touch "$out/script-unfinished"; exit 137 ;;
 stop:*) touch "$out/STOP"; exit "${step#stop:}" ;;
 lost:*) echo "${step#lost:}" >>"$HPCTRAIN_FAILED_NODES"; exit 71 ;;
 raises:*) IFS=: read -r _ kind node code <<<"$step"

@@ -31,9 +31,14 @@ class ChangedArgumentsCheck:
         """The entry of env.json from which later jobs learn the command that completed the run."""
         return {"completed_by": {"command": self._command, "step": self._step}}
 
+    @property
+    def have_changed(self) -> bool:
+        """True if the arguments differ from those that completed the run."""
+        return bool(self._command and self._command[1:] != list(ARGV[1:]))
+
     def warn_if_ignored(self, step: int) -> None:
         """Warn if the arguments differ and the job ends at the step at which it began."""
-        if step == self._step and self._command and self._command[1:] != list(ARGV[1:]):
+        if step == self._step and self.have_changed:
             warn_user(
                 f"warning: nothing was trained, because {self._folder.path} holds a complete run, "
                 'which had other arguments (see "completed_by" in its env.json). To train with the '

@@ -58,7 +58,9 @@ class LoopCheckpoints:
         self._components = components
         self.worker_starts = PersistentWorkerStarts()
         self._restored: dict[str, State] | None = None
-        """The loaded checkpoint, kept until the second restore just before the first batch."""
+        """The loaded checkpoint, kept until the script is back at the place that wrote it."""
+        self.is_replaying = False
+        """True until then: the script is repeating code whose effects the checkpoint holds."""
         self._methods_size = CheckpointSize(0, 0)
         """The share of the residuals and the rules in a checkpoint."""
         self._saved_point: object = None
@@ -91,6 +93,7 @@ class LoopCheckpoints:
         template = state.checkpoint_parts_to_load(checkpoint.path, stored, current)
         large = {*state.modules, *state.adapters} - state.loaders.keys()
         self._restored = manager.load_checkpoint(template, lazy=large)
+        self.is_replaying = True
         self.setup.restore_from_checkpoint(stored["loop"].counters)
         self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(stored["loop"].counters)
@@ -101,15 +104,21 @@ class LoopCheckpoints:
             # Otherwise schedulers warn if the resumed epoch has no batch before their step.
             torch_compat.mark_optimizer_stepped(optimizer)
 
-    def restore_again(self) -> bool:
-        """Undo what the script has changed since `resume`; True only the first time. Collective."""
-        parts, self._restored = self._restored, None
-        if parts is not None:
-            self._restore(parts, at_batch=True)
-        return parts is not None
+    @property
+    def resumes_after_loop(self) -> bool:
+        """True if the second restore is pending, and a loop's end or `join` wrote its state."""
+        return bool(self._restored and self._restored["loop"].counters.get("after_loop"))
 
-    def skip_second_restore(self) -> None:
-        """Keep the present state, because the script has trained since `resume`. Local."""
+    def restore_again(self) -> None:
+        """Undo what the script has changed since `resume`. Collective."""
+        assert self._restored is not None
+        self.setup.restore_requires_grad(self._restored["loop"].counters)
+        self._restore(self._restored, at_batch=True)
+        self.has_unsaved_update = False
+
+    def end_replay(self) -> None:
+        """Keep all changes from now on, because the script has passed the checkpoint. Local."""
+        self.is_replaying = False
         self._restored = None
 
     def preallocate(self) -> None:
@@ -165,11 +174,9 @@ class LoopCheckpoints:
         See `ScriptCheckpointState.restore_objects` for `at_batch`. Collective.
         """
         checkpoint = self._run_manager.resume_checkpoint
-        counters = parts["loop"].counters
         assert checkpoint is not None
-        if at_batch and not counters.get("after_loop"):  # else the script has moved on since
-            self.setup.restore_requires_grad(counters)
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
+        self._state.rescale_schedules(checkpoint.size, parts)
         for name, component in self._components.items():
             if name in parts or name != MEASUREMENT:
                 component.load_state(parts.get(name, State()))

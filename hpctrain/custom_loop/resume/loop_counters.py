@@ -30,6 +30,8 @@ class ResumableLoopCounters:
         """The number of the loop that starts next."""
         self._resume_loop = -1
         """The number of the loop in which the script resumes; -1 once it has got there."""
+        self.outer_loop = 0
+        """The number of the last outermost loop that the run has begun, in any job."""
         self.depth = 0
         """The current nesting depth of the loops."""
         self.n_iterations = 0
@@ -48,6 +50,21 @@ class ResumableLoopCounters:
         """The current epoch or step number of the first resumable loop in the script."""
         return self._indices[0] if self._indices else 0
 
+    @property
+    def has_begun(self) -> bool:
+        """True if the script has reached a loop in this job."""
+        return self._next_loop > 0
+
+    @property
+    def is_before_saved_loop(self) -> bool:
+        """True if the next loop precedes the outermost loop that the checkpoint has reached."""
+        return self._next_loop < self.outer_loop
+
+    @property
+    def is_at_saved_loop(self) -> bool:
+        """True if the next loop is the last one that began before the checkpoint."""
+        return self._next_loop == self._resume_loop
+
     def next_loop_start(self, start: int) -> int:
         """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
         return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start
@@ -57,6 +74,10 @@ class ResumableLoopCounters:
         loop = self._next_loop
         start = self.next_loop_start(start)
         is_outermost = not self.depth
+        if self.is_before_saved_loop:
+            end = start  # more iterations would repeat everything that has followed this loop
+        elif is_outermost:
+            self.outer_loop = loop
         self.depth += 1
         try:
             for index in range(start, end):
@@ -77,6 +98,8 @@ class ResumableLoopCounters:
         """Return the current index of each epoch or step loop, for a checkpoint."""
         numbers = " ".join(map(str, self._indices))
         state = State(counters={"numbers": numbers, "done": self.n_iterations})
+        if self.outer_loop:
+            state.counters["outer"] = self.outer_loop
         if self.n_idle_epochs:
             state.counters |= {"idle": self.n_idle_epochs, "was_idle": self.last_epoch_was_idle}
         return state
@@ -84,6 +107,7 @@ class ResumableLoopCounters:
     def load_state(self, state: State) -> None:
         """Restore the loop counters from a checkpoint; the loaders must be restored first."""
         counters = state.counters
+        self.outer_loop = int(counters.get("outer") or 0)
         self.n_idle_epochs = int(counters.get("idle") or 0)
         self.last_epoch_was_idle = bool(counters.get("was_idle"))
         if "numbers" in counters:

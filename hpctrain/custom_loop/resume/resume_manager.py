@@ -27,6 +27,8 @@ from hpctrain.custom_loop.env_vars import WALLTIME_VAR
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import add_first_batch
 from hpctrain.custom_loop.loader.uneven_length_check import UnevenLoaderLengthCheck
+from hpctrain.custom_loop.resume import script_completion
+from hpctrain.custom_loop.resume.carried_numbers import CarriedNumbersCheck
 from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
@@ -40,6 +42,7 @@ from hpctrain.custom_loop.resume.untracked_state_check import UnsavedStateChecke
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.updates.hooks import Event, Stage
+from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
 from hpctrain.runs import environment_info
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
@@ -50,7 +53,6 @@ from hpctrain.state import Stateful
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.failure_detection.failure_reports import note_step
-from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
@@ -86,7 +88,7 @@ class ResumeManager:
         models: Sequence[CheckpointedModel],
         objects: dict[str, Any],
         rendezvous: Callable[[], object],
-        watchdog: Watchdog,
+        watchdog: TrainingLoopWatchdog,
         *,
         out: str | os.PathLike[str] | RunDirectoryLock | None,
         every: str | float,
@@ -149,7 +151,9 @@ class ResumeManager:
         folder = lock.run.folder.path
         status = read_status(folder) if comm.rank == 0 else None
         is_complete = status is not None and status.state == "complete"
-        self._was_complete = bool(comm.broadcast_json(is_complete))
+        is_finished = is_complete and script_completion.has_script_finished(folder)
+        self._was_complete, self._was_finished = comm.broadcast_json([is_complete, is_finished])
+        self._lock = lock
         self._exit_stack = stack = lock.exit_stack
         self._run_manager = RunManager(comm, lock.run, config, walltime_s, stack, self._watchdog)
         mark = self._run_manager.activities.mark
@@ -178,6 +182,8 @@ class ResumeManager:
             lock.run.folder.write_startup_files(None, environment)
             if checkpoint:
                 manager.logger.log_resume(self.position, checkpoint, "", ())
+        have_changed = self._arguments is not None and self._arguments.have_changed
+        self._has_new_arguments = self._was_complete and comm.broadcast_json(have_changed)
         self.reporter = RunReporter(comm, manager.logger, self.position, state, self.measurement)
         note = lock.run.note
         if checkpoint:
@@ -196,6 +202,8 @@ class ResumeManager:
                 synchronizer.rules.guard.add_optimizer(optimizer)
         self.untracked_check = UnsavedStateChecker(state, self.warnings)
         self._exit_stack.callback(self.untracked_check.close)
+        held = [*state.objects.values(), *state.optimizers]
+        self._carried = CarriedNumbersCheck(held, self.loaders.values(), self.warnings.warn)
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}
         for model in state.models:  # all of them, since the script may join one before the others
             self._exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
@@ -203,11 +211,13 @@ class ResumeManager:
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
+            loader.on_passes_skipped = self._restore_after_skipped_passes
+            self._exit_stack.callback(setattr, loader, "on_passes_skipped", None)
         for name, wrapper in state.loader_wrappers.items():
             self._exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
         activities = self._run_manager.activities
         activities.end_loading(state.gpu)
-        self._timer = LoopTimer(activities, self.position, state.models[0].user_model)
+        self._timer = LoopTimer(activities, self.position)
         if self._comm.rank == 0:
             self._timer.watch_script(self._exit_stack)
 
@@ -223,12 +233,9 @@ class ResumeManager:
         self.position.counts_epochs |= not stops and not self.position.loops.depth
         for loader in self.loaders.values():
             loader.loop_thread = threading.get_ident()
-        if (saved := self.position.loops.next_loop_start(start)) < min(start, end):
-            self._print_on_rank_zero(
-                f"the script would start at {'step' if stops else 'epoch'} {start}, but continues "
-                f"at {saved}, because track has restored its objects from there. Give track "
-                "everything that the script loads itself, or begin a run in another folder"
-            )
+        self._begin_loop(start, end, "step" if stops else "epoch")
+        if not self.position.loops.depth:
+            self._carried.begin_loop(counts_steps=stops)
         for index in self.position.loops.resumable_range(start, end):
             if stops or not self.loaders or self.position.loops.last_epoch_was_idle:
                 self.on_batch_boundary()
@@ -241,8 +248,53 @@ class ResumeManager:
             if self.loaders and not stops:
                 self._record_epoch_end(idle=n_boundaries == self._stops.n_polls)
         if not self.position.loops.depth:
+            self._end_outer_loop()
+
+    def _begin_loop(self, start: int, end: int, unit: str) -> None:
+        """Report bounds that are ignored, and restore a checkpoint of this loop's end.
+
+        The code before this loop has then taken effect once, and so will the code after it.
+        Collective.
+        """
+        loops = self.position.loops
+        saved = loops.next_loop_start(start)
+        if loops.is_before_saved_loop and saved < end:
+            self.warnings.warn(
+                "changed",
+                f"a loop now has {end} {unit}s, but stays at {saved}, because the run has begun a "
+                "later loop. Extend only the last loop, or begin a run in another folder",
+            )
+        elif saved < min(start, end):
+            self._print_on_rank_zero(
+                f"the script would start at {unit} {start}, but continues "
+                f"at {saved}, because track has restored its objects from there. Give track "
+                "everything that the script loads itself, or begin a run in another folder"
+            )
+        if loops.is_at_saved_loop and self.checkpoints.resumes_after_loop:
             self._rendezvous()
-            self.checkpoint_at_loop_end()
+            self._restore_again()
+            # A checkpoint from `join` may also hold plain loops over a loader that follow this one.
+            if saved < end or not any(each.passes_in_iteration for each in self.loaders.values()):
+                self.checkpoints.end_replay()
+
+    def _end_outer_loop(self) -> None:
+        """Write the checkpoint of an outermost loop that has run to its end. Collective."""
+        self._rendezvous()
+        if self.checkpoints.is_replaying:  # the checkpoint holds the updates before this loop
+            self.checkpoints.has_unsaved_update = False
+        self.checkpoint_at_loop_end()
+
+    def _restore_after_skipped_passes(self) -> None:
+        """Restore a finished training after its last plain loop over a loader. Collective."""
+        if self.checkpoints.resumes_after_loop:
+            self._restore_again()
+
+    def _restore_again(self) -> None:
+        """Undo the code that the script has repeated since `track`. Collective."""
+        self.checkpoints.restore_again()
+        self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
+        if self.measurement:
+            self.measurement.restart_update()
 
     def _record_epoch_end(self, *, idle: bool) -> None:
         """Record at the end of an epoch whether it read any checkpointed data loader. Local.
@@ -250,6 +302,7 @@ class ResumeManager:
         An epoch that read none (`idle`) counts as one step, and the first such epoch prints a
         notice.
         """
+        self.untracked_check.check_new_objects()
         if idle and not self.position.loops.n_idle_epochs:
             self._print_on_rank_zero(
                 "an epoch has not read the tracked loader, so the script saves and stops only "
@@ -257,7 +310,7 @@ class ResumeManager:
                 "track instead of creating a new one"
             )
         if idle:
-            self.checkpoints.skip_second_restore()
+            self.checkpoints.end_replay()
         self.position.loops.n_idle_epochs += idle
         self.position.loops.last_epoch_was_idle = idle
 
@@ -285,10 +338,11 @@ class ResumeManager:
             tracked.lookahead.restore_loop_rng()
         self.checkpoints.worker_starts.is_training = True
         # The script may have changed its objects since `track`, so the first batch restores again.
-        if self.checkpoints.restore_again():
-            self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
-            if self.measurement:
-                self.measurement.restart_update()
+        if self.checkpoints.is_replaying:
+            self._restore_again()
+            self.checkpoints.end_replay()
+        if loader in self._carried.due:
+            self._carried.check(loader, in_resumable_loop=self.position.loops.depth > 0)
         if self.measurement:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):
@@ -332,6 +386,7 @@ class ResumeManager:
             return
         if self._stops.stop_reason:
             self._checkpoint_and_exit()
+        self.untracked_check.check_new_objects()
         self.reporter.flush()  # a resumed run does not record it again
         self.checkpoints.start(self.position)
 
@@ -349,12 +404,24 @@ class ResumeManager:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
 
         The loops of a finished run yield nothing, so code after them may miss variables that only
-        the loop body assigns.
+        the loop body assigns. The exception ends the script, so it is harmless only if nothing
+        remains to be trained.
         """
         is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
         is_unrelated |= classify_failure(error) in ("device", "io")
-        if not self._was_complete or self.position.loops.has_yielded or is_unrelated:
+        loops = self.position.loops
+        if loops.has_yielded or is_unrelated:
             return False
+        may_continue = self._lock.is_named or loops.is_before_saved_loop or loops.is_at_saved_loop
+        if not self._was_finished or (may_continue and self._has_new_arguments):
+            if loops.has_begun and self._run_manager.resume_checkpoint:
+                self._print_on_rank_zero(
+                    "a loop was skipped, because an earlier job has finished it. If the code after "
+                    "it needs its results, compute them after the loop, or keep them in a "
+                    "dictionary: track(..., results=results)"
+                )
+            return False
+        script_completion.remove_markers()
         self._print_on_rank_zero(
             f"the run was complete before, so its loop was skipped, and the code after the loop "
             f"failed without its results: {type(error).__name__}: {error}"
@@ -386,6 +453,8 @@ class ResumeManager:
         if self.reporter.has_ended:
             return
         self.reporter.has_ended = True
+        if self._comm.rank == 0 and not self._comm.is_simulated:
+            self._record_script_progress(code)
         if self._arguments and not code:
             self._arguments.warn_if_ignored(self.position.step)
         if not code:
@@ -394,6 +463,15 @@ class ResumeManager:
                 warn_user("\n".join(account))
         self._run_manager.logger.log_exit(self.position, code)
         self._exit_stack.close()
+
+    def _record_script_progress(self, code: int) -> None:
+        """Record whether other trainings may follow this one, before it counts as complete."""
+        if code == EXIT_STOPPED:
+            script_completion.keep_markers()
+        elif not code:
+            script_completion.mark_until_exit(self._lock.run.folder.path)
+            if self._watchdog.has_script_ended:  # too late for another atexit handler
+                script_completion.remove_markers()
 
     def record_abort(self, code: int) -> None:
         """Record in the run directory that all ranks are aborting with this exit code. Local."""
@@ -440,6 +518,7 @@ class ResumeManager:
         """Complete the logs and the last checkpoint. Collective."""
         self._watchdog.mark_step_phase("checkpoint")
         self._stops.finish_pending()
+        self.untracked_check.check_new_objects()
         self.reporter.flush()
         if self.observer:
             self.observer.flush(collective=True)

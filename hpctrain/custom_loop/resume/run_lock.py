@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
-from hpctrain.runs.lock.open_run import open_and_lock_run_folder
+from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
 from hpctrain.runs.nested_runs import choose_training_folder
 from hpctrain.runs.run_folder import relative_to_cwd
@@ -32,6 +32,7 @@ class RunDirectoryLock:
 
     Attributes:
         script_name: The script's file name, without its suffix.
+        is_named: True if the script has given `out`, as it must if it trains several times.
         run: The run directory, and the checkpoint from which training resumes.
         exit_stack: Releases the lock when closed.
 
@@ -52,6 +53,7 @@ class RunDirectoryLock:
                 "folder for each: track(..., out=...)"
             )
         self.script_name = Path(sys.argv[0]).stem or "python"
+        self.is_named = own is not None
         self.exit_stack = ExitStack()
         start = get_initial_working_dir(interactive=interactive)
         name = make_run_name(self.script_name, start / RUNS_DIR)
@@ -60,8 +62,10 @@ class RunDirectoryLock:
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _find_legacy_run_dir(name, folder, start) or folder
             if root and folder and not interactive:
-                first = (earlier[0] or "") if earlier else None
-                folder = choose_training_folder(folder, own or "", first)
+                outs = [given or "" for given in earlier]
+                first = outs[0] if outs else None
+                with sharing_errors(comm):  # the others wait in `open_and_lock_run_folder`
+                    folder = choose_training_folder(folder, own or "", first, outs)
         folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir)
         self.run = self.exit_stack.enter_context(locked_run)

@@ -17,6 +17,9 @@ from hpctrain.transport.control_allreduce import MaxReducedFlags, StepStatsAllre
 _LOOP_ENDED_CODE = 100
 """Stop code sent by a rank whose loop has ended; it exceeds all others, so a max-reduce keeps it.
 """
+_LONG_PAUSE_S = 30.0
+"""SLURM's default time between SIGTERM and SIGKILL (`KillWait`)."""
+_LONG_PAUSE_WITH_SIGNAL_S = 5.0
 
 
 class StopCoordinator:
@@ -49,6 +52,23 @@ class StopCoordinator:
         self.n_polls = 0
         self.stop_reason = stop_request.NONE
         """The stop code on which the ranks have agreed."""
+        self._n_saved_polls = 0
+        """The value of `n_polls` at the last loop's end or stop, when all work was saved."""
+        run_manager.check_pause = self._warn_of_long_pause
+
+    def _warn_of_long_pause(self) -> None:
+        """Warn if unsaved work has waited long for the next batch. Local, in another thread."""
+        stop = self._run_manager.stop
+        limit_s = _LONG_PAUSE_WITH_SIGNAL_S if stop.is_signaled else _LONG_PAUSE_S
+        # A loop's first steps may be slow because they compile, and they put little at risk.
+        if self.n_polls > self._n_saved_polls + 2 and stop.pause_s > limit_s:
+            self._warnings.warn(
+                "pause",
+                "the loop makes a long pause between two training batches, as for a validation, "
+                "and cannot save during it. A job that is killed there loses the work since its "
+                "last checkpoint. Save more often with track(every=...), and give hpctrain submit "
+                "a --signal-lead that is longer than the pause",
+            )
 
     def poll(self, step: int) -> MaxReducedFlags | None:
         """Exchange stop requests and the state of saving; None if there is no news. Collective.
@@ -82,6 +102,7 @@ class StopCoordinator:
 
     def finish_pending(self) -> None:
         """Complete the poll in flight, and keep its result for the next loop. Collective."""
+        self._n_saved_polls = self.n_polls
         if reduced := self._message.wait_max_allreduce():
             self.stop_reason = max(self.stop_reason, int(reduced.stop_code))
 

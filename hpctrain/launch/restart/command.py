@@ -39,7 +39,7 @@ from hpctrain.runs.lock.lease import (
     latest_lock_number,
 )
 from hpctrain.runs.lock.lock_owner import PREDECESSOR_ENV
-from hpctrain.runs.nested_runs import find_current_training
+from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE, find_current_training
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import read_reports
@@ -135,9 +135,12 @@ def _read_attempt(variables: _Variables) -> Attempt:
     checkpoints = list_checkpoints(folder.checkpoints)
     lost_file = _lost_hosts_file(variables)
     run_code = variables["run_code"]
+    launcher_code = int(variables["launcher_code"])
+    if run_code == "0" and launcher_code and (folder.path / SCRIPT_UNFINISHED_FILE).exists():
+        run_code = "null"  # the script has died after one training, and others may remain
     return Attempt(
         number=int(variables["attempt"]),
-        launcher_code=int(variables["launcher_code"]),
+        launcher_code=launcher_code,
         allocated_nodes=variables["allocated"].split(),
         active_nodes=variables["active"].split(),
         time_left_s=int(variables["left_s"]),

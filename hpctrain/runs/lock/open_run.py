@@ -81,7 +81,7 @@ def open_and_lock_run_folder(
     with ExitStack() as stack:
         checkpoint = lease = None
         if comm.rank == 0:
-            with _sharing_errors(comm):
+            with sharing_errors(comm):
                 choice, lease = _select_and_lock_folder(name, out, resume, base)
                 stack.callback(_unlock_and_remove_if_unused, lease)
                 check_run_format_versions(choice.folder.path)
@@ -108,7 +108,7 @@ def open_and_lock_run_folder(
 
 
 @contextmanager
-def _sharing_errors(comm: Communicator) -> Iterator[None]:
+def sharing_errors(comm: Communicator) -> Iterator[None]:
     """On rank 0, broadcast the error of a block, so that a script can catch it on all ranks."""
     try:
         yield

@@ -69,6 +69,12 @@ def test_the_latest_training_of_a_script_decides(runs):
     assert runs.recorded_argv("scontrol") == ["requeue", "7"]
 
 
+def test_a_script_that_dies_between_two_trainings_has_not_succeeded(runs):
+    runs.prepare_status("complete", "complete", 0)
+    runs.plan("between:")
+    assert runs.run_script(replace(JOB, max_attempts=1))[0] == 137
+
+
 def without_sleeps(script: str) -> str:
     assert script.count("sleep 10\n") == 1
     return script.replace("sleep 10\n", "sleep 0.1\n")

@@ -85,6 +85,25 @@ def test_a_lost_counter_is_a_note_until_it_changes_the_weights():
     assert (result.level, result.values["update"], result.values["lost"]) == ("fault", 5, ["step"])
 
 
+def test_a_restored_object_is_not_blamed_for_a_lost_variable():
+    straight, stopped, resumed = jobs(lambda n: {"total": 1.0 * n})
+    for job, best in ((straight, 6), (resumed, 3)):
+        tracked = {"plateau": Counter(best)}
+        job.history[-1].state |= ScriptStateCollector(tracked.items(), tracked).snapshot
+    [result] = compare_resumed_run([straight], [[stopped], [resumed]])
+    assert "plateau.count is 3" in result.text
+    assert result.fix.startswith("keep total in a dictionary")
+    assert "load_state_dict" not in result.fix
+
+
+def test_weights_that_change_after_the_last_update_are_a_fault():
+    straight = jobs(lambda n: {})[0]
+    stopped = ResumeJobTrace(history=straight.history, at_loop_end=straight.history[-1])
+    resumed = ResumeJobTrace(at_loop_end=straight.history[0])
+    [result] = compare_resumed_run([straight], [[stopped], [resumed]])
+    assert (result.level, result.values["cause"]) == ("fault", "weights")
+
+
 def test_what_differs_without_a_stop_is_not_blamed_on_it():
     clock = iter(range(100))
     assert [item.level for item in findings(lambda n: {"timer": Counter(next(clock))})] == ["ok"]

@@ -1,0 +1,53 @@
+"""Records whether the script of a complete training has reached its own end.
+
+After `join`, a script may begin further trainings, as in cross-validation. So the folder of each
+training keeps a marker until the process exits successfully. All functions are local, on rank 0.
+"""
+
+from __future__ import annotations
+
+import atexit
+import sys
+from pathlib import Path
+
+from hpctrain.custom_loop.exit_code_tracking import recorded_exit_code
+from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE, find_current_training
+from hpctrain.runs.run_folder import make_write_error
+from hpctrain.runs.status import read_status
+
+_markers: list[Path] = []
+
+
+def has_script_finished(folder: Path) -> bool:
+    """Return True if an earlier job has completed this training and all that follow it."""
+    status = read_status(find_current_training(folder))
+    is_complete = status is not None and status.state == "complete"
+    return is_complete and not (folder / SCRIPT_UNFINISHED_FILE).exists()
+
+
+def mark_until_exit(folder: Path) -> None:
+    """Mark the script of a training that has just ended as unfinished."""
+    marker = folder / SCRIPT_UNFINISHED_FILE
+    try:
+        marker.touch()
+    except OSError as error:
+        raise make_write_error(folder, error) from None
+    _markers.append(marker)
+    atexit.register(_remove_markers_after_success)
+
+
+def keep_markers() -> None:
+    """Leave the markers for the next job, because this one is stopping."""
+    _markers.clear()
+
+
+def remove_markers() -> None:
+    """Record that no training remains."""
+    while _markers:
+        _markers.pop().unlink(missing_ok=True)
+
+
+def _remove_markers_after_success() -> None:
+    has_raised = hasattr(sys, "last_value")
+    if not has_raised and not recorded_exit_code():
+        remove_markers()
