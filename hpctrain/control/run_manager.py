@@ -92,11 +92,13 @@ class RunManager:
         profiler = JobProfiler(folder or RunFolder(Path(os.devnull)), comm.rank, comm.size)
         self.profiler = profiler
         cleanup.callback(profiler.close)
+        self.check_pause: Callable[[], None] = lambda: None
+        """Called every few seconds on rank 0, in the thread that watches the STOP file."""
         watcher = StopRequestWatcher(
             walltime_s,
             stop_file,
             on_force=lambda: watchdog.abort_all_ranks(EXIT_STOPPED, forced),
-            on_file_poll=lambda left_s: profiler.look_for_request(left_s, watchdog.timeouts_s),
+            on_file_poll=self._on_file_poll,
         )
         self.stop = cleanup.enter_context(watcher)
         self.resume_checkpoint: VerifiedCheckpoint | None = None
@@ -117,6 +119,10 @@ class RunManager:
         )
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
+
+    def _on_file_poll(self, left_s: float) -> None:
+        self.profiler.look_for_request(left_s, self._watchdog.timeouts_s)
+        self.check_pause()
 
     def _start_account(self, run: LockedRunFolder) -> None:
         nodes = self._comm.topology.n_nodes
@@ -307,6 +313,8 @@ class RunManager:
         else:
             self._start_shared_checkpoint(position, parts, compared)
         self.activities.mark("checkpoints", position.step, is_checkpoint=True)
+        if self.meter:  # after a kill, the account must know the steps that were kept
+            self.meter.request_write()
 
     def _start_shared_checkpoint(
         self,

@@ -31,6 +31,7 @@ from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+from hpctrain.transport.failure_detection.failure_reports import record_exit_code
 from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from hpctrain.batch import BatchConfig
     from hpctrain.custom_loop.batch_size.arguments import LrScaling
     from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+    from hpctrain.runs.run_folder import RunFolder
     from hpctrain.state import Stateful
 
 log = logging.getLogger(__name__)
@@ -86,7 +88,7 @@ class LoopHandle:
         if self._context.observer is None and not comm.is_simulated:
             self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
-            exit_code_tracking.record_exit_code(0)  # the script has caught any earlier exit
+            record_exit_code(0)  # the script has caught any earlier exit
             atexit.register(self._finish_or_abort_at_exit)
         if self.rank == 0 and not model.is_confirmed_by_track:
             confirm_methods(model, {}, self.size)
@@ -278,6 +280,7 @@ class LoopHandle:
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop import method_arguments
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+        from hpctrain.runs.run_folder import RunFolder
 
         random.setstate(rng_state)
         if self._context.resume_manager:
@@ -314,6 +317,8 @@ class LoopHandle:
         )
         self._context.resume_manager = manager
         if self.rank == 0:
+            folder = manager.lock.run.folder  # copied, so that its writer can be freed
+            self._context.last_folder = RunFolder(folder.path, folder.attempt)
             # `reconcile` has printed its rules already, but a checkpoint may bring other settings.
             has_changed = describe_rules(self.model) != rules_before_resume
             model = self.model if self.model.is_confirmed_by_track or has_changed else None
@@ -581,6 +586,8 @@ class SharedTrainingServices:
     def __init__(self) -> None:
         self.handles: list[LoopHandle] = []
         self.resume_manager: ResumeManager | None = None
+        self.last_folder: RunFolder | None = None
+        """The run folder of the script's latest training, on rank 0."""
         self.observer: StepObserver | None = None
         """Warns of slow nodes and loss spikes; None if the ranks are simulated."""
         self.abort_guard: AbortAllRanksGuard | None = None
@@ -630,6 +637,12 @@ class SharedTrainingServices:
             self._watchdog.stop_without_waiting() if code else self._watchdog.close()
             self._watchdog = None
 
+    def log_exit_after_join(self) -> None:
+        """At exit, record an exit code that the script has chosen after its `join`. Local."""
+        code = exit_code_tracking.recorded_exit_code()
+        if code and self.last_folder:
+            self.last_folder.revoke_completion(code)
+
     def log_job_abort(self, code: int) -> None:
         """Record in the output directory that this rank is aborting the job with `code`. Local.
 
@@ -664,6 +677,7 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
 
         context.abort_guard = mpi.get_abort_guard()
         context.abort_guard.before_abort.append(context.log_job_abort)
+        atexit.register(context.log_exit_after_join)
     return comm
 
 

@@ -9,8 +9,10 @@ import threading
 from typing import NoReturn
 
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
-
-_exit_code = 0
+from hpctrain.transport.failure_detection.failure_reports import record_exit_code
+from hpctrain.transport.failure_detection.failure_reports import (
+    recorded_exit_code as recorded_exit_code,
+)
 
 
 class _ExitCodeRecorder:
@@ -25,7 +27,7 @@ class _ExitCodeRecorder:
         record_exit_code(self.code)
 
     def __del__(self) -> None:
-        if sys.is_finalizing() or _exit_code != self.code:
+        if sys.is_finalizing() or recorded_exit_code() != self.code:
             return
         if sys._getframe().f_back is not None and threading.main_thread().is_alive():
             record_exit_code(0)
@@ -40,12 +42,6 @@ def patch_exit_to_record_code() -> None:
     for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
         if hasattr(module, name):  # `python -S` lacks the last two
             setattr(module, name, _exit_and_record)
-
-
-def record_exit_code(code: int) -> None:
-    """Record the code with which the script is exiting, or 0 if it continues. Local."""
-    global _exit_code
-    _exit_code = code
 
 
 def record_system_exit() -> None:
@@ -63,11 +59,6 @@ def record_system_exit() -> None:
             trace = obj.__traceback__  # None before Python 3.12 while it propagates
             if trace is None or trace.tb_frame is frame:
                 _attach_exit_code_recorder(obj)
-
-
-def recorded_exit_code() -> int:
-    """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
-    return _exit_code
 
 
 def _exit_and_record(code: object = None) -> NoReturn:

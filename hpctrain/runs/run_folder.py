@@ -162,6 +162,14 @@ class RunFolder:
             )
             self._write_latest_status()
 
+    def revoke_completion(self, exit_code: int) -> None:
+        """Mark a complete run as failed, because its script has failed afterward. Local, rank 0."""
+        status = read_status(self.path)
+        # The lock is gone, so another job may have begun meanwhile.
+        if status and status.state == "complete" and status.attempt == self.attempt:
+            self._latest = replace(status, state="failed", exit_code=exit_code)
+            self._write_latest_status()
+
     def _write_with_backup(self, path: Path, text: str, mode: int = 0o666) -> None:
         """Replace a file, and back up differing old content under the previous attempt's name."""
         backup = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")

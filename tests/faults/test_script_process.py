@@ -17,6 +17,7 @@ TRAINING = """
 import os, sys, torch, hpctrain
 
 def main():
+    global track
     model = torch.nn.Linear(2, 1)
     if "RANK" in os.environ:
         torch.distributed.init_process_group("gloo")
@@ -47,6 +48,7 @@ def state() -> str:
     ("command", "ending", "expected"),
     [
         (["train.py"], "sys.exit(main())", (3, "failed")),
+        (["train.py"], "main(); track.join(); exit(3)", (3, "failed")),
         (["train.py"], "main(); sys.excepthook = print; 1 / 0", (70, "failed")),
         ([*RUN, "train.py"], "main(); raise SystemExit('bad')", (1, "failed")),
         ([*RUN, sys.executable, "-m", "train"], "raise SystemExit(main())", (3, "failed")),
@@ -57,6 +59,21 @@ def test_the_state_follows_the_exit_code(command, ending, expected):
     Path("train.py").write_text(TRAINING + ending)
     code, _, errors = python(*command, "0")
     assert (code, state()) == expected, errors
+
+
+def test_the_model_can_be_freed_after_join():
+    ending = """import gc, threading, weakref
+main()
+weight = weakref.ref(track.called_model.weight)
+track.join()
+del track
+for thread in set(threading.enumerate()) - {threading.main_thread()}:
+    thread.join(60)
+gc.collect()
+assert weight() is None
+"""
+    code, _, errors = python("-c", TRAINING + ending)
+    assert code == 0, errors
 
 
 def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks):

@@ -153,7 +153,7 @@ class ResumeManager:
         is_complete = status is not None and status.state == "complete"
         is_finished = is_complete and script_completion.has_script_finished(folder)
         self._was_complete, self._was_finished = comm.broadcast_json([is_complete, is_finished])
-        self._lock = lock
+        self.lock = lock
         self._exit_stack = stack = lock.exit_stack
         self._run_manager = RunManager(comm, lock.run, config, walltime_s, stack, self._watchdog)
         mark = self._run_manager.activities.mark
@@ -412,7 +412,7 @@ class ResumeManager:
         loops = self.position.loops
         if loops.has_yielded or is_unrelated:
             return False
-        may_continue = self._lock.is_named or loops.is_before_saved_loop or loops.is_at_saved_loop
+        may_continue = self.lock.is_named or loops.is_before_saved_loop or loops.is_at_saved_loop
         if not self._was_finished or (may_continue and self._has_new_arguments):
             if loops.has_begun and self._run_manager.resume_checkpoint:
                 self._print_on_rank_zero(
@@ -469,7 +469,7 @@ class ResumeManager:
         if code == EXIT_STOPPED:
             script_completion.keep_markers()
         elif not code:
-            script_completion.mark_until_exit(self._lock.run.folder.path)
+            script_completion.mark_until_exit(self.lock.run.folder.path)
             if self._watchdog.has_script_ended:  # too late for another atexit handler
                 script_completion.remove_markers()
 

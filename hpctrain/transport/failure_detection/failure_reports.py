@@ -51,6 +51,7 @@ class _Progress:
     step: int | None = None
     has_trained: bool = False
     has_failed: bool = False
+    exit_code: int = 0
 
 
 _progress = _Progress()
@@ -60,6 +61,16 @@ def note_step(step: int | None) -> None:
     """Remember the number of completed steps for a report; None once training has ended. Local."""
     _progress.step = step
     _progress.has_trained = True
+
+
+def record_exit_code(code: int) -> None:
+    """Record the code with which the script is exiting, or 0 if it continues. Local."""
+    _progress.exit_code = code
+
+
+def recorded_exit_code() -> int:
+    """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
+    return _progress.exit_code
 
 
 def report_failure(error: BaseException) -> None:

@@ -49,12 +49,13 @@ def _observe_program() -> None:
     if not importlib.util.find_spec("hpctrain"):
         return
     # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
-    from hpctrain.custom_loop.exit_code_tracking import record_exit_code
     from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+    from hpctrain.transport.failure_detection.failure_reports import (
+        record_exit_code,
+        report_early_failures,
+    )
 
     if os.environ.get("HPCTRAIN_REPORTS"):
-        from hpctrain.transport.failure_detection.failure_reports import report_early_failures
-
         report_early_failures()
     hooks = _load_module("import_hooks")
     hooks.observe_main_module(lambda request: record_exit_code(exit_code_for_exception(request)))
