@@ -85,14 +85,17 @@ def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
 def pretend_two_ranks_saved(monkeypatch):
     load, create = ResumableLoader.load_state_dict, VerifiedCheckpoint.__init__
 
+    def load_resized(self, state):
+        # On several ranks, Accelerate wraps the batch sampler in another one.
+        state["began"]["numbers"]["loader.batch_sampler.batch_sampler.sampler.epoch"] = 1
+        load(self, state | {"ranks": 2})
+
     def create_resized(self, *args, **kwargs):
         create(self, *args, **kwargs)
         vars(self)["size"] = 2
 
     monkeypatch.setattr(VerifiedCheckpoint, "__init__", create_resized)
-    monkeypatch.setattr(
-        ResumableLoader, "load_state_dict", lambda self, state: load(self, state | {"ranks": 2})
-    )
+    monkeypatch.setattr(ResumableLoader, "load_state_dict", load_resized)
 
 
 FITS = [

@@ -222,6 +222,24 @@ def test_distributed_internals():
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parent, check=True, timeout=120)
 
 
+def test_the_attributes_of_schedulers():
+    lr = torch.optim.lr_scheduler
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
+    members = [
+        lr.CosineAnnealingLR(optimizer, 10),
+        lr.CosineAnnealingWarmRestarts(optimizer, 11),
+        lr.OneCycleLR(optimizer, 0.1, 12),
+        lr.CyclicLR(optimizer, 0.01, 0.1, 7),
+        lr.MultiStepLR(optimizer, [3, 15]),
+        lr.ExponentialLR(optimizer, 0.9),
+        lr.SequentialLR(optimizer, [lr.LinearLR(optimizer), lr.StepLR(optimizer, 11)], [5]),
+    ]
+    chain = lr.ChainedScheduler(members)
+    assert compat.schedule_lengths(chain) == [10, 11, 12, 14, 15, 0, 16]
+    found = {name for member in compat.nested_schedulers(chain) for name in vars(member)}
+    assert found >= {*compat._LENGTHS, *compat.SCHEDULE_SETTINGS, *compat.SCHEDULE_PROGRESS}
+
+
 def test_every_wrapper_is_tested_here():
     tree = ast.parse(Path(compat.__file__).read_text())
     names = {node.name for node in tree.body if isinstance(node, ast.FunctionDef)}

@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
+from hpctrain.custom_loop.batch_size.schedules import ScheduleFollower
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
@@ -64,7 +65,7 @@ def job(out, ranks, build, stop_after=None, after_batch=step_each_batch, loading
         loader = DataLoader(data, 1, sampler=DistributedSampler(data, comm.size, comm.rank))
         if loading == "shared":
             track = hpctrain.attach(model, optimizer, comm=comm)
-            loader = track.share(DataLoader(data, 1), per_rank=True)
+            loader = hpctrain.share(DataLoader(data, 1), per_rank=True, comm=comm)
         scheduler = build(optimizer, EPOCHS * len(loader))
         given = {"scheduler": scheduler, "out": out}
         if loading != "untracked":
@@ -181,6 +182,22 @@ def test_a_length_that_is_out_of_proportion_gets_a_warning(tmp_path):
     job(tmp_path, 2, lr.CosineAnnealingLR, 15)
     job(tmp_path, 1, lambda optimizer, steps: lr.CosineAnnealingLR(optimizer, 3 * steps))
     assert any("cannot tell" in text for text in changes(tmp_path))
+
+
+def test_an_adaptive_batch_size_does_not_take_the_move_for_a_step():
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
+    scheduler = linear_lambda(optimizer, 100)
+    follower = ScheduleFollower([scheduler])
+    for _ in range(10):
+        follower.catch_up(0, after_update=True)
+        optimizer.step()
+        scheduler.step()
+    saved = follower.state()
+    scheduler.last_epoch = 5
+    follower.load_state(saved)
+    follower.catch_up(0, after_update=True)
+    follower.catch_up(0, after_update=False)
+    assert scheduler.last_epoch == 6
 
 
 @pytest.mark.parametrize("rounding", [math.ceil, math.floor, Fraction])
