@@ -280,6 +280,8 @@ class ResumableLoader(PositionTrackingLoader):
         """
         attributes = state["began"]["numbers"].items()
         scalars = {name: value for name, value in attributes if type(value) in _SCALAR_TYPES}
+        # Accelerate nests its samplers differently on one rank, and sets their epoch itself.
+        scalars = {key: value for key, value in scalars.items() if self._attributes.has_owner(key)}
         self._attributes.restore_attributes(scalars)
         before, now = state["length"], self.length
         if self._stateful:

@@ -71,6 +71,10 @@ class SamplerAttributeState:
                 value = _restore_rng_state(kind, state, getattr(owner, name, None))
             setattr(owner, name, value)
 
+    def has_owner(self, key: str) -> bool:
+        """Return True if the loader or sampler that an attribute's dotted path names exists."""
+        return key.rpartition(".")[0] in self._owners
+
     def _collect_samplers(self, path: str, obj: Any) -> None:
         """Find a loader's nested samplers and loaders, and store them by their dotted path."""
         if hasattr(obj, "__dict__") and all(obj is not other for other in self._owners.values()):
