@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.run_folder import make_write_error
 from hpctrain.runs.status import read_status
@@ -40,10 +40,10 @@ def choose_training_folder(
     if name == first_name:
         return root
     if not (root / name).exists() and (skipped := _find_skipped_training(root, earlier)):
+        warn_user("a time or a job id in out= makes every job start its trainings over")
         raise UsageError(
             f"track(out={out!r}) would begin a new training, but {skipped} is unfinished. out= "
-            "must be the same in every job, so leave times and job ids out of it. To give up the "
-            "unfinished training, remove its folder"
+            "must be the same in every job. To give up the unfinished training, remove its folder"
         )
     try:
         write_atomic(root / TRAININGS_FILE, f"{first_name}\n{name}\n".encode())
