@@ -30,7 +30,8 @@ def restore_handlers_in_children(find_handlers: Callable[[], dict[int, Any]]) ->
         fork.handlers = find_handlers()
         if fork.handlers and (worker := _starting_pool_worker()):
             # A reference cycle would keep the pipes of an ended worker open.
-            worker.terminate = partial(BaseProcess.kill, weakref.proxy(worker))
+            weak_worker: Any = weakref.proxy(worker)
+            worker.terminate = partial(BaseProcess.kill, weak_worker)
             fork.handlers = {}
         # A signal that reached the child before its handlers are back would be lost.
         fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, fork.handlers)

@@ -75,7 +75,8 @@ class _Schedule:
         groups = optimizer.param_groups
         optimizer.param_groups = copies = [dict(group) for group in groups]
         for group in copies:
-            group["lr"] = float(group.get("initial_lr", group["lr"])) * self._start_factor
+            initial_lr: Any = group.get("initial_lr", group["lr"])
+            group["lr"] = float(initial_lr) * self._start_factor
         torch_compat.mark_optimizer_stepped(optimizer)
         self._write(self._start)
         for _ in range(steps):
@@ -213,8 +214,8 @@ class ScheduleRescaler:
         """
         scale = Fraction(new_length, old_length)
         # A length that was rounded up overstates the steps of the interrupted epoch.
-        excess = max(step * (scale - self._stretch), 0)
-        margin = min(excess, max(scale, 1))
+        excess = max(step * (scale - self._stretch), Fraction(0))
+        margin = min(excess, max(scale, Fraction(1)))
         return max(int(step * scale - margin - self._repeated), 0)
 
     def _report(self, text: str) -> None:
