@@ -104,6 +104,8 @@ class CarriedNumbersCheck:
             parts = {ast.unparse(part) for part in ast.walk(variable)}
             if parts & harmless or self._reads_saved_state(variable, frame):
                 continue
+            if self._loaders and _only_numbers_passes(name, loop):
+                continue  # a tracked loader corrects that number after a resume
             value = look_up_variable(variable, frame, _UNKNOWN)
             if _is_number(value) or (value is None and _is_used_as_number(name, loop)):
                 yield name
@@ -165,6 +167,16 @@ def _find_timers(assignments: Collection[ast.stmt]) -> set[str]:
             if inputs & timers or _CLOCK_CALL.search(source):
                 timers |= names
     return timers
+
+
+def _only_numbers_passes(name: str, loop: Loop) -> bool:
+    """Return True if a loop restarts an iterator, and uses a variable only for `set_epoch`."""
+    source = ast.unparse(loop)
+    if "iter(" not in source or "set_epoch(" not in source:
+        return False
+    uses = re.findall(rf".*\b{re.escape(name)}(?!\w).*", source)
+    others = [line.strip() for line in uses if "set_epoch(" not in line]
+    return len(uses) > 1 and others == [f"{name} += 1"]
 
 
 def _is_number(value: object) -> bool:

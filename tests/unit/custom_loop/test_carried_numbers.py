@@ -58,6 +58,14 @@ def without_a_resumable_range(track, loader, state):
         epoch += 1
 
 
+def passes_that_decide_more_than_the_order(track, loader, state):
+    sampler, epoch = SimpleNamespace(set_epoch=int), 0
+    for _ in track.steps(2):
+        epoch += 1
+        sampler.set_epoch(epoch)
+        state["loss"] = next(iter(loader)).sum() / epoch
+
+
 def held_by_track(track, loader, state):
     step = state["step"]
     for _ in track.epochs(2):
@@ -106,6 +114,7 @@ def stages_and_accumulation(track, loader, state):
         (in_a_function_and_in_objects, ["sums['loss'], trainer.step"]),
         (in_a_second_stage, ["weight"]),
         (without_a_resumable_range, ["step"]),
+        (passes_that_decide_more_than_the_order, ["epoch"]),
         (held_by_track, []),
         (timers_and_fresh_values, []),
         (stages_and_accumulation, []),

@@ -54,7 +54,7 @@ def test_a_dry_sweep_lists_its_runs_and_writes_nothing(tmp_path):
 def test_common_mistakes_get_their_remedy(tmp_path):
     with pytest.raises(ConfigError, match='With wire_dtype = "int4"'):
         load_config(None, ["exchange.kind=int4"])
-    with pytest.raises(ConfigError, match='did you mean "goodput"'):
+    with pytest.raises(ConfigError, match='did you mean "diversity"'):
         load_config(None, ["batch.kind=adaptive"])
     (tmp_path / "site.toml").write_text('title = "mine"')
     with pytest.raises(ConfigError, match="key scheduler is missing"):
