@@ -155,7 +155,7 @@ class NoiseHistory:
             "noise_s2": estimate.s2,
             "noise_mu2": estimate.mu2,
             "data_skew": self._skew.ratio if self._skew else None,
-            "measure_share": self._throttle.cost_fraction,
+            "measure_share": None if self._scheduled else self._throttle.cost_fraction,
             "measure_every": self._throttle.interval,
         }
 

@@ -188,7 +188,8 @@ def _format_gradient_noise(line: Line) -> str:
     parts += [format_noise_estimate(noise), format_sample_efficiency(noise, batch)]
     if noise.resolved and batch > 4 * noise.b_s:
         parts[-1] += " (a smaller batch would need fewer samples)"
-    parts.append(f"measuring takes {line['measure_share'] or 0.0:.1%}")
+    if line["measure_share"] is not None:  # a schedule of measurements is not timed
+        parts.append(f"measuring takes {line['measure_share']:.1%}")
     return "".join(f" | {part}" for part in parts)
 
 

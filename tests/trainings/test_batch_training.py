@@ -116,6 +116,7 @@ def test_diversity_measures_by_steps_and_resumes_bitwise(name, size, tmp_path, m
     assert plan(reference.folder)[-1]["batch_global"] > 20
     if (name, size) == ("dense", 2):
         assert lines(reference.folder)[-1]["measure_every"] == 4
+        assert lines(reference.folder)[-1]["measure_share"] is None
     parts = reference.left_at(91, tmp_path / "parts")
     train(tree, size, parts, nodes, resume="auto")
     assert plan(parts) == plan(reference.folder)
