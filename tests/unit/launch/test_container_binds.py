@@ -42,6 +42,7 @@ def home(tmp_path, monkeypatch):
     folder.mkdir()
     monkeypatch.chdir(folder)
     monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
+    monkeypatch.delenv("TMPDIR", raising=False)  # it is bound, and may hold all of these folders
     monkeypatch.setattr(container_binds, "pwd", user_database(folder))
     return folder
 
