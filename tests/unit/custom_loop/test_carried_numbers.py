@@ -61,7 +61,7 @@ def without_a_resumable_range(track, loader, state):
 def passes_that_decide_more_than_the_order(track, loader, state):
     sampler, epoch = SimpleNamespace(set_epoch=int), 0
     for _ in track.steps(2):
-        epoch += 1
+        epoch += 1  # noqa: SIM113 - the counter is what the check must find
         sampler.set_epoch(epoch)
         state["loss"] = next(iter(loader)).sum() / epoch
 
