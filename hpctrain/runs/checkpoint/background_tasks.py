@@ -12,6 +12,8 @@ import logging
 import os
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
 
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno
 from hpctrain.runs.io_timeout import make_timed_join, wait_for_io
@@ -23,6 +25,32 @@ NON_FINITE_ERRNO = errno.EDOM
 
 _MAX_RANKS = 1 << 24
 _MAX_ERRNO = 1 << 8
+_T = TypeVar("_T")
+
+
+def run_in_background(work: Callable[[], _T]) -> Future[_T]:
+    """Call a function in another thread. Unlike a thread pool, this works at exit. Local."""
+    future: Future[_T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    _start_or_run("helping with a checkpoint", run)
+    return future
+
+
+def _start_or_run(name: str, work: Callable[[], None]) -> threading.Thread | None:
+    # Daemon: a run that dies of an error must not wait for a slow disk.
+    thread = threading.Thread(target=work, name=name, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # Python 3.12 starts no thread for a checkpoint at exit
+        work()
+        return None
+    return thread
 
 
 class CheckpointTaskRunner:
@@ -53,15 +81,7 @@ class CheckpointTaskRunner:
         if work is None:
             self._last_finished = self.task_id
             return
-        # Daemon: a run that dies of an error must not wait for a slow disk.
-        self._thread = threading.Thread(
-            target=self._run_and_record_outcome, args=(name, work), name=name, daemon=True
-        )
-        try:
-            self._thread.start()
-        except RuntimeError:  # Python 3.12 starts no thread for a checkpoint at exit
-            self._thread = None
-            self._run_and_record_outcome(name, work)
+        self._thread = _start_or_run(name, lambda: self._run_and_record_outcome(name, work))
 
     def wait_for_current_task(self) -> None:
         """Block until this rank's background checkpoint task has finished. Local.

@@ -7,7 +7,7 @@ The state machine is identical on all ranks, because it moves only on all-reduce
                         +-- failed on any rank +--> discarding --> idle       (result not ok)
 
 `save()` copies this rank's tensors to host memory, which stalls training, and starts a thread that
-writes its files to a temporary folder, unless the copy contains inf or NaN. To commit, a thread on
+writes its files to a temporary folder, and fails if the copy has inf or NaN. To commit, a thread on
 rank 0 writes the manifest, renames the folder and prunes old checkpoints. To discard, it deletes
 the temporary folder; older checkpoints are untouched. The threads make no MPI calls: the loop adds
 `status_for_allreduce()` to its control all-reduce (a maximum, which may arrive any number of steps
@@ -35,7 +35,11 @@ from hpctrain.clock import IntervalTrigger
 from hpctrain.errors import HpctrainError, NonFinite, WriteTimeoutError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS, write_error_class
-from hpctrain.runs.checkpoint.background_tasks import NON_FINITE_ERRNO, CheckpointTaskRunner
+from hpctrain.runs.checkpoint.background_tasks import (
+    NON_FINITE_ERRNO,
+    CheckpointTaskRunner,
+    run_in_background,
+)
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
 from hpctrain.runs.checkpoint.snapshot import (
     CheckpointHostBuffers,
@@ -310,12 +314,32 @@ class Checkpointer:
         return self.folder / f"{manifest.step_folder_name(self._step)}.tmp-{self.attempt}"
 
     def _write_snapshot(self, snapshot: CheckpointSnapshot) -> None:
+        check = run_in_background(lambda: self._raise_if_non_finite(snapshot))
+        eviction = run_in_background(self._evict_previous_checkpoint)
+        try:
+            write_snapshot(snapshot, self._temp_folder)
+        finally:
+            eviction.result()
+            # Its error takes precedence: a full disk would delete old checkpoints for a retry.
+            check.result()
+
+    def _evict_previous_checkpoint(self) -> None:
+        """Drop this rank's last files from the page cache, so that the new ones reuse its pages."""
+        if self.saved_step is None or not hasattr(os, "posix_fadvise"):
+            return
+        folder = self.folder / manifest.step_folder_name(self.saved_step)
+        names = [manifest.REPLICATED_FILE] if self.rank == 0 else []
+        for name in (*names, f"{manifest.rank_file_stem(self.rank)}.safetensors"):
+            # This is only a hint, and a rank need not have such a file.
+            with suppress(OSError), open(folder / name, "rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def _raise_if_non_finite(self, snapshot: CheckpointSnapshot) -> None:
         tensors = snapshot.replicated | snapshot.local
         if self.finite_check and (key := self.finite_check.find_non_finite(tensors)):
             self._diverged_key = key
             log.info("step %d is not saved: %s holds inf or NaN", snapshot.step, key)
             raise OSError(NON_FINITE_ERRNO, key)
-        write_snapshot(snapshot, self._temp_folder)
 
     def _commit_checkpoint(self) -> None:
         """Finalize a checkpoint on rank 0, after all ranks have written their files.
