@@ -6,19 +6,20 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-
-from rich.console import Console
-from rich.progress import BarColumn, TextColumn
-from rich.progress import Progress as Bar
-from rich.table import Table as Grid
+from typing import TYPE_CHECKING
 
 from hpctrain.noise.noise_formatting import format_noise_estimate, format_sample_efficiency
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line
 from hpctrain.runs.metrics.metrics_file import format_metric
-from hpctrain.runs.terminal_output import DisplayMode
 from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import format_bytes, format_hms
+
+if TYPE_CHECKING:  # a script has no display, and starts sooner without rich
+    from rich.console import Console
+    from rich.progress import Progress
+
+    from hpctrain.runs.terminal_output import DisplayMode
 
 
 @dataclass(frozen=True)
@@ -80,10 +81,12 @@ class ProgressDisplay:
         self._start_s = time.monotonic()
         self._last_print_s = float("-inf")
         self._line: Line = {}
-        self._bar: Bar | None = None
+        self._bar: Progress | None = None
         if console and self._display == "bar":
+            from rich.progress import BarColumn, Progress, TextColumn
+
             columns = (BarColumn(bar_width=24), TextColumn("{task.description}"))
-            self._bar = Bar(*columns, console=console, refresh_per_second=4, expand=False)
+            self._bar = Progress(*columns, console=console, refresh_per_second=4, expand=False)
             self._bar.update(self._bar.add_task("starting", total=1.0), completed=fraction)
 
     def __enter__(self) -> ProgressDisplay:
@@ -134,7 +137,9 @@ class ProgressDisplay:
         """Print the final summary table of the run, even with `progress = "none"`. Local."""
         if self._console is None:
             return
-        grid = Grid(show_header=False, pad_edge=True)
+        from rich.table import Table
+
+        grid = Table(show_header=False, pad_edge=True)
         for name, value in build_summary_rows(summary):
             grid.add_row(name, value)
         self._console.print(grid)
