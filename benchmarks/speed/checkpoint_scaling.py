@@ -118,8 +118,10 @@ def counting_reads() -> Iterator[Counter[str]]:
     read, check = CheckpointReader.read, manifest.check_files
 
     def counting_read(reader: CheckpointReader, writer: int | None, key: str, *rest: Any) -> Any:
+        kept = list(reader._kept.values())  # the verification has counted these
         tensor: torch.Tensor = read(reader, writer, key, *rest)
-        counts[threading.current_thread().name] += tensor.nbytes * _is_counted(key)
+        if not any(tensor.data_ptr() == memory.data_ptr() for memory in kept):
+            counts[threading.current_thread().name] += tensor.nbytes * _is_counted(key)
         return tensor
 
     def counting_check(folder: Path, files: dict[str, Any], *rest: Any) -> None:

@@ -193,8 +193,8 @@ class CheckpointedModel:
         if self._reducer:
             self._reducer.restore_buckets(stored[f"exchange.{name}"])
 
-    def load_checkpoint_states(self, name: str, parts: dict[str, State]) -> None:
-        """Restore the model, its exchange and its rules from a loaded checkpoint. Collective.
+    def load_checkpoint_states(self, name: str, parts: dict[str, State], *, weights: bool) -> None:
+        """Restore the exchange and the rules, and with `weights` the model. Collective.
 
         Raises:
             ConfigError: The checkpoint belongs to another model or method.
@@ -203,7 +203,8 @@ class CheckpointedModel:
 
         if self.flat:
             self.flat.take_layout(parts[f"model.{name}"].counters)
-        load_module_state(self.user_model, parts[f"model.{name}"])
+        if weights:
+            load_module_state(self.user_model, parts[f"model.{name}"])
         if self._reducer:
             self._reducer.load_error_feedback_state(parts[f"exchange.{name}"])
         if self.synchronizer:

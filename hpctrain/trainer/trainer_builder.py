@@ -40,6 +40,7 @@ from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.module_state import saved_order
+from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
@@ -113,7 +114,10 @@ def build_or_resume_trainer(
             startup_phase=current_slow_operation,
         )
         cleanup.callback(watchdog.stop_without_waiting)
-        loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog)
+        # A GPU's model is built in host memory first, so kept tensors would raise the peak.
+        is_on_cpu = loaded.run.train.device == "cpu" or not torch.cuda.device_count()
+        keeper = TensorKeeper() if is_on_cpu else None
+        loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog, keeper)
         run = loaded.run
         watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
         if run_manager.claimed_run:
@@ -144,7 +148,7 @@ def build_or_resume_trainer(
         watchdog.set_buckets_and_async_mode(
             exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
         )
-        _resume_from_checkpoint(trainer)
+        _resume_from_checkpoint(trainer, keeper)
         clock = ctx.clock
         watchdog.training_step = lambda: clock.step
         if comm.rank == 0:
@@ -173,6 +177,7 @@ def build_run_manager(
     options: TrainCommandOptions,
     cleanup: ExitStack,
     watchdog: Watchdog,
+    keeper: TensorKeeper | None = None,
 ) -> tuple[LoadedConfig, RunManager]:
     """Lock the run's output folder, and create the manager of its checkpoints and logs.
 
@@ -185,7 +190,9 @@ def build_run_manager(
     claimed_run = None
     if not options.dry_run:
         claimed_run = cleanup.enter_context(
-            open_and_lock_run_folder(loaded.run.name, options.out, options.resume, comm)
+            open_and_lock_run_folder(
+                loaded.run.name, options.out, options.resume, comm, keeper=keeper
+            )
         )
         if claimed_run.checkpoint:
             replaced = replaced_example_warning(claimed_run.folder.path, loaded)
@@ -206,7 +213,7 @@ def build_run_manager(
     return loaded, run_manager
 
 
-def _resume_from_checkpoint(trainer: Trainer) -> None:
+def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> None:
     """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
     ctx, run_manager, rng = trainer.ctx, trainer.ctx.run_manager, trainer.ctx.rng
     rng.seed_per_rank(0)
@@ -216,11 +223,11 @@ def _resume_from_checkpoint(trainer: Trainer) -> None:
             trainer.state_dict(), checked, may_recover=ctx.sync_rules.recovers_non_finite_params
         )
     if checkpoint := run_manager.resume_checkpoint:
-        trainer.load_state_dict(
-            run_manager.load_checkpoint(
-                trainer.state_dict(), lazy=("model", "optimiser", "average")
-            )
-        )
+        lazy = ("model", "optimiser", "average")
+        kept = keeper.kept if keeper else None
+        trainer.load_state_dict(run_manager.load_checkpoint(trainer.state_dict(), lazy, kept))
+        if keeper:
+            keeper.release()
         if checkpoint.size != ctx.comm.size:
             rng.seed_per_rank(ctx.clock.samples)
     metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None

@@ -42,6 +42,7 @@ def test_the_busiest_rank_reads_no_more_in_a_larger_job(tmp_path, case):
     for resume in ("same nodes", "one fewer"):
         assert large[resume]["busiest"] <= 1.05 * small[resume]["busiest"]
         assert large[resume]["total"] <= 2.05 * large["exact"]
+    assert large["same nodes"]["total"] == pytest.approx(large["exact"])
     assert large["compact"] == pytest.approx(small["compact"], rel=0.01)
     assert large["compact"] <= 2 * 12
 

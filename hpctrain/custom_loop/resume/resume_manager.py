@@ -136,11 +136,8 @@ class ResumeManager:
             if self.measurement:
                 on_error.callback(self.measurement.close, collective=False)
                 components = {**components, MEASUREMENT: self.measurement}
-            keeper = TensorKeeper(state.cpu_optimizer_names)
-            if isinstance(out, RunDirectoryLock):
-                lock = out
-            else:
-                lock = RunDirectoryLock(comm, out, keeper.hash_file)
+            keeper = TensorKeeper()
+            lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out, keeper)
             on_error.callback(lock.release_unused)
             self._open_run(lock, config, min(limits_s, default=None))
             self._stops = StopCoordinator(self._comm, self._run_manager, state, self.warnings)
@@ -148,7 +145,7 @@ class ResumeManager:
                 self._comm, self._run_manager, state, setup, rng, self.position, components
             )
             self.checkpoints.resume(keeper.kept)
-            keeper.kept.clear()  # what no optimizer has adopted
+            keeper.release()
             self._start_logging(lock, state)
             self._watch_script(state)
             watchdog.training_step = partial(self._step_if_training, threading.get_ident())

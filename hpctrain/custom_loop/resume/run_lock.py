@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
-from hpctrain.runs.checkpoint.manifest import FileHasher, hash_file
+from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
 from hpctrain.runs.nested_runs import choose_training_folder
@@ -30,7 +30,7 @@ class RunDirectoryLock:
     Args:
         comm: The communicator of the training ranks.
         out: The run directory; see `hpctrain.track`.
-        hasher: Hashes the checkpoint files that rank 0 verifies.
+        keeper: Keeps the tensors that this rank verifies.
 
     Attributes:
         script_name: The script's file name, without its suffix.
@@ -43,7 +43,10 @@ class RunDirectoryLock:
     """
 
     def __init__(
-        self, comm: Communicator, out: str | os.PathLike[str] | None, hasher: FileHasher = hash_file
+        self,
+        comm: Communicator,
+        out: str | os.PathLike[str] | None,
+        keeper: TensorKeeper | None = None,
     ) -> None:
         # The launcher's choice wins over `out`: job scripts watch the directory that they name.
         root, own = os.environ.get(RUN_DIR_VAR), None if out is None else os.fspath(out)
@@ -71,7 +74,7 @@ class RunDirectoryLock:
                 with sharing_errors(comm):  # the others wait in `open_and_lock_run_folder`
                     folder = choose_training_folder(folder, own or "", first, outs)
         folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
-        locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, hasher)
+        locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper)
         self.run = self.exit_stack.enter_context(locked_run)
         self._n_earlier = len(used)
         used.append((root, own))

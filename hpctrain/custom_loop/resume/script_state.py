@@ -22,6 +22,7 @@ from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_posi
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
+from hpctrain.custom_loop.resume.state_fingerprint import fingerprint_states
 from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.params import stateful_objects
@@ -69,7 +70,9 @@ class ScriptCheckpointState:
         if reserved := sorted(_RESERVED_NAMES & objects.keys()):
             raise UsageError(f"track({reserved[0]}=...): this name is reserved; use another")
         _check_ranks_save_same_objects(comm, sorted(objects))
-        self.models, self._world_size, self._warnings = models, comm.size, warnings
+        self.models, self._comm, self._warnings = models, comm, warnings
+        self._restored_fingerprint: object = None
+        """The fingerprint of the modules and optimizers as `track` has restored them."""
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
         self.ddp_wrappers = [model.ddp for model in models if model.ddp is not None]
@@ -168,11 +171,6 @@ class ScriptCheckpointState:
         """
         return [*(f"model.{n}" for n in range(len(self.models))), *self._optimizer_adapters]
 
-    @property
-    def cpu_optimizer_names(self) -> list[str]:
-        """The names of the optimizers in a checkpoint, unless the script trains on a GPU."""
-        return [] if self.gpu else [*self._optimizer_adapters]
-
     def collect_state(self) -> dict[str, State]:
         """Return the state of all models and registered objects by name, for a checkpoint.
 
@@ -235,7 +233,7 @@ class ScriptCheckpointState:
             if model.is_attached:
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
-                equal = ddp_state.replicated_parameter_names(model.ddp, self._world_size)
+                equal = ddp_state.replicated_parameter_names(model.ddp, self._comm.size)
             if self._has_ddp_replicas and f"exchange.{number}" in parts:
                 # Each replica's residual has its own loss scale.
                 expectations[f"exchange.{number}"] = RankConsistencySpec()
@@ -288,6 +286,7 @@ class ScriptCheckpointState:
             parts: The components that were read from it.
             at_batch: False inside `track`. True before the first batch, when everything but the
                 loaders is restored again, since the script may have changed state in between.
+                The models and optimizers are skipped then if none of them has changed.
 
         Raises:
             ConfigError: A component could not be restored; the message gives the cause.
@@ -301,10 +300,23 @@ class ScriptCheckpointState:
             if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
                 with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
+        # This follows the other objects, whose load hooks may change a model.
+        # Reading is collective, so the ranks skip it only together.
+        is_as_restored = at_batch and all(
+            self._comm.allgather_json(self._fingerprint() == self._restored_fingerprint)
+        )
         for number, model in enumerate(self.models):
             with _wrap_restore_errors(checkpoint, "the model"):
-                model.load_checkpoint_states(str(number), dict(parts))
-        for name, optimizer in optimizers.items():
+                model.load_checkpoint_states(str(number), dict(parts), weights=not is_as_restored)
+        if not is_as_restored:
+            self._restore_optimizers(checkpoint, parts, at_batch=at_batch)
+        if not at_batch and not self._lacks_param_groups(parts):
+            self._restored_fingerprint = self._fingerprint()
+
+    def _restore_optimizers(
+        self, checkpoint: Path, parts: Mapping[str, State], *, at_batch: bool
+    ) -> None:
+        for name, optimizer in self._optimizer_adapters.items():
             # The script may still add the missing groups itself, at the start of the epoch.
             if name in parts and (at_batch or not optimizer.lacks_param_groups(parts[name])):
                 with _wrap_restore_errors(checkpoint, "the optimizer" if "." in name else name):
@@ -312,12 +324,18 @@ class ScriptCheckpointState:
         for opt in self.optimizers:
             match_optimizer_state_strides(opt)
 
+    def _fingerprint(self) -> object:
+        return fingerprint_states(self.module_and_optimizer_states().values())
+
+    def _lacks_param_groups(self, parts: Mapping[str, State]) -> bool:
+        """Return True if an optimizer can be restored only before the first batch."""
+        optimizers = self._optimizer_adapters.items()
+        return any(name in parts and o.lacks_param_groups(parts[name]) for name, o in optimizers)
+
     def rescale_schedules(self, old_ranks: int, parts: Mapping[str, State]) -> None:
         """Adapt the schedulers that `restore_objects` has loaded to this world size. Local."""
-        for name, optimizer in self._optimizer_adapters.items():
-            if name in parts and optimizer.lacks_param_groups(parts[name]):
-                return  # it is restored only before the first batch
-        self._rescaler.rescale(old_ranks, int(parts["loop"].counters.get("done") or 0))
+        if not self._lacks_param_groups(parts):
+            self._rescaler.rescale(old_ranks, int(parts["loop"].counters.get("done") or 0))
 
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""

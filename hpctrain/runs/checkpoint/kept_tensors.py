@@ -1,9 +1,13 @@
-"""Keeps tensors from the reading that verifies a checkpoint, so that loading need not read them."""
+"""Keeps tensors from the reading that verifies a checkpoint, so that loading need not read them.
+
+At the same world size, a rank verifies the files that it wrote. Their tensors take as much memory
+as the host buffers for its next checkpoint, which are allocated only after the resume.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
@@ -13,25 +17,21 @@ import torch
 
 from hpctrain.errors import DataError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.hashing import CHUNK_BYTES, hash_chunks
+from hpctrain.runs.checkpoint.hashing import hash_chunks
 from hpctrain.runs.checkpoint.tensor_reader import KeptBytes, as_chunks
+from hpctrain.runs.checkpoint.tensor_writer import LIBC
 
 _MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors format."""
 
 
 class TensorKeeper:
-    """Hashes checkpoint files, and keeps the replicated tensors of some components. Local.
+    """Hashes this rank's checkpoint files, and keeps their tensors. Local.
 
-    Only the reader of a checkpoint that has passed the verification asks for them.
-
-    Args:
-        parts: The components that adopt the memory of what they load, as an optimizer on the CPU
-            does. Keeping the tensors of any other would raise the peak memory.
+    Only the reader of a checkpoint that has passed the verification on all ranks asks for them.
     """
 
-    def __init__(self, parts: Collection[str]) -> None:
-        self._parts = parts
+    def __init__(self) -> None:
         self.kept: KeptBytes = {}
 
     def hash_file(self, path: Path) -> dict[str, Any]:
@@ -40,24 +40,26 @@ class TensorKeeper:
         Raises:
             DataError: The file's header is damaged.
         """
-        if path.name != manifest.REPLICATED_FILE:
+        if path.suffix != ".safetensors":
             return manifest.hash_file(path)
-        self.kept.clear()  # these belong to a newer checkpoint, which was rejected
         with open(path, "rb") as file:
             return hash_chunks(self._read_chunks(path.absolute(), file))
+
+    def release(self) -> None:
+        """Free the tensors that were not loaded, and return freed memory to the system."""
+        self.kept.clear()
+        # glibc would hold it back, and a GPU's pinned buffers could not reuse it.
+        if hasattr(LIBC, "malloc_trim"):
+            LIBC.malloc_trim(0)
 
     def _read_chunks(self, path: Path, file: BufferedReader) -> Iterator[bytes | memoryview]:
         length = file.read(8)
         header = file.read(min(int.from_bytes(length, "little"), _MAX_HEADER_BYTES))
         yield length + header
         for key, size in _tensor_sizes(path, header, path.stat().st_size - file.tell()).items():
-            if key.partition("/")[0] in self._parts:
-                self.kept[path, key] = torch.empty(size, dtype=torch.uint8, device="cpu")
-                for chunk in as_chunks(self.kept[path, key]):
-                    yield chunk[: file.readinto(chunk)]
-            else:
-                for left in range(size, 0, -CHUNK_BYTES):
-                    yield file.read(min(left, CHUNK_BYTES))
+            self.kept[path, key] = torch.empty(size, dtype=torch.uint8, device="cpu")
+            for chunk in as_chunks(self.kept[path, key]):
+                yield chunk[: file.readinto(chunk)]
 
 
 def _tensor_sizes(path: Path, header: bytes, data_bytes: int) -> dict[str, int]:

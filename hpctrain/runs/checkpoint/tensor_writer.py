@@ -20,7 +20,7 @@ from hpctrain.runs.checkpoint.tensor_reader import as_chunks
 
 _WRITEBACK_BYTES = 1 << 24
 _SYNC_FILE_RANGE_WRITE = 2
-_LIBC = ctypes.CDLL(None)
+LIBC = ctypes.CDLL(None)
 
 
 def write_safetensors(
@@ -75,6 +75,6 @@ def _start_writeback(descriptor: int) -> None:
 
     This is only a hint. The fsync makes the file durable, and reports the errors.
     """
-    if hasattr(_LIBC, "sync_file_range"):
+    if hasattr(LIBC, "sync_file_range"):
         whole_file = ctypes.c_int64(0)
-        _LIBC.sync_file_range(descriptor, whole_file, whole_file, _SYNC_FILE_RANGE_WRITE)
+        LIBC.sync_file_range(descriptor, whole_file, whole_file, _SYNC_FILE_RANGE_WRITE)

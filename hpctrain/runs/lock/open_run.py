@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hpctrain import errors
 from hpctrain.errors import warn_user
@@ -25,6 +26,9 @@ from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
 from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV
+
+if TYPE_CHECKING:
+    from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 
 _SHARED_ERRORS = vars(errors) | {"RunLockedError": RunLockedError}
 """Finds the class of an error that rank 0 has broadcast by its name."""
@@ -62,7 +66,7 @@ def open_and_lock_run_folder(
     resume: str,
     comm: Communicator,
     base: Path = RUNS_DIR,
-    hasher: manifest.FileHasher = manifest.hash_file,
+    keeper: TensorKeeper | None = None,
 ) -> Iterator[LockedRunFolder]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
@@ -76,7 +80,7 @@ def open_and_lock_run_folder(
         resume: The value of `--resume`.
         comm: The world communicator.
         base: The folder in which runs without `out` are numbered.
-        hasher: Hashes the checkpoint files that rank 0 verifies.
+        keeper: Keeps the tensors that this rank verifies.
 
     Raises:
         RunLockedError: A running job holds the folder.
@@ -98,12 +102,12 @@ def open_and_lock_run_folder(
                 for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                     leftover.unlink(missing_ok=True)
                 if choice.resumes:
-                    check = partial(verify_on_all_ranks, comm, hasher=hasher)
+                    check = partial(verify_on_all_ranks, comm, keeper=keeper)
                     checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints, check)
             payload = str(choice.folder.path), choice.folder.attempt, choice.note
             answer = comm.broadcast_json(payload)
         else:
-            answer = verify_until_answer(comm)
+            answer = verify_until_answer(comm, keeper)
         if isinstance(answer, dict):
             raise _SHARED_ERRORS[answer["error"]](answer["message"])
         path, attempt, note = answer

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpctrain.errors import DataError
 from hpctrain.runs.checkpoint import manifest
@@ -11,12 +11,12 @@ from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.transport.communicator import Communicator
 
+if TYPE_CHECKING:
+    from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
+
 
 def verify_on_all_ranks(
-    comm: Communicator,
-    folder: Path,
-    files: dict[str, Any],
-    hasher: manifest.FileHasher = manifest.hash_file,
+    comm: Communicator, folder: Path, files: dict[str, Any], keeper: TensorKeeper | None = None
 ) -> None:
     """Check a checkpoint's files on rank 0 and on the ranks that are in `verify_until_answer`.
 
@@ -24,36 +24,45 @@ def verify_on_all_ranks(
         DataError: A file is missing or damaged. The message names it.
     """
     if comm.size == 1:
-        manifest.check_files(folder, files, hasher)
+        _check_own_files(comm, folder, files, keeper)
         return
     comm.broadcast_json({"verify": str(folder.absolute()), "files": files})
-    for rank, problem in enumerate(_verify_own_files(comm, folder, files, hasher)):
+    for rank, problem in enumerate(_verify_own_files(comm, folder, files, keeper)):
         if problem:
             hosts = comm.topology.hosts
             raise DataError(problem + (f" (on {hosts[rank]})" if hosts[rank] != hosts[0] else ""))
 
 
-def verify_until_answer(comm: Communicator) -> Any:
+def verify_until_answer(comm: Communicator, keeper: TensorKeeper | None = None) -> Any:
     """Verify the checkpoints that rank 0 asks for, and return what it broadcasts next."""
     while isinstance(message := comm.broadcast_json(None), dict) and "verify" in message:
         with warn_if_slow(f"checking {message['verify']}"):
-            _verify_own_files(comm, Path(message["verify"]), message["files"])
+            _verify_own_files(comm, Path(message["verify"]), message["files"], keeper)
     return message
 
 
 def _verify_own_files(
-    comm: Communicator,
-    folder: Path,
-    files: dict[str, Any],
-    hasher: manifest.FileHasher = manifest.hash_file,
+    comm: Communicator, folder: Path, files: dict[str, Any], keeper: TensorKeeper | None
 ) -> list[str]:
     """Check this rank's share of the files, and return each rank's problem or "". Collective."""
-    own = {n: f for n, f in files.items() if manifest.writer_of(n) % comm.size == comm.rank}
     problem = ""
     try:
-        manifest.check_files(folder, own, hasher)
+        _check_own_files(comm, folder, files, keeper)
     except DataError as error:
         problem = str(error)
     except OSError as error:
         problem = f"{error.filename or folder}: {format_os_error(error)}"
     return comm.allgather_json(problem)
+
+
+def _check_own_files(
+    comm: Communicator, folder: Path, files: dict[str, Any], keeper: TensorKeeper | None
+) -> None:
+    own = {n: f for n, f in files.items() if manifest.writer_of(n) % comm.size == comm.rank}
+    hasher: manifest.FileHasher = manifest.hash_file
+    if keeper:
+        keeper.kept.clear()  # these belong to a newer checkpoint, which was rejected
+        # At another world size, a rank may verify more than it has memory for.
+        if max(map(manifest.writer_of, files)) + 1 == comm.size:
+            hasher = keeper.hash_file
+    manifest.check_files(folder, own, hasher)

@@ -1,6 +1,4 @@
-"""A resume keeps an optimizer's tensors from the verification, but never unverified ones."""
-
-from functools import partial
+"""A resume keeps tensors from the verification, but never unverified ones."""
 
 import pytest
 
@@ -8,37 +6,54 @@ from hpctrain.errors import DataError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states
+from hpctrain.runs.lock.open_run import open_and_lock_run_folder
+from hpctrain.transport.threads import run_threads
 from tests.unit.runs.test_checkpoint import make_states, write
 
 
-def check_with(keeper):
-    return partial(manifest.check_files, hasher=keeper.hash_file)
+def verify(comm, out):
+    keeper = TensorKeeper()
+    with open_and_lock_run_folder("run", out, "auto", comm, keeper=keeper) as run:
+        return run.checkpoint.path, keeper.kept
 
 
-@pytest.mark.parametrize("damaged", [manifest.REPLICATED_FILE, manifest.STATE_FILE])
+@pytest.mark.parametrize(
+    "damaged", [manifest.REPLICATED_FILE, manifest.STATE_FILE, "rank-00001.safetensors"]
+)
 def test_the_kept_tensors_are_those_of_the_verified_checkpoint(tmp_path, damaged):
-    write(tmp_path, 1, [1, 2])
-    file = tmp_path / "step-00000002" / damaged
+    write(tmp_path / "checkpoints", 2, [1, 2])
+    file = tmp_path / "checkpoints/step-00000002" / damaged
     file.write_bytes(file.read_bytes()[:-1] + b"?")
-    keeper = TensorKeeper(["model"])
-    path = manifest.find_latest_checkpoint(tmp_path, check_with(keeper)).path
-    (memory,) = keeper.kept.values()
-    weight = load_checkpoint_states(path, 0, 1, kept=keeper.kept)["model"].tensors["weight"].tensor
-    assert weight.equal(make_states(0, 1, 1)["model"].tensors["weight"].tensor)
-    assert weight.data_ptr() == memory.data_ptr()
-    assert not keeper.kept
+
+    def resume(comm):
+        path, kept = verify(comm, tmp_path)
+        memory = {key: tensor for (_, key), tensor in kept.items()}
+        loaded = load_checkpoint_states(path, comm.rank, 2, comm=comm, kept=kept)
+        assert not kept
+        for part, state in make_states(comm.rank, 2, 1).items():
+            for name, placed in state.tensors.items():
+                tensor = loaded[part].tensors[name].tensor
+                assert tensor.equal(placed.tensor)
+                if comm.rank == 0 or placed.placement != "replicated":
+                    assert tensor.data_ptr() == memory[f"{part}/{name}"].data_ptr()
+
+    run_threads(2, resume)
 
 
-@pytest.mark.parametrize("parts", [["model"], []])
-def test_damage_to_any_byte_is_found(tmp_path, parts):
+@pytest.mark.parametrize("size", [1, 3])
+def test_nothing_is_kept_at_another_world_size(tmp_path, size):
+    write(tmp_path / "checkpoints", 2, [1])
+    assert run_threads(size, lambda comm: verify(comm, tmp_path)[1]) == [{}] * size
+
+
+@pytest.mark.parametrize("name", [manifest.REPLICATED_FILE, "rank-00000.safetensors"])
+def test_damage_to_any_byte_is_found(tmp_path, name):
     write(tmp_path, 1, [1])
-    file = tmp_path / "step-00000001" / manifest.REPLICATED_FILE
-    files = {file.name: manifest.hash_file(file)}
+    file = tmp_path / "step-00000001" / name
+    files = {name: manifest.hash_file(file)}
     content = file.read_bytes()
-    keeper = TensorKeeper(parts)
-    check_with(keeper)(file.parent, files)
-    assert len(keeper.kept) == len(parts)
+    manifest.check_files(file.parent, files, TensorKeeper().hash_file)
     for index, byte in enumerate(content):
         file.write_bytes(content[:index] + bytes([byte ^ 1]) + content[index + 1 :])
         with pytest.raises(DataError, match="is damaged"):
-            check_with(keeper)(file.parent, files)
+            manifest.check_files(file.parent, files, TensorKeeper().hash_file)
