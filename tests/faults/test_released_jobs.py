@@ -17,11 +17,13 @@ from pathlib import Path
 import pytest
 from pbs_fake import Pbs
 
+from hpctrain.cli.main import run_command_line
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 
 RELEASED = Path(__file__).parents[1] / "released"
 SCRIPT = "runs/job.job/job-001.sh"
+OWN = json.loads((RELEASED / "0.6.0/expected.json").read_text())["own_checkpoints"]
 
 
 @pytest.fixture
@@ -34,15 +36,18 @@ def fakes(tmp_path: Path) -> FakePrograms:
     return fakes
 
 
-def run_with_slurm(fakes: FakePrograms, work: Path) -> tuple[int, str]:
+def run_with_slurm(
+    fakes: FakePrograms, work: Path, script: str = SCRIPT, **env: object
+) -> tuple[int, str]:
     # Open MPI does not start without a home folder.
     return fakes.run(
-        (work / SCRIPT).read_text(),
+        (work / script).read_text(),
         work,
         SLURM_JOB_NUM_NODES=1,
         SLURM_JOB_NODELIST="n1",
         SLURM_CPUS_PER_TASK=1,
         HOME=work,
+        **env,
     )
 
 
@@ -59,7 +64,7 @@ def run_with_pbs(fakes: FakePrograms, work: Path) -> tuple[int, str]:
     return job["Exit_status"], (work / "runs/job.job/0.pbslab.OU").read_text()
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
 @pytest.mark.parametrize(("scheduler", "run"), [("slurm", run_with_slurm), ("pbs", run_with_pbs)])
 def test_a_released_job_script_trains_and_reads_the_result(
     release, scheduler, run, fakes, tmp_path
@@ -70,3 +75,56 @@ def test_a_released_job_script_trains_and_reads_the_result(
     assert "the launcher ended with 139, the run with 0" in output
     status = json.loads((tmp_path / "runs/job/status.json").read_text())
     assert (status["state"], status["step"]) == ("complete", 4)
+
+
+@pytest.fixture
+def stopped_job(fakes: FakePrograms, tmp_path: Path) -> Path:
+    """The working directory of a job with `--checkpoints` that 0.6.0 stopped after step 14."""
+    work = shutil.copytree(RELEASED / "0.6.0/own-checkpoints", tmp_path / "work")
+    shutil.copy(RELEASED / "0.6.0/program.py.txt", work / "program.py")
+    for file in work.rglob("*.json"):
+        file.write_text(file.read_text().replace("/project", str(work)))
+    for name, written_ns in OWN["written_ns"].items():  # git keeps no modification times
+        os.utime(work / name, ns=(written_ns, written_ns))
+    fakes.add("python", f'#!/bin/bash\nexec {shlex.quote(sys.executable)} "$@"\n')
+    fakes.add("srun", LAUNCHER)
+    return work
+
+
+def finish(fakes: FakePrograms, work: Path, script: str, **env: object) -> list[str]:
+    """Run a job script to the release's final status, and return the program's steps and losses."""
+    code, output = run_with_slurm(fakes, work, f"runs/own.job/{script}", **env)
+    assert code == 0, output
+    status = json.loads((work / "runs/own/status.json").read_text())
+    assert {key: status[key] for key in OWN["status"]} == OWN["status"]
+    return (work / "losses").read_text().splitlines()
+
+
+@pytest.mark.cold
+def test_a_requeued_job_resumes_from_the_programs_own_checkpoint(fakes, stopped_job):
+    assert finish(fakes, stopped_job, "job-001.sh", SLURM_RESTART_COUNT=1) == OWN["losses"]
+
+
+@pytest.mark.cold
+def test_a_checkpoint_that_a_released_attempt_tore_is_moved_aside(fakes, stopped_job):
+    whole, torn = stopped_job / "out/step_12.pt", stopped_job / "out/step_16.pt"
+    torn.write_bytes(whole.read_bytes()[:40])
+    shutil.copystat(whole, torn)
+    assert finish(fakes, stopped_job, "job-001.sh", SLURM_RESTART_COUNT=1) == OWN["losses"]
+    (moved,) = (stopped_job / "runs/own/torn-checkpoints").iterdir()
+    assert torn.name in moved.name
+
+
+@pytest.mark.cold
+def test_the_same_submit_command_continues_a_stopped_program(fakes, stopped_job, monkeypatch):
+    fakes.add("sbatch", "#!/bin/sh\necho 8\n")
+    monkeypatch.setenv("PATH", str(fakes.bin), prepend=":")
+    monkeypatch.setenv("FAKE", str(fakes.folder))
+    monkeypatch.chdir(stopped_job)
+    assert run_command_line(shlex.split(OWN["command"])) == 0
+    assert finish(fakes, stopped_job, "job-002.sh", SLURM_JOB_ID=8) == OWN["losses"]
+
+
+def test_status_names_the_checkpoint_of_a_stopped_program(stopped_job, capsys):
+    assert run_command_line(["status", str(stopped_job / "runs/own")]) == 0
+    assert "out/step_12.pt" in capsys.readouterr().out

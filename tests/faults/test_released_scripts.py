@@ -17,7 +17,7 @@ from tests.released.arithmetic import rounds_alike
 RELEASED = ROOT / "tests" / "released"
 RELEASES = {
     version: json.loads((RELEASED / version / "expected.json").read_text())
-    for version in ("0.2.0", "0.3.0", "0.4.0", "0.5.0")
+    for version in ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
 }
 RELEASE_OF = {name: version for version in RELEASES for name in RELEASES[version]["scripts"]}
 LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}
@@ -25,13 +25,14 @@ LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accel
 
 
 def resume_and_compare(jobs: Jobs, name: str) -> None:
-    """Resume a script's run on two ranks, and compare every loss with the uninterrupted run's."""
+    """Resume a script's run, and compare every loss with the uninterrupted run's."""
     libraries = LIBRARIES.get(name, [])
     release = RELEASES[RELEASE_OF[name]]
     folder = RELEASED / RELEASE_OF[name]
     run = shutil.copytree(folder / name, jobs.folder / "run")
     shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
-    job = jobs.command(2, "run", "--ddp", "--out", str(run), "script.py", name)
+    ranks = len(release["scripts"][name]["losses"])
+    job = jobs.command(ranks, "run", "--ddp", "--out", str(run), "script.py", name)
     assert job.wait() == 0, job.text()
     status = json.loads((run / "status.json").read_text())
     assert (status["state"], status["attempt"]) == ("complete", 2)

@@ -41,13 +41,20 @@ V040 = RELEASED / "0.4.0"
 V040_EXPECTED = json.loads((V040 / "expected.json").read_text())
 V050 = RELEASED / "0.5.0"
 V050_EXPECTED = json.loads((V050 / "expected.json").read_text())
-WITH_REPLICAS = ((V030, V030_EXPECTED), (V040, V040_EXPECTED), (V050, V050_EXPECTED))
+V060 = RELEASED / "0.6.0"
+V060_EXPECTED = json.loads((V060 / "expected.json").read_text())
+WITH_REPLICAS = (
+    (V030, V030_EXPECTED),
+    (V040, V040_EXPECTED),
+    (V050, V050_EXPECTED),
+    (V060, V060_EXPECTED),
+)
 RELEASE_OF = {
     f"{folder.name}/{name}": release
     for folder, release in WITH_REPLICAS
     for name in release["runs"]
 }
-"""The release that wrote each run with several replicas."""
+"""The release that wrote each run with several replicas or nodes."""
 STOPPED_AT = {
     f"{folder.name}/{name}": run["stopped"]
     for folder, expected in ((V020, V020_EXPECTED), *WITH_REPLICAS)
