@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
+    "four_methods": "benchmarks.convergence.four_methods:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",

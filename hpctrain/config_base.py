@@ -146,7 +146,8 @@ class TopologyConfig(Table):
     groups: list[list[int]] | str = "node"
     """The groups that scope "group" refers to: "node", "numa", "switch", "world", "size:N" (N
     consecutive ranks each), "nodes:N" (N consecutive nodes), or lists of ranks that contain every
-    rank once. 4-bit gradients and rounds are summed inside each group of nodes first.
+    rank once. Top-k gradients, and 4-bit gradients and rounds, are summed inside each group first.
+    Only for that purpose, "auto" means SLURM's leaf switches, or else about √M of the M nodes each.
     """
 
 

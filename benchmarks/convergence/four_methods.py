@@ -1,12 +1,12 @@
-"""Compare configs/full.toml with dense training, and with each of its methods left out.
+"""Compare configs/full.toml with dense training and with its peers, by the number of nodes.
 
-    python -m benchmarks.convergence.four_methods train full dense --seeds 11 12 13
-    python -m benchmarks.convergence.four_methods time full horovod --rate 100mbit --batch 384
+    python -m benchmarks.convergence.four_methods train full --nodes 16 --seeds 11 12 13
+    python -m benchmarks.convergence.four_methods time full ddp-powersgd --uplink 27mbit --batch 320
     python -m benchmarks.convergence.four_methods table
 
-`train` simulates four nodes of one rank as threads, and leaves out Horovod, which would be idle.
-`time` runs whole trainings on four virtual nodes, and needs root. Its time is the sum of the steps,
-without the start-up and the evaluation. The peers use the fixed batch size of `--batch`.
+`train` simulates nodes of one rank as threads, and leaves out Horovod, which would be idle. `time`
+runs whole trainings on eight virtual nodes on two switches, and needs root. Its time is the sum of
+the steps, without the start-up and the evaluation. Its peers use the fixed batch size of `--batch`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 from statistics import mean
+from typing import TYPE_CHECKING
 
+from benchmarks import figures
 from benchmarks.convergence import whole_runs
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.convergence.whole_runs import NODES, ROOT, Result
@@ -28,32 +30,37 @@ from hpctrain.runs.metrics.run_totals import TIME_FIELDS
 from tests.cluster.cluster import Cluster
 from tests.support.recorded import lines
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 LOG = ROOT / "benchmarks/results/four_methods.jsonl"
 TIMES_LOG = ROOT / "benchmarks/results/four_methods_times.jsonl"
 _FIXED_BATCH = ['batch={kind="fixed", batch_global=128, measure="off"}']
-_ONE_REPLICA = ["topology.groups=node", "sync=[]", "exchange.scope=world", "lr.base=0.08"]
-DENSE = [*_FIXED_BATCH, *_ONE_REPLICA, 'exchange={kind="dense", dense_backend="mpi"}']
+DENSE = [*_FIXED_BATCH, "topology.groups=node", 'exchange={kind="dense", dense_backend="mpi"}']
 VARIANTS = {
     "full": [],
+    "full-leader": [],
     "dense": DENSE,
-    "no-topk": ['exchange={kind="dense", scope="group"}'],
-    "no-groups": _ONE_REPLICA,
-    "no-diversity": _FIXED_BATCH,
+    "flat": ["topology.groups=node"],
+    "powersgd": ['exchange={kind="powersgd", matrix_rank=4}'],
     "horovod": [*DENSE, "exchange.dense_backend=horovod", "exchange.wire_dtype=float16"],
-    "powersgd": DENSE,
+    "ddp-powersgd": DENSE,
 }
-"""The keys in which each variant differs from full.toml."""
+"""The keys in which each variant differs from its file."""
 SEEDS = (11, 12, 13)
 """The seeds of the reported runs, on which nothing is tuned."""
-PEERS = ("horovod", "powersgd")
+PEERS = ("horovod", "ddp-powersgd")
+_TIMED_NODES = 8
 _POWERSGD_RANK = 4
 _TRAINING_IMAGES = 60_000
 
 
 def train(variant: str, settings: list[str], seed: int, nodes: int) -> Result:
     """Train a variant on simulated nodes."""
-    keys = [*VARIANTS[variant], "exchange.dense_backend=mpi", *settings]
-    return whole_runs.train_to_end(whole_runs.load_example("full", keys, seed), nodes)
+    example = variant if variant == "full-leader" else "full"
+    backend = [] if variant == "powersgd" else ["exchange.dense_backend=mpi"]
+    keys = [*VARIANTS[variant], *backend, *settings]
+    return whole_runs.train_to_end(whole_runs.load_example(example, keys, seed), nodes)
 
 
 def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed: int) -> Result:
@@ -62,7 +69,7 @@ def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed
     config = folder / "config.toml"
     out = folder / "out"
     command = ["hpctrain", "train"]
-    if variant == "powersgd":
+    if variant == "ddp-powersgd":
         # The peer's loop counts steps.
         steps = int(run.train.epochs) * math.ceil(_TRAINING_IMAGES / run.batch.batch_global)
         run = whole_runs.load_example("full", [*keys, f"train={{steps={steps}}}"], seed).run
@@ -73,9 +80,9 @@ def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed
 
     environment = ["env", f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0"]
     command = [*environment, sys.executable, "-m", *command, str(config), "--out", str(out)]
-    cluster.run(command, ranks=NODES, per_node=1, timeout_s=1200)
+    cluster.run(command, ranks=_TIMED_NODES, per_node=1, timeout_s=1200)
 
-    if variant == "powersgd":
+    if variant == "ddp-powersgd":
         record = json.loads(out.read_text())
         steps, loss, accuracy = record["curve"][-1]
         return {"loss": loss, "accuracy": accuracy, "steps": steps, "step_s": sum(record["step_s"])}
@@ -85,13 +92,17 @@ def time_run(cluster: Cluster, folder: Path, variant: str, keys: list[str], seed
 
 def time_variants(args: argparse.Namespace) -> None:
     """Time the variants in turns on one cluster, and store each run."""
-    with start_cluster(NODES, rate=args.rate) as (cluster, home):
+    with start_cluster(
+        _TIMED_NODES, rate="1gbit", switches=2, uplink=args.uplink, measure=False
+    ) as (cluster, home):
         for seed in args.seeds:
             for variant in args.variants:
                 settings = [f"batch.batch_global={args.batch}"] if variant in PEERS else []
-                keys = [*VARIANTS[variant], *settings]
+                # Without SLURM, "auto" does not know the switches.
+                keys = ["topology.groups=nodes:4", *VARIANTS[variant], *settings]
                 result = time_run(cluster, home / f"{variant}-{seed}", variant, keys, seed)
-                case = {"variant": variant, "settings": settings, "seed": seed, "rate": args.rate}
+                case = {"variant": variant, "settings": settings, "seed": seed}
+                case["uplink"] = args.uplink
                 case["cpu"] = describe_machine()["cpu"]
                 whole_runs.store_result(TIMES_LOG, case | result)
 
@@ -101,7 +112,8 @@ def print_tables() -> None:
     cases = defaultdict(list)
     for run in whole_runs.read_results(LOG):
         purpose = "result:" if run["seed"] in SEEDS else "tuning:"
-        cases[" ".join([purpose, run["variant"], *run["settings"]])].append(run)
+        nodes = [] if run["variant"] == "dense" else [f"on {run['nodes']} nodes"]
+        cases[" ".join([purpose, run["variant"], *nodes, *run["settings"]])].append(run)
     for case, runs in cases.items():
         seeds = ", ".join(f"{run['seed']}: {run['accuracy']:.2%}" for run in runs)
         accuracy = mean(run["accuracy"] for run in runs)
@@ -111,7 +123,39 @@ def print_tables() -> None:
         print(f"{case} | {accuracy:.2%} ({seeds}) | {steps:.0f} steps | {megabytes:.0f} MB")
     for run in whole_runs.read_results(TIMES_LOG):
         times = ", ".join(f"{name} {run[name]:.1f}" for name in TIME_FIELDS if name in run)
-        print(f"{run['rate']} | {run['variant']} | {run['accuracy']:.2%} | {times}")
+        print(f"{run['uplink']} | {run['variant']} | {run['accuracy']:.2%} | {times}")
+
+
+def draw(results: Path) -> Figure:
+    """Draw the accuracy against the number of nodes."""
+    runs = [run for run in whole_runs.read_results(results / LOG.name) if not run["settings"]]
+
+    def accuracy_by_nodes(variant: str) -> dict[int, float]:
+        """Return the mean of the reported seeds, or else that of the others."""
+        means = {}
+        for nodes in sorted({run["nodes"] for run in runs if run["variant"] == variant}):
+            found = [run for run in runs if (run["variant"], run["nodes"]) == (variant, nodes)]
+            reported = [run for run in found if run["seed"] in SEEDS]
+            means[nodes] = 100 * mean(run["accuracy"] for run in reported or found)
+        return means
+
+    figure, (panel,) = figures.create_panels(1, 1, (6.4, 3.2), "A CNN on Fashion-MNIST")
+    # These two are linear in the gradient, so the number of nodes hardly matters to them.
+    dense = 100 * mean(run["accuracy"] for run in runs if run["variant"] == "dense")
+    panel.axhline(dense, color=figures.BLACK, linestyle="--", label="Dense, fixed batch size")
+    powersgd = accuracy_by_nodes("powersgd")[NODES]
+    panel.axhline(powersgd, color=figures.GREY, label="PowerSGD, as measured on 4 nodes")
+    for variant, color, label in (
+        ("full", figures.BLUE, "full: top-k with slice leaders"),
+        ("full-leader", figures.RED, "full-leader: Leader SGD between pairs of nodes"),
+    ):
+        means = accuracy_by_nodes(variant)
+        panel.plot(list(means), list(means.values()), "o-", color=color, label=label)
+    panel.set_xscale("log", base=2)
+    panel.set_xticks([4, 16, 64], ["4", "16", "64"])
+    panel.set(xlabel="Simulated nodes", ylabel="Test accuracy, %")
+    panel.legend(frameon=False)
+    return figure
 
 
 def main() -> None:
@@ -124,9 +168,9 @@ def main() -> None:
     training.add_argument("--set", action="append", default=[], dest="settings")
     training.add_argument("--nodes", type=int, default=NODES, help="1 speeds up a dense run")
     timing = commands.add_parser("time")
-    timing.add_argument("variants", nargs="+", choices=VARIANTS)
+    timing.add_argument("variants", nargs="+", choices=["full", "flat", *PEERS])
     timing.add_argument("--seeds", nargs="+", type=int, default=[11])
-    timing.add_argument("--rate", required=True, help="of each node's link, such as 100mbit")
+    timing.add_argument("--uplink", required=True, help="between the switches, such as 27mbit")
     timing.add_argument("--batch", type=int, required=True, help="the peers' global batch size")
     args = parser.parse_args()
 

@@ -1,14 +1,17 @@
-"""Measure 4-bit gradients and rounds behind a weak uplink, with and without multi-leader groups.
+"""Measure one exchange behind a weak uplink, with and without multi-leader groups. Needs root.
 
-    python -m benchmarks.speed.uplink      (needs root)
+    python -m benchmarks.speed.uplink int4 rounds --rate 100mbit --uplink 10mbit --width 181
+    python -m benchmarks.speed.uplink topk --rate 1gbit --uplink 27mbit --width 884
 
-Two switches connect eight virtual nodes, with links of 100 Mbit/s and an uplink of 10 Mbit/s. The
-model has 32 matrices of 181 x 181 and computes nothing. The bytes are those that the uplink carried
-in one direction, including TCP's, as the mean of five exchanges.
+Two switches connect eight virtual nodes. The model has 32 square matrices and computes nothing. The
+bytes are those that the uplink carried in one direction, including TCP's, as the mean of five
+exchanges. The time is their median.
 """
 
 from __future__ import annotations
 
+import argparse
+import statistics
 import subprocess
 import sys
 import time
@@ -20,27 +23,30 @@ from torch import nn
 
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.speed.harness import python_module
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
-from hpctrain.exchange import Dense
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
+from hpctrain.exchange import Dense, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import OrthoLoCo
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 
 NODES, REPEATS = 8, 5
 
 
-def make_exchange(comm: Communicator, method: str, groups: str) -> Callable[[], None]:
+def make_exchange(comm: Communicator, method: str, groups: str, width: int) -> Callable[[], None]:
     """Return a function that exchanges random gradients, or runs a round after random changes."""
     torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(181, 181, bias=False) for _ in range(32)))
-    flat, scopes = FlatModel(model), make_scope_resolver(comm, groups)
+    model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(32)))
+    flat, scopes = FlatModel(model), RankGroupResolver(comm, groups)
     noise_P = torch.randn(flat.n_params, generator=torch.Generator().manual_seed(comm.rank))
-    if method == "gradients":
-        context = ExchangeContext(flat, comm, lambda: None, group=scopes("group")[comm.rank])
-        exchange = Dense(wire_dtype="int4").build(context)
+    if method != "rounds":
+        group = scopes("group")[comm.rank]
+        context = ExchangeContext(flat, comm, lambda: None, group=group, scopes=scopes)
+        config = Topk(gives="gradient") if method == "topk" else Dense(wire_dtype="int4")
+        exchange = config.build(context)
 
         def sum_gradients() -> None:
             exchange.arm()
@@ -70,7 +76,7 @@ def uplink_bytes(head_pid: int) -> int:
     return int(line.partition(":")[2].split()[8])
 
 
-def run_rank() -> None:
+def run_rank(methods: list[str], width: int) -> None:
     """Print a line on rank 0 before and after each case, while the network is idle."""
     from hpctrain.transport import mpi
 
@@ -82,20 +88,36 @@ def run_rank() -> None:
         comm.barrier()
 
     comm = mpi.start()
-    for method in ("gradients", "rounds"):
+    for method in methods:
         for groups in ("node", "nodes:4"):
-            exchange = make_exchange(comm, method, groups)
-            exchange()
+            exchange = make_exchange(comm, method, groups, width)
+            for _ in range(2):  # both buffers of a residual get their pages
+                exchange()
             announce("begins")
+            seconds = []
             for _ in range(REPEATS):
+                began = time.perf_counter()
                 exchange()
                 comm.barrier()
-            announce(f"{method}, groups = {groups}")
+                seconds.append(time.perf_counter() - began)
+            announce(f"{method}, groups = {groups}, {statistics.median(seconds):.2f} s")
 
 
 def main() -> None:
-    with start_cluster(NODES, rate="100mbit", switches=2, uplink="10mbit") as (cluster, _):
-        command = cluster.mpirun(python_module(__spec__.name, "rank"), NODES)
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("methods", nargs="+", choices=["topk", "int4", "rounds"])
+    parser.add_argument("--rate", required=True, help="of each node's link, or none")
+    parser.add_argument("--uplink", required=True, help="between the switches, or none")
+    parser.add_argument("--width", type=int, required=True, help="of each matrix")
+    parser.add_argument("--as-rank", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.as_rank:
+        run_rank(args.methods, args.width)
+        return
+
+    links = {"rate": args.rate, "uplink": args.uplink}
+    with start_cluster(NODES, switches=2, measure=False, **links) as (cluster, _):
+        command = cluster.mpirun(python_module(__spec__.name, *sys.argv[1:], "--as-rank"), NODES)
         with cluster.start(command, stdout=subprocess.PIPE) as job:
             before = 0
             for line in job.stdout or ():
@@ -107,4 +129,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    run_rank() if sys.argv[1:] else main()
+    main()

@@ -1,7 +1,7 @@
 """Train a CNN on Fashion-MNIST with DDP on CPUs, and with the four methods of full.toml.
 
-Horovod sums the gradients inside a node, and top-k exchanges them inside each group of two nodes.
-Leader SGD synchronizes the groups, and the batch size grows with the gradient diversity.
+Horovod sums the gradients inside a node, and top-k exchanges them through the slice leaders of
+each group of nodes. The batch size grows with the gradient diversity.
 
 Install Horovod with `hpctrain horovod`, and download the data with `hpctrain data fashion-mnist`.
 Then start the script on four nodes, with the folder that holds the four .gz files:
@@ -22,12 +22,11 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import hpctrain
 from hpctrain.batch import Diversity
 from hpctrain.exchange import Topk
-from hpctrain.sync import Leader
 
 EPOCHS = 3
 WARMUP_EPOCHS = 0.2
 INITIAL_BATCH = 128
-LEARNING_RATE = 0.12  # for the 64 samples that each of two groups gets at first
+LEARNING_RATE = 0.113  # for the initial batch
 PIXEL_MEAN, PIXEL_STD = 0.2860, 0.3530
 
 parser = argparse.ArgumentParser()
@@ -78,9 +77,8 @@ track = hpctrain.track(
     optimizer,
     loader=loader,
     scheduler=scheduler,
-    groups="nodes:2",
-    exchange=Topk(density=0.05, scope="group", dense_backend="horovod"),
-    sync=Leader(every=16, pull=0.5),
+    groups="auto",
+    exchange=Topk(density=0.05, dense_backend="horovod"),
     batch=Diversity(batch_max=2048),
 )
 
@@ -89,7 +87,7 @@ for epoch in track.epochs(EPOCHS):
     for images, labels in loader:
         loss = nn.functional.cross_entropy(model(images), labels)
         loss.backward()
-        track.record(loss=loss)  # Leader SGD elects the group with the lowest loss
+        track.record(loss=loss)
         if track.update_due():
             nn.utils.clip_grad_norm_(model.parameters(), 2.0)
             optimizer.step()

@@ -64,5 +64,10 @@ def check(
         )
     if ranks:
         from hpctrain.analysis.memory_estimate import estimate_rank_memory
+        from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS, job_layout_warnings
 
         print_escaped("\n".join(estimate_rank_memory(loaded, ranks, nodes)))
+        if ranks <= MAX_CHECKED_RANKS:
+            nodes = nodes or ranks
+            for warning in job_layout_warnings(loaded.run, nodes, ranks // nodes):
+                print_to_stderr(f"warning: {warning}")

@@ -24,10 +24,10 @@ STARTING_POINTS = {
     "fashion-cnn": "classify images with a dense all-reduce",
     "shakespeare-gpt": "train a small transformer language model",
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
-    "full": "combine Horovod, top-k, multi-leader SGD and an adaptive batch size",
+    "full": "combine Horovod, top-k, multi-leader groups and an adaptive batch size",
 }
 """The examples that are listed by default, each with its purpose."""
-UNLISTED_EXAMPLES = ("flagship", "full-qsparse", "gpt-flagship")
+UNLISTED_EXAMPLES = ("flagship", "full-leader", "full-qsparse", "gpt-flagship")
 """Examples of earlier releases that `full` has superseded. No table describes them."""
 
 

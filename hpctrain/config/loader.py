@@ -114,7 +114,11 @@ def merge_config_layers(
     else:
         label, layers = str(source), _read_inheritance_chain(Path(source), [])
     if overrides:
-        layers.append(("--set", parse_cli_overrides(overrides)))
+        changes = parse_cli_overrides(overrides)
+        if _asks_full_for_replicas(layers[0][1], changes):
+            label += ", as the example full-leader because of exchange.scope"
+            layers[0] = (label, _read_packaged_example("full-leader"))
+        layers.append(("--set", changes))
     tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}
     for name, layer in layers:
@@ -122,6 +126,21 @@ def merge_config_layers(
     if "name" not in tree:
         tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
+
+
+def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
+    """Return True if --set divides the unchanged example `full` into replicas, without a rule.
+
+    Released manuals show such commands, which rely on the Leader SGD that the file had up to 0.6.0.
+    """
+    exchange = changes.get("exchange")
+    has_replicas = isinstance(exchange, dict) and exchange.get("scope", "world") != "world"
+    return has_replicas and "sync" not in changes and file == _read_packaged_example("full")
+
+
+def _read_packaged_example(name: str) -> ConfigTree:
+    path = Path(__file__).with_name("examples") / f"{name}.toml"
+    return parse_toml(read_config_text(path), name)
 
 
 def load_config_from_dict(mapping: Mapping[str, Any]) -> LoadedConfig:

@@ -1,4 +1,4 @@
-"""Lets a run of the example `full` of 0.3.0 to 0.5.0 keep its methods, which the file has lost."""
+"""Lets a run of the example `full` of 0.3.0 to 0.6.0 keep its methods, which the file has lost."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.config.run_config import Run
 
 _KEYS = (("exchange", "kind"), ("sync",), ("batch", "kind"))
-_EARLIER_METHODS = ("dense", "leader qsparse", "normtest")
-_PRESENT_METHODS = ("topk", "leader", "diversity")
+_METHODS_OF_0_5 = ("dense", "leader qsparse", "normtest")
+_METHODS_OF_0_6 = ("topk", "leader", "diversity")
+_PRESENT_METHODS = ("topk", "", "diversity")
 
 
 def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
-    """Return a warning if today's `full` is to resume a run of the earlier one, else "". Local.
+    """Return a warning if a later `full` is to resume a run of an earlier one, else "". Local.
 
-    The caller then uses the folder's configuration. The two examples are recognized by their
+    The caller then uses the folder's configuration. The examples are recognized by their
     methods, because users copy and rename the file, and `submit` does too.
     """
     # A method that --set has chosen says nothing about the file.
@@ -26,13 +27,22 @@ def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
         methods = (run.exchange.kind, " ".join(rule.kind for rule in run.sync), run.batch.kind)
         return all(methods[n] == expected[n] for n in from_file)
 
-    if len(from_file) < 2 or not has(requested.run, _PRESENT_METHODS):
+    if len(from_file) < 2:
+        return ""
+    # Without the automatic groups, this is a user's file that has dropped Leader SGD on purpose.
+    groups_are_set = requested.origins.get(("topology", "groups")) == "--set"
+    may_be_present = groups_are_set or requested.run.topology.groups == "auto"
+    if has(requested.run, _METHODS_OF_0_6):
+        earlier = [_METHODS_OF_0_5]
+    elif has(requested.run, _PRESENT_METHODS) and may_be_present:
+        earlier = [_METHODS_OF_0_5, _METHODS_OF_0_6]
+    else:
         return ""
     stored = load_checkpoint_config(folder, "")
-    if stored is None or not has(stored, _EARLIER_METHODS):
+    if stored is None or not any(has(stored, methods) for methods in earlier):
         return ""
     return (
-        f"warning: this run began with the methods that the example `full` had up to 0.5.0, so it "
+        "warning: this run began with the methods of an earlier example `full`, so it "
         f"resumes with {folder / 'config.toml'} and ignores {requested.source}. Use --set to "
         "change a setting, or another folder (--out) to train with the new methods"
     )

@@ -218,9 +218,10 @@ class Run(Table):
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other numbers need a function in evaluate.metrics"
             )
-        if "group" in self.communication_group_names():
+        if "group" in self.communication_group_names() or self.exchange.kind in ("topk", "auto"):
+            scopes = [self.exchange.scope, *(rule.scope for rule in self.sync)]
             try:
-                check_rank_groups_config(self.topology.groups)
+                check_rank_groups_config(self.topology.groups, scopes)
             except UsageError as error:
                 raise ValueError(f"topology.groups: {error}") from None
 

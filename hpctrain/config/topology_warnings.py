@@ -19,6 +19,8 @@ from hpctrain.transport.topology import Topology
 
 MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
+_MAX_LEADER_REPLICAS = 4
+"""Beyond it, Leader SGD alone costs points of accuracy (docs/benchmarks/slow-networks.md)."""
 _MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
 
 
@@ -95,21 +97,33 @@ def ineffective_comm_warnings(
     return [
         *warnings,
         *_useless_param_sync_warnings(run, topology, replica_of, by_rule),
-        *sync_traffic_warnings(run.sync, topology, replica_of, by_rule),
+        *sync_scaling_warnings(run.sync, topology, replica_of, by_rule),
     ]
 
 
-def sync_traffic_warnings(
+def sync_scaling_warnings(
     rules: Sequence[RuleTable],
     topology: Topology,
     replica_of: Sequence[int],
     by_rule: Sequence[Sequence[int]],
 ) -> Iterator[str]:
-    """Yield a warning for each rule whose traffic between these nodes is needlessly high."""
+    """Yield a warning for rules that send too much, or learn too little, on so many nodes."""
     for rule, group_of in zip(rules, by_rule, strict=True):
         counts = (max(_count_group_members(of, group_of)) for of in (replica_of, topology.node_of))
         if warning := rule.traffic_warning(min(counts)):
             yield warning
+
+    # Replicas that another rule joins share what they learn, and so count as one.
+    count = len(set(replica_of))
+    for rule, group_of in zip(rules, by_rule, strict=True):
+        if rule.kind != "leader":
+            count = min(count, len(set(group_of)))
+    if count > _MAX_LEADER_REPLICAS and any(rule.kind == "leader" for rule in rules):
+        yield (
+            f"only Leader SGD joins {count} replicas, and it discards most of what all but the "
+            "leader learn, which costs accuracy. Train one model with top-k and slice leaders "
+            'instead: the example `full`, or exchange=Topk(), groups="auto" in a script'
+        )
 
 
 def ineffective_exchange_warnings(

@@ -6,7 +6,6 @@ parameters. Sync rules, such as local SGD's periodic averaging, synchronize diff
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -38,30 +37,18 @@ from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.rule_order import check_groups_nested
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
-from hpctrain.transport.network_hierarchy import HardwareHierarchy
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import CollectivesPool, LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
 
 
-def make_rank_group_resolver(run: Run, comm: Communicator) -> ScopeResolver:
-    """Return a function that divides the ranks into groups by a topology level, such as "node".
-
-    That function returns the group of each rank. Collective.
-
-    Raises:
-        UsageError: The groups do not fit the ranks, or the network switches are unknown.
-    """
-    hierarchy = HardwareHierarchy.gather_from_all_ranks(comm, os.environ)
-    return partial(hierarchy.group_id_per_rank, groups=run.topology.groups)
-
-
 def build_exchange_and_optimizer(
     run: Run,
     comm: Communicator,
     flat: FlatModel,
-    scopes: ScopeResolver,
+    scopes: RankGroupResolver,
     sizing: BucketSizing,
     connections: ExitStack,
 ) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimizer]:
@@ -91,7 +78,7 @@ def build_exchange_and_optimizer(
     pool = LazyCollectivesPool(replicas.replica_comm)
     connections.callback(pool.close)
     network_group = None
-    if run.exchange.sums_inside_groups:  # with the slice leaders of `compress/int4/slice_routes.py`
+    if run.exchange.sums_inside_groups:  # with the slice leaders of `transport/multi_leader/`
         network_group = scopes("group")[comm.rank]
     context = ExchangeContext(
         flat,
@@ -103,6 +90,7 @@ def build_exchange_and_optimizer(
         group=network_group,
         seed=run.seed,
         pool=pool,
+        scopes=scopes,
     )
 
     with warn_if_slow("connecting the ranks to exchange gradients"):

@@ -31,6 +31,7 @@ from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 from hpctrain.transport.tensor_collectives import LazyCollectivesPool
 
@@ -95,7 +96,7 @@ class LoopExchange:
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
         hooks: Those of the model's optimizers.
-        group: See `ExchangeContext`.
+        scopes: See `ExchangeContext`.
     """
 
     flat: FlatModel
@@ -107,10 +108,14 @@ class LoopExchange:
         config: ExchangeConfig,
         comm: Communicator,
         hooks: UpdateHooks,
-        group: int | None = None,
+        scopes: RankGroupResolver | None = None,
     ) -> None:
         self.comm = comm
-        self._network_group = group
+        self._scopes = scopes
+        self._names_groups = scopes is not None and scopes.groups != "node"
+        self._network_group = None
+        if scopes and config.sums_inside_groups:
+            self._network_group = scopes("group")[scopes.rank]
         self._aux_comm = comm.duplicate()
         self._config = config
         self._pool = LazyCollectivesPool(comm)
@@ -155,9 +160,10 @@ class LoopExchange:
         before = self._bucket_sizing
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
-        if self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
+        may_lose_leaders = self._names_groups and self._bucket_sizing.version != before.version
+        if may_lose_leaders or self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
             self.exchange.close()
-            self._build_exchange(self.flat, **self._build_options, prints=False)
+            self._build_exchange(self.flat, **self._build_options, prints=may_lose_leaders)
 
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
         """Return the parameter of the script's model that one of the flat vector stands for."""
@@ -207,14 +213,17 @@ class LoopExchange:
                 run_sizing=self._bucket_sizing,
                 group=self._network_group,
                 pool=self._pool,
+                scopes=self._scopes,
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
                 warn_user(f"warning: {caution}")
-            if self._config.for_device(on_cpu=context.on_host) is not self._config:
-                warn_user(f"exchange: {self.algorithm}")  # it differs from what the script names
+            # The script does not show another backend, or what became of its groups.
+            has_other_backend = self._config.for_device(on_cpu=context.on_host) is not self._config
+            if has_other_backend or (self._names_groups and self._config.scope == "world"):
+                warn_user(f"exchange: {self.algorithm}")
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}

@@ -12,10 +12,11 @@ from typing import Any
 
 from hpctrain.config_base import Table, TopologyConfig
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.exchange.config import ExchangeConfig, ExchangeSettings
+from hpctrain.exchange.config import ExchangeConfig, ExchangeSettings, TopkSettings
 from hpctrain.sync import RuleTable
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
+from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
 RankGroups = str | list[list[int]]
 """The groups that scope "group" refers to, as in `topology.groups`."""
@@ -28,7 +29,7 @@ _EXAMPLES = {
     "exchange": 'Dense(wire_dtype="int4") from hpctrain.exchange',
     "sync": "[Average(every=8)] from hpctrain.sync",
     "batch": "Diversity(batch_max=2048) from hpctrain.batch",
-    "groups": '"nodes:2", "switch" or [[0, 1], [2, 3]]',
+    "groups": '"auto", "nodes:2", "switch" or [[0, 1], [2, 3]]',
 }
 
 
@@ -100,11 +101,14 @@ def check_groups(groups: Any, methods: Sequence[ExchangeConfig | RuleTable]) -> 
         checked = TopologyConfig(groups=groups).groups
     except ValueError:
         raise UsageError(f"groups= got {groups!r:.60}. Give it {_EXAMPLES['groups']}") from None
-    if "group" not in scopes_in_use(methods):
+    has_topk = any(isinstance(method, TopkSettings) for method in methods)
+    if not has_topk and "group" not in scopes_in_use(methods):
         raise UsageError(
             f'groups={groups!r} has no effect unless a rule or the exchange has wire_dtype="int4" '
-            'or scope="group", as in sync=[Average(scope="group", every=4), Average(every=32)]'
+            'or scope="group", or the exchange is Topk()'
         )
+    if isinstance(checked, str):
+        check_rank_groups_config(checked, [method.scope for method in methods])
     return checked
 
 

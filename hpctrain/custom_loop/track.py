@@ -86,10 +86,10 @@ def track(
             gradients are by default summed only within each node. To sum gradients over a different
             set of ranks, set the `scope` of the `exchange` argument. A model that `fully_shard`
             has sharded within each node takes `sync` too.
-        groups: How to divide the ranks into groups, for methods that set `scope="group"` or send 4
-            bits, which are summed inside each group first. You can pass the same values as for the
-            configuration key `topology.groups`, such as "nodes:2", "switch", "size:4" or lists of
-            ranks. By default, the ranks of each node form one group.
+        groups: How to divide the ranks into groups, for methods that set `scope="group"`, and for
+            top-k and 4 bits, which are summed inside each group first. You can pass the same values
+            as for the configuration key `topology.groups`, such as "auto", "nodes:2", "switch",
+            "size:4" or lists of ranks. By default, the ranks of each node form one group.
         batch: A policy from `hpctrain.batch` that adapts the batch size during training, such as
             `Diversity(batch_max=2048)`. The batch size policy chooses the number of gradient
             accumulation steps for each optimizer step. With a batch size policy, call

@@ -51,8 +51,15 @@ class BucketSizing:
     ranks: int | None
     """The ranks of the largest replica; None for the fixed sizes of releases up to 0.3.0."""
     on_gpu: bool
-    version: int = 2
-    """Version 1, of release 0.4.0, cuts a small gradient into eighths for every method."""
+    version: int = 3
+    """Version 1, of release 0.4.0, cuts a small gradient into eighths for every method. Up to
+    version 2, of release 0.6.0, top-k ignores `topology.groups`.
+    """
+
+    @property
+    def allows_topk_leaders(self) -> bool:
+        """False for a run that began with flat top-k, and must resume as it began."""
+        return self.version > 2
 
     @classmethod
     def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:

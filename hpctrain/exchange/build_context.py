@@ -10,6 +10,7 @@ from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import LazyCollectivesPool, TensorCollectives
 
 if TYPE_CHECKING:
@@ -49,6 +50,8 @@ class ExchangeContext:
     """The seed of a configured run, for random rounding."""
     pool: LazyCollectivesPool | None = None
     """Provides NCCL for `connect`; without it, tensors on GPUs pass through the host."""
+    scopes: RankGroupResolver | None = None
+    """Finds the job's `topology.groups` for top-k; None stands for the default."""
 
     def connect(self, subgroup: Communicator | None = None) -> TensorCollectives:
         """Return collectives on tensors of the model's device or the CPU. Collective over `comm`.

@@ -382,7 +382,8 @@ class TopkSettings(Scoped):
     """The sparse collective. "gather" all-gathers the selected elements of every node. "exclusive"
     sums the values at indices that are each selected by a single node. "owner" reduce-scatters the
     elements to the nodes that own their indices, and then all-gathers the sums. "auto" uses
-    "gather" for two nodes or without error feedback, and "owner" otherwise.
+    "gather" for two nodes or without error feedback, and "owner" otherwise. With `topology.groups`,
+    "gather" and "owner" run between the groups, and "auto" uses "gather" for two groups.
     """
     index: Literal["uint32", "block16"] = "block16"
     """Encoding of the indices: "block16" uses 2 bytes per index, and "uint32" uses 4 bytes."""
@@ -478,6 +479,15 @@ class TopkSettings(Scoped):
     def sends_all(self) -> bool:
         """True if top-k sends every gradient element at every step: a fixed density of 1."""
         return self.density == 1.0 and self.tune is None
+
+    def choose_collective(self, n_senders: int) -> str:
+        """Return the collective that `algorithm` means between so many nodes or groups. Local."""
+        if self.algorithm != "auto":
+            return self.algorithm
+        if not self.feedback:
+            return "gather"  # "owner" always keeps a residual
+        # The all-gather sends the least between two, but its volume grows with their number.
+        return "gather" if n_senders == 2 else "owner"
 
     def count(self, n: int, density: float) -> int:
         """Return k, how many of n gradient elements top-k sends at this density. Local."""

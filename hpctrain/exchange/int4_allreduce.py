@@ -12,7 +12,7 @@ Both directions are quantized, and all ranks end with bitwise identical gradient
 the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
 with `optimizer.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
 not rounded. With `topology.groups`, a slice is summed inside each group of nodes on its way to the
-owner, and its leader there keeps the error of that sum (`compress/int4/slice_routes.py`).
+owner, and its leader there keeps the error of that sum (`transport/multi_leader/`).
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
 part, and three quantized copies of it. A GPU gradient passes through host memory.
@@ -39,7 +39,6 @@ from hpctrain.compress.int4.allreduce import (
 )
 from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, make_int4_codec
 from hpctrain.compress.int4.levels import CHUNK
-from hpctrain.compress.int4.slice_routes import plan_hops
 from hpctrain.compress.residual_buffers import ResidualBuffers
 from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.buckets import GradientBucket
@@ -50,6 +49,7 @@ from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.half_allreduce import CpuBucketAllreduce
+from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _NODE_SCATTER_TAG, _NODE_GATHER_TAG = range(2)

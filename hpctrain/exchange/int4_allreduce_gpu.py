@@ -25,7 +25,6 @@ from torch import Tensor
 from hpctrain.compress.int4.device_codec import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
 from hpctrain.compress.int4.fused_codec import choose_fused_or_torch
 from hpctrain.compress.int4.levels import CHUNK
-from hpctrain.compress.int4.slice_routes import plan_hops
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
@@ -34,6 +33,7 @@ from hpctrain.exchange.int4_groups_gpu import GpuGroupRoutes
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import AsyncOpHandle, GpuReducer
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.multi_leader.slice_routes import plan_hops
 
 _DIVISOR_TIMEOUT_S = 0.002
 """Seconds that starting a bucket waits for the divisor before it lets backward continue."""

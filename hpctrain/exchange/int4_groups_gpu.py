@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.int4.device_codec import DeviceCodec
-from hpctrain.compress.int4.slice_routes import Hop
-from hpctrain.compress.int4.slice_routes_gpu import GpuHop
 from hpctrain.transport.communicator import TwoLevelGpuCollectives
+from hpctrain.transport.multi_leader.slice_routes import Hop
+from hpctrain.transport.multi_leader.slice_routes_gpu import GpuHop
 
 
 class GpuGroupRoutes:

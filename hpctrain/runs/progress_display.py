@@ -49,6 +49,7 @@ class RunSummary:
     """The file, step and value of the model that `evaluate.keep_best` has kept, if any."""
     account: Sequence[str] = ()
     """The lines that say where the run's node-hours went."""
+    bytes_between_groups: int = 0
 
 
 class ProgressDisplay:
@@ -264,6 +265,10 @@ def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     intra, inter = ("unknown" if n is None else format_bytes(n) for n in sent)
     source = f" ({summary.bytes_source})" if summary.bytes_source else ""
     rows.append(("bytes sent", f"{intra} inside nodes, {inter} between nodes{source}"))
+    if summary.bytes_between_groups:
+        rows.append(
+            ("between groups", f"{format_bytes(summary.bytes_between_groups)} of gradients")
+        )
     if summary.after_step:
         text = f"steps 1 to {summary.after_step:,}, which metrics.jsonl lacks"
         rows.append(("not counted", text))

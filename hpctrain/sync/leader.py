@@ -29,7 +29,7 @@ A non-finite score counts as the worst, and a replica with non-finite parameters
 leader's. Ties are broken by a hash of the seed and the time of the round.
 
 Shapes: N elements of the whole vector, K of this rank's shard of it, M replicas in the group. The
-slice leaders of `compress/int4/slice_routes.py` are unrelated: they only route sums.
+slice leaders of `transport/multi_leader/` are unrelated: they only route sums.
 
 Source: Teng, Gao, Chalus, Choromanska, Goldfarb, Weller 2019, "Leader Stochastic Gradient Descent
 for Distributed Training of Deep Learning Models", arXiv 1905.10395, algorithms 1 and 2. As in the

@@ -27,10 +27,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4.slice_routes import Hop, plan_hops
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync.hierarchical_allreduce import AllReduce, HierarchicalAllreduce
 from hpctrain.transport.communicator import AsyncMailbox, Communicator
+from hpctrain.transport.multi_leader.slice_routes import Hop, plan_hops
 from hpctrain.transport.tensor_collectives import (
     CollectivesPool,
     NcclCollectives,

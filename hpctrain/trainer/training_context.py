@@ -26,7 +26,6 @@ from hpctrain.control.build_exchange_and_sync import (
     build_exchange_and_optimizer,
     build_sync_rules,
     make_comparison_loss_fn,
-    make_rank_group_resolver,
     split_off_comparison_samples,
 )
 from hpctrain.control.control_plane import ControlPlane
@@ -61,6 +60,7 @@ from hpctrain.trainer.unused_params import UnusedParameterTracker
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.failure_detection.watchdog import Watchdog
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
@@ -92,7 +92,8 @@ class TrainingContext:
     ) -> None:
         self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
-        self.device, scopes = flat.params_P.device, make_rank_group_resolver(config, comm)
+        self.device = flat.params_P.device
+        scopes = RankGroupResolver(comm, config.topology.groups)
         self._bucket_sizing = self._choose_bucket_sizing(scopes(config.exchange.scope))
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):

@@ -87,6 +87,25 @@ def as_uint8_view(buffer: np.ndarray) -> np.ndarray:
     return buffer.reshape(-1).view(np.uint8)
 
 
+def join_handles(handles: Sequence[AsyncOpHandle]) -> AsyncOpHandle:
+    """Return one handle that is complete when all of these are. Local."""
+    return handles[0] if len(handles) == 1 else _JoinedHandles(handles)
+
+
+class _JoinedHandles:
+    def __init__(self, handles: Sequence[AsyncOpHandle]) -> None:
+        self._handles = deque(handles)
+
+    def test(self) -> bool:
+        while self._handles and self._handles[0].test():
+            self._handles.popleft()
+        return not self._handles
+
+    def wait(self) -> None:
+        for handle in self._handles:
+            handle.wait()
+
+
 @contextmanager
 def time_communication(ledger: TrafficCounter) -> Iterator[None]:
     """Measure the wall time of a `with` block, and count it as communication time. Local."""

@@ -13,6 +13,8 @@ its last part is this rank's node, the ranks of a node agree, and no two nodes s
 
 from __future__ import annotations
 
+import math
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -176,15 +178,21 @@ def parse_rank_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, 
     return tuple(group_of[rank] for rank in range(size))
 
 
-def check_rank_groups_config(groups: _RuleOrGroups) -> None:
+def check_rank_groups_config(groups: _RuleOrGroups, scopes: Sequence[str] = ()) -> None:
     """Validate the `topology.groups` setting, which divides the ranks into groups. Local.
 
     The hardware is not known yet, so this checks only that the value could be valid on some
-    machine.
+    machine, for methods with these `scopes`.
 
     Raises:
-        UsageError: there is no such rule, or the lists do not hold the ranks from 0 on once each.
+        UsageError: there is no such rule, it does not suit a scope, or the lists do not hold the
+            ranks from 0 on once each.
     """
+    if groups == "auto" and "group" in scopes:
+        raise UsageError(
+            'the groups "auto" only route messages and can change at a requeue, so they cannot '
+            'serve scope = "group"; name the groups, as with "nodes:2" or "switch"'
+        )
     if not isinstance(groups, str):
         n_listed = sum(len(ranks) for ranks in groups)
         parse_rank_groups(groups, size=max(1, n_listed))  # every job has a rank 0
@@ -231,6 +239,11 @@ class HardwareHierarchy:
         switches = NetworkSwitchPaths(None, "the job has not started")
         return HardwareHierarchy(topology, switches, domains=(None,) * size)
 
+    @property
+    def knows_switches(self) -> bool:
+        """True if SLURM has named a switch for every node."""
+        return self.switches.paths is not None and all(self.switches.paths)
+
     def group_id_per_rank(self, scope: str, groups: _RuleOrGroups) -> tuple[int, ...]:
         """Divide the ranks into groups as `scope` says, and return each rank's group number. Local.
 
@@ -254,8 +267,9 @@ class HardwareHierarchy:
         Groups are numbered by first appearance. Local.
 
         Args:
-            rule: "node", "numa", "switch" (the leaf switch), "world", "size:N" or "nodes:N". The
-                last two group N consecutive ranks or nodes, and the last group takes the rest.
+            rule: "node", "numa", "switch" (the leaf switch), "world", "auto", "size:N" or
+                "nodes:N". The last two group N consecutive ranks or nodes, and the last group takes
+                the rest. "auto" means the switches, or else about √M equal groups of the M nodes.
 
         Raises:
             UsageError: There is no such rule, or that level of the hierarchy is unknown.
@@ -267,8 +281,12 @@ class HardwareHierarchy:
             return (0,) * topology.size
         if rule == "numa":
             return group_ranks_by_numa(self.domains, topology)
-        if rule == "switch":
+        if rule == "switch" or (rule == "auto" and self.knows_switches):
             return self._group_ranks_by_switch()
+        if rule == "auto":
+            # This size gives a node the fewest peers: √M in its group, and √M in the others.
+            n_groups = round(math.sqrt(topology.n_nodes))
+            return tuple(node * n_groups // topology.n_nodes for node in topology.node_of)
 
         unit, _, number = rule.partition(":")
         if re.fullmatch(_POSITIVE_INTEGER, number):
@@ -278,8 +296,8 @@ class HardwareHierarchy:
             if unit == "nodes":
                 return tuple(node // per_group for node in topology.node_of)
         raise UsageError(
-            f'groups by "{rule}": choose node, numa, switch, world, size:N (N ranks each) or '
-            "nodes:N (N nodes each)"
+            f'groups by "{rule}": choose node, numa, switch, world, size:N (N ranks each), '
+            "nodes:N (N nodes each) or auto"
         )
 
     def _group_ranks_by_switch(self) -> tuple[int, ...]:
@@ -290,3 +308,29 @@ class HardwareHierarchy:
             raise UsageError(f'groups by "switch": {reason}; use node, nodes:N, world or size:N')
         # Two ranks share their leaf switch if their whole paths from the top are equal.
         return labels_to_dense_ids(paths)
+
+
+class RankGroupResolver:
+    """Divides a running job's ranks into groups by a scope. Collective to create.
+
+    Args:
+        comm: All ranks.
+        groups: The value of `topology.groups`, which the scope "group" refers to.
+    """
+
+    def __init__(self, comm: Communicator, groups: _RuleOrGroups) -> None:
+        self._hierarchy = HardwareHierarchy.gather_from_all_ranks(comm, os.environ)
+        self.rank = comm.rank
+        self.groups = groups
+
+    def __call__(self, scope: str) -> tuple[int, ...]:
+        """Return each rank's group number; see `HardwareHierarchy.group_id_per_rank`. Local."""
+        return self._hierarchy.group_id_per_rank(scope, self.groups)
+
+    def describe_source(self) -> str:
+        """Say for the log where the groups of the scope "group" come from. Local."""
+        if self.groups not in ("auto", "switch"):
+            return "as configured"
+        if self._hierarchy.knows_switches:
+            return "by SLURM's switches"
+        return "in node order, as the switches are unknown"

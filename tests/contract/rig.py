@@ -21,6 +21,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 
 Shapes = Sequence[tuple[int, ...]]
 SHAPES: Shapes = ((9, 40), (6,), (7, 11), (1, 5), (5, 13, 2), (3,))
@@ -38,6 +39,8 @@ class ExchangeCase:
     sums: bool = True
     """True if the output plus the residuals equals the input sum; False for an estimate."""
     optimiser: OptimiserConfig = Sgd()
+    groups: str | list[list[int]] | None = None
+    """A value of `topology.groups`."""
 
     def __str__(self) -> str:
         return self.name
@@ -74,7 +77,9 @@ class ExchangeRig:
         reducers = partial(
             make_dense_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
         )
-        self.exchange = row.config.build(ExchangeContext(self.flat, comm, reducers, row.optimiser))
+        scopes = RankGroupResolver(comm, row.groups) if row.groups else None
+        context = ExchangeContext(self.flat, comm, reducers, row.optimiser, scopes=scopes)
+        self.exchange = row.config.build(context)
         self.n = self.flat.n_params
         self.initial_P = self.params()
         self.output_P = np.zeros(self.n)

@@ -15,7 +15,7 @@ from torch import Tensor
 from benchmarks.gpu.counts import job as job_module
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.state import shard_bounds
 from hpctrain.sync import DiLoCo, Leader, OrthoLoCo, RuleTable, SparseLoCo, orthogonal
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
@@ -23,6 +23,7 @@ from hpctrain.sync.matrix_owners import MatrixOwners
 from hpctrain.sync.owner_assignment import Pieces, assign_owners, count_overlaps
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport import tensor_collectives
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 
 
 @dataclass(frozen=True)
@@ -101,7 +102,7 @@ def count_round(job: Job, rule: RuleTable) -> RoundCounts:
     flat = job.build_model()
     comm = job.build_communicator()
     optimizer = torch.optim.SGD(flat.parameters)
-    scopes = make_scope_resolver(comm, "node")
+    scopes = RankGroupResolver(comm, "node")
     replicas = ReplicaLayout.from_replica_indices(comm, scopes("node"))
     rules = [rule.model_copy(update={"every": 1})]
 

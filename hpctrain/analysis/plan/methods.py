@@ -118,6 +118,7 @@ METHODS = (
         cpu_ns=5.5,
         gpu_ns=0.15,
         node_memory=16.0,
+        uses_groups=True,
     ),
     Method(
         "ortholoco",

@@ -7,7 +7,7 @@ Each rank owns one slice of the vector:
 
 All ranks end with bitwise identical results. Each sends 2 (N-1)/N times the quantized vector.
 With groups, a slice is first summed at its leader in each group, which quantizes that sum once more
-(`slice_routes.py`). The all-gather only forwards messages.
+(`transport/multi_leader/`). The all-gather only forwards messages.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.compress.int4.codec import Codec
-from hpctrain.compress.int4.slice_routes import Hop, plan_hops
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.multi_leader.slice_routes import Hop, plan_hops
 
 
 def quantized_allreduce(

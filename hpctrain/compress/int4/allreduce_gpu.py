@@ -14,9 +14,9 @@ from torch import Tensor
 
 from hpctrain.compress.int4.device_codec import Int4DeviceCodec
 from hpctrain.compress.int4.levels import CHUNK
-from hpctrain.compress.int4.slice_routes import Hop
-from hpctrain.compress.int4.slice_routes_gpu import GpuHop
 from hpctrain.state import shard_bounds
+from hpctrain.transport.multi_leader.slice_routes import Hop
+from hpctrain.transport.multi_leader.slice_routes_gpu import GpuHop
 from hpctrain.transport.tensor_collectives import TensorCollectives
 
 _BLOCK_CHUNKS = 1 << 16

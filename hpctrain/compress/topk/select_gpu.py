@@ -28,21 +28,31 @@ def find_topk_indices(x_N: Tensor, k: int) -> Tensor:
     """Return the (k,) unordered indices of the largest magnitudes, for 1 <= k <= N. Local.
 
     Ties go to the lowest indices, as on the CPU. They are common among sums of rounded values, and
-    `torch.topk` breaks them in no defined way. Inf and NaN count as the largest.
+    `torch.topk` breaks them in no defined way. Inf and NaN count as the largest. A matrix gives
+    k indices for each row.
     """
     magnitudes_N = x_N.abs()
     largest_K, indices_K = torch.topk(magnitudes_N, k, sorted=False)
-    cutoff = largest_K.min()
-    dtype = torch.int32 if len(x_N) < 1 << 31 else torch.int64
-    ties_so_far_N = (magnitudes_N == cutoff).cumsum(0, dtype=dtype)
+    cutoff = largest_K.amin(-1, keepdim=True)
+    dtype = torch.int32 if x_N.shape[-1] < 1 << 31 else torch.int64
+    ties_so_far_N = (magnitudes_N == cutoff).cumsum(-1, dtype=dtype)
     is_tie_K = largest_K == cutoff
-    first_ties_K = torch.searchsorted(ties_so_far_N, is_tie_K.cumsum(0, dtype=dtype))
+    first_ties_K = torch.searchsorted(ties_so_far_N, is_tie_K.cumsum(-1, dtype=dtype))
     return first_ties_K.where(is_tie_K, indices_K)
 
 
 def select_topk_row(x_N: Tensor, k: int) -> SparseRows:
     """Return the non-zero elements among the k of largest magnitude as one row. Local."""
     return take_nonzero_rows(x_N, find_topk_indices(x_N, k).unsqueeze(0))
+
+
+def select_topk_in_rows(x_MN: Tensor, k: int) -> SparseRows:
+    """Return the non-zero elements among the k of largest magnitude in each row. Local."""
+    n = x_MN.shape[1]
+    starts_M1 = torch.arange(0, x_MN.numel(), n, device=x_MN.device).unsqueeze(1)
+    rows = take_nonzero_rows(x_MN.view(-1), find_topk_indices(x_MN, k) + starts_M1)
+    rows.indices_MC.sub_(starts_M1)
+    return rows
 
 
 def take_nonzero_rows(

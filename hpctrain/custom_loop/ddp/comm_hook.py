@@ -31,6 +31,7 @@ from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _REDUCERS: WeakValueDictionary[int, DdpGradientReducer] = WeakValueDictionary()
@@ -88,7 +89,7 @@ class DdpGradientReducer(LoopExchange):
         torch_ranks: The ranks of `comm` in torch.distributed.
         script_groups: The process groups that NCCL needs for these ranks.
         replica_of_rank: The replica index of each of the job's ranks.
-        group: See `ExchangeContext`.
+        scopes: See `ExchangeContext`.
     """
 
     flat: DdpFlatModel
@@ -104,9 +105,9 @@ class DdpGradientReducer(LoopExchange):
         torch_ranks: Sequence[int],
         script_groups: ScriptProcessGroups,
         replica_of_rank: Sequence[int],
-        group: int | None = None,
+        scopes: RankGroupResolver | None = None,
     ) -> None:
-        super().__init__(config, comm, hooks, group)
+        super().__init__(config, comm, hooks, scopes)
         self.flat = flat
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._pool.replica_group = script_groups.find(torch_ranks)

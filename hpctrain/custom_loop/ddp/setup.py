@@ -17,13 +17,14 @@ from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
 from hpctrain.custom_loop.method_arguments import DdpMethods
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import warn_user
 from hpctrain.exchange import ExchangeConfig, NoExchange
 from hpctrain.state import State
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import register_horovod_process_sets
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
 from hpctrain.transport.tensor_collectives import CollectivesPool
 
@@ -43,7 +44,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     model = record.user_model
     assert ddp is not None
     checks.check_ddp_wrapper(ddp, methods, comm.size, record.hooks.scaler)
-    scopes = make_scope_resolver(comm, methods.groups)
+    scopes = RankGroupResolver(comm, methods.groups)
     config = _choose_exchange(model, record.optimizer, methods, scopes)
     layout = ReplicaLayout.from_replica_indices(comm, scopes(config.scope))
     flat = _flatten_model(model, config, comm)
@@ -94,7 +95,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         torch_ranks,
         groups,
         layout.replica_of_rank,
-        scopes("group")[comm.rank] if config.sums_inside_groups else None,
+        scopes,
     )
     exchange_state = State()
     if _needs_comm_hook(ddp, methods):

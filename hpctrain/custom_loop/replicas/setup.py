@@ -9,7 +9,7 @@ from hpctrain.custom_loop.collectives import broadcast_optimizer_state
 from hpctrain.custom_loop.grad_sync.fsdp import build_fsdp_communicators
 from hpctrain.custom_loop.method_arguments import RankGroups, list_ineffective_rules
 from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import warn_user
 from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.params.flat import FlatModel
@@ -17,6 +17,7 @@ from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync import RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
@@ -44,7 +45,7 @@ def add_rules_without_ddp(
     if shard_comm is None:
         broadcast_optimizer_state(comm, record.optimizer)
     replicas = ReplicaLayout.from_replica_indices(peers, range(peers.size))
-    scopes = make_scope_resolver(peers, groups)
+    scopes = RankGroupResolver(peers, groups)
     pool = CollectivesPool(comm, flat.device, replica_group=layout.process_group)
     synchronizer = ReplicaSynchronizer(
         rules,

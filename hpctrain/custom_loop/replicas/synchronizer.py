@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -16,12 +15,12 @@ import torch
 from torch.optim import Optimizer
 
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
-from hpctrain.config.topology_warnings import sync_traffic_warnings
+from hpctrain.config.topology_warnings import sync_scaling_warnings
 from hpctrain.control.build_exchange_and_sync import build_sync_rules
 from hpctrain.custom_loop import multi_optimizer
 from hpctrain.custom_loop.collectives import allreduce_tensor
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER, RankGroups
+from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER
 from hpctrain.custom_loop.replicas.average import ModelAverager, find_unequal
 from hpctrain.custom_loop.replicas.learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
@@ -37,14 +36,7 @@ from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.network_hierarchy import HardwareHierarchy
 from hpctrain.transport.tensor_collectives import CollectivesPool
-
-
-def make_scope_resolver(comm: Communicator, groups: RankGroups) -> ScopeResolver:
-    """Return a function that gives each rank's group for a scope, such as "node". Collective."""
-    hierarchy = HardwareHierarchy.gather_from_all_ranks(comm, os.environ)
-    return partial(hierarchy.group_id_per_rank, groups=groups)
 
 
 class ReplicaSynchronizer:
@@ -114,7 +106,7 @@ class ReplicaSynchronizer:
         for member in multi_optimizer.unwrap_optimizers(optimizer):
             self.rules.guard.add_optimizer(member)
         by_rule = self.rules.sync_group_indices
-        warnings = [*sync_traffic_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
+        warnings = [*sync_scaling_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
         warnings += filter(None, (rule.caution("iid") for rule in rules))
         if comm.rank == 0 and not (shard_comm and shard_comm.rank):
             for warning in warnings:

@@ -26,6 +26,8 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     sparse_reduce_scatter.py      the collective "owner"
     disjoint_partition_topk.py    the collective "exclusive"
     sparse_collectives_gpu.py     the same three, with their arithmetic on a GPU
+    slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
+    group_routing.py              whether a run has such groups
     dense_sums_gpu.py             the sums over NCCL
     update_writer.py              subtracts the received elements from the weights
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping

@@ -13,7 +13,7 @@ The residuals lie there only if the other ranks read them, for `TopkExchange.loo
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, cast
@@ -34,6 +34,7 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
+from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective, SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import (
     CombinedHeader,
     SparseAllgather,
@@ -43,7 +44,8 @@ from hpctrain.exchange.topk.sparse_collectives_gpu import GPU_COLLECTIVES, GpuSp
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
-from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, SharedMemoryWindow
+from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -54,6 +56,8 @@ KINDS: dict[str, type[SparseCollective]] = {
     "owner": SparseReduceScatter,
 }
 """The sparse collectives, by the value of `exchange.algorithm`."""
+MessageSizes = type[SparseCollective] | SliceLeaders
+"""Gives the `inbox_bytes` and `sent_bytes` of a flat collective, or of one in groups."""
 _STATS_COLUMNS = 6
 """A row of statistics holds the three fields of `CombinedHeader`, the squares of xi's numerator
 and denominator, and the gradient's squared norm.
@@ -155,7 +159,9 @@ class GradientShard:
             self.sparse.set_count(count)
             self.k = count
 
-    def dense_allreduce(self, feedback: AnyErrorFeedback, comm: Communicator) -> CombinedHeader:
+    def dense_allreduce(
+        self, feedback: AnyErrorFeedback, comm: Communicator, routes: HostRoutes | None, bucket: int
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """All-reduce this part of the error-corrected gradient without sparsifying it. Collective.
 
         The sum runs over the compression groups, the nodes or ranks that otherwise select top-k.
@@ -166,14 +172,17 @@ class GradientShard:
 
         It includes any residual that earlier sparse collectives left with the group. The sum
         replaces acc, where the group's ranks read it. Each group sends 2 (M - 1) / M x 4 n bytes (a
-        ring in float32). The call blocks, because the non-blocking reductions of MPI libraries are
-        slow.
+        ring in float32). Without the `routes` of slice leaders, the call blocks, because the
+        non-blocking reductions of MPI libraries are slow.
         """
         total, finite = feedback.dense_accumulator()
         if self.sparse is not None:
             self.sparse.release(total)
         if comm.size > 1:
-            comm.allreduce(total)
+            if routes:
+                yield from routes.allreduce(total, tag=bucket)
+            else:
+                comm.allreduce(total)
             finite = bool(np.isfinite(total).all())
         feedback.copy_accumulator_to_shm()
         return CombinedHeader(finite)
@@ -214,19 +223,9 @@ def _concatenate(parts: list[torch.Tensor]) -> torch.Tensor:
     return torch.cat(parts)
 
 
-def _choose_collective(config: TopkSettings, n_groups: int) -> str:
-    """Return the key in `KINDS` that `exchange.algorithm` stands for."""
-    if config.algorithm != "auto":
-        return config.algorithm
-    if not config.feedback:
-        return "gather"  # "owner" always keeps a residual
-    # The all-gather sends the least between two groups, but its volume grows with their number.
-    return "gather" if n_groups == 2 else "owner"
-
-
 def plan_shard_layouts(
     config: TopkSettings,
-    kind: str,
+    sizes: MessageSizes,
     density: float,
     buckets: Sequence[GradientBucket],
     small: Sequence[bool],
@@ -241,7 +240,7 @@ def plan_shard_layouts(
 
     Args:
         config: The [exchange] section.
-        kind: The sparse collective.
+        sizes: Those of the sparse collective.
         density: The highest density of any sparse step, which sizes the message buffers.
         buckets: The buckets in index order.
         small: For each bucket, True if it is always all-reduced densely.
@@ -258,7 +257,7 @@ def plan_shard_layouts(
         n = stop - start
         max_k = 0 if always_dense else config.count(n, density)
         if max_k:
-            inbox_bytes = KINDS[kind].inbox_bytes(n, groups.count, config.coding, max_k)
+            inbox_bytes = sizes.inbox_bytes(n, groups.count, config.coding, max_k)
             residual_bytes = _FLOAT32_BYTES * n if share_residuals else 0
         else:
             inbox_bytes = _FLOAT32_BYTES * n if share_sums else 0
@@ -283,17 +282,17 @@ def plan_shard_layouts(
     return layouts
 
 
-def make_density_warmup(config: TopkSettings, kind: str, groups: int) -> DensityWarmup:
+def make_density_warmup(config: TopkSettings, sizes: MessageSizes, groups: int) -> DensityWarmup:
     """Create the schedule that gradually lowers the fraction of elements that top-k sends. Local.
 
-    `kind` is the sparse collective, and `groups` the number of nodes or ranks that take part.
+    `groups` is the number of nodes or ranks that take part.
     """
 
     def bytes_relative_to_dense(density: float) -> float:
         if groups <= 1:
             return 0.0
         n = 1_000_000  # any length will do, because it cancels out
-        sparse_bytes = density * KINDS[kind].sent_bytes(groups, config.coding, n)
+        sparse_bytes = density * sizes.sent_bytes(groups, config.coding, n)
         return sparse_bytes / _ring_allreduce_bytes(n, groups)
 
     return DensityWarmup(config.density, config.warmup_steps, bytes_relative_to_dense)
@@ -325,6 +324,7 @@ class TopkGradientShards:
         buckets: The buckets in index order.
         groups: The compression groups.
         gpu_sums: The sums over NCCL, if it is used.
+        leaders: The routes through multi-leader groups; None for a flat exchange.
     """
 
     def __init__(
@@ -334,10 +334,13 @@ class TopkGradientShards:
         buckets: Sequence[GradientBucket],
         groups: CompressionGroups,
         gpu_sums: GpuDenseSums | None,
+        leaders: SliceLeaders | None,
     ) -> None:
         self.groups = groups
-        self.kind = _choose_collective(config, groups.count)
-        self.warmup = make_density_warmup(config, self.kind, groups.count)
+        self._leaders = leaders
+        self.kind = config.choose_collective(leaders.n_groups if leaders else groups.count)
+        self.sizes: MessageSizes = leaders or KINDS[self.kind]
+        self.warmup = make_density_warmup(config, self.sizes, groups.count)
         """The warm-up schedule of the density."""
         self._config = config
         self._coding = config.coding
@@ -404,7 +407,7 @@ class TopkGradientShards:
     def state(self) -> dict[str, Placed]:
         """Return this rank's error-feedback residuals and optimizer moments to checkpoint. Local.
 
-        The residuals include those of the "owner" collective. With the same groups and shards they
+        The residuals include those of owners and slice leaders. With the same layout they
         are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
         to it (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up
         to rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is
@@ -475,10 +478,7 @@ class TopkGradientShards:
         # `state` has appended the sparse collectives' own residuals to the same vector.
         for shard in shards:
             if shard.sparse is not None:
-                pending, _ = shard.sparse.pending(shard.layout.start)
-                residual_stop = residual_start + len(pending)
-                _as_tensor(pending).copy_(residuals[residual_start:residual_stop])
-                residual_start = residual_stop
+                residual_start += shard.sparse.load_pending(residuals[residual_start:])
 
     def _load_adam_state(self, state: State, shards: Sequence[GradientShard]) -> None:
         """Restore AdamW's step counts, and the second moments of this rank's shards. Local."""
@@ -620,8 +620,8 @@ class TopkGradientShards:
             report: The result of `read_combined_stats`.
         """
         n_groups = self.groups.count
-        collective = KINDS[self.kind]
         sent_elements = 0
+        between_groups = 0
         sent_bytes = 0.0
         for shards, dense in zip(self.by_bucket, is_dense, strict=True):
             for shard in shards:
@@ -630,9 +630,15 @@ class TopkGradientShards:
                     sent_bytes += _ring_allreduce_bytes(shard.layout.numel, n_groups)
                 else:
                     sent_elements += shard.k
-                    sent_bytes += collective.sent_bytes(n_groups, self._coding, shard.k)
+                    sent_bytes += self.sizes.sent_bytes(n_groups, self._coding, shard.k)
+                if self._leaders:
+                    between_groups += self._leaders.bytes_between_groups(
+                        shard.layout.numel, n_groups, self._coding, 0 if dense else shard.k
+                    )
 
         metrics = {"density": sent_elements / self._flat.n_params, "bytes_formula": sent_bytes}
+        if self._leaders:
+            metrics["bytes_between_groups"] = between_groups
         # NaN marks a value that this step did not measure.
         if not math.isnan(report.residual_sq):
             metrics["residual_norm"] = math.sqrt(report.residual_sq)
@@ -687,7 +693,7 @@ class TopkGradientShards:
         first_shapes = [self._flat.shapes[bucket.parameters[0]] for bucket in buckets]
         return plan_shard_layouts(
             config,
-            kind=self.kind,
+            sizes=self.sizes,
             density=max(densities),
             buckets=buckets,
             small=[config.comes_last(shape) for shape in first_shapes],
@@ -724,6 +730,8 @@ class TopkGradientShards:
         collective = KINDS[self.kind]
         rank = self.groups.inter_comm.rank if is_local else None
         arguments = (layout.numel, self.groups.count, self._coding, inbox, rank)
+        if self._leaders:
+            return SliceLeaderCollective(*arguments, self._flat.grads_P.device, self._leaders)
         if self._on_host or collective not in GPU_COLLECTIVES:
             return collective(*arguments)
         return GPU_COLLECTIVES[collective](*arguments, self._flat.grads_P.device)

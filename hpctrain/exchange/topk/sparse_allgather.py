@@ -18,6 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
@@ -149,6 +150,14 @@ class SparseCollective(ABC):
             start: Offset of the shard in the flat vector.
         """
         return np.empty(0, np.float32), ()
+
+    def load_pending(self, saved_N: Tensor) -> int:
+        """Restore the values of `pending` from the start of a vector; return their count. Local."""
+        held_N, _ = self.pending(0)
+        if isinstance(held_N, np.ndarray):
+            held_N = torch.from_numpy(held_N)
+        held_N.copy_(saved_N[: len(held_N)])
+        return len(held_N)
 
     def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
         """Move gradient values that were received but not yet forwarded into `total_N`. Local.

@@ -55,10 +55,10 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy, empty_host_buffer
 _Exchange = Generator[AsyncOpHandle, None, CombinedHeader]
 
 
-class _Rounds:
+class MessageRounds:
     """Sends the messages of one shard's consecutive rounds in one step."""
 
-    def __init__(self, step: int, bucket: int, feedback: GpuErrorFeedback, wanted: int) -> None:
+    def __init__(self, step: int, bucket: int, feedback: AnyErrorFeedback, wanted: int) -> None:
         self.step = step
         self._bucket = bucket
         self._feedback = feedback
@@ -74,12 +74,21 @@ class _Rounds:
         inbox: np.ndarray,
     ) -> _Exchange:
         """Copy messages to the host, exchange them, and validate the received ones. Collective."""
+        outbox_MB = yield from self.seal(messages_MB)
+        yield collective(outbox_MB.reshape(-1), inbox)
+        return self.validate(inbox, codec)
+
+    def seal(self, messages_MB: Tensor) -> Generator[AsyncOpHandle, None, np.ndarray]:
+        """Return encoded messages on the host, with complete headers. Local."""
         copy = AsyncHostCopy(messages_MB)
         yield copy
         outbox_MB = copy.wait_and_get_tensor().numpy()
         header = SparseMessageHeader(self.finite, self._feedback.residual_norm_sq, self._wanted)
         seal_messages(outbox_MB, self.step, self._bucket, header)
-        yield collective(outbox_MB.reshape(-1), inbox)
+        return outbox_MB
+
+    def validate(self, inbox: np.ndarray, codec: GpuSparseCodec) -> CombinedHeader:
+        """Check received messages, and return the summary of their headers. Local."""
         finite_M, residual_sq_M, proposed_k_M = read_headers(
             inbox, self.step, self._bucket, codec.n, codec.capacity, codec.coding
         )
@@ -92,6 +101,8 @@ class GpuSparseCollective(SparseCollective):
 
     _results_overlap = False
     """True if several groups' results may have the same index."""
+    _results_per_group = 1
+    """The number of consecutive messages in an inbox for each of the M groups."""
 
     def __init__(
         self,
@@ -115,11 +126,14 @@ class GpuSparseCollective(SparseCollective):
         phases: Sequence[Communicator],
     ) -> _Exchange:
         assert isinstance(feedback, GpuErrorFeedback)
-        return self._run_rounds(_Rounds(step, bucket, feedback, wanted), feedback, phases)
+        return self._run_rounds(MessageRounds(step, bucket, feedback, wanted), feedback, phases)
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         indices_SMC, values_SMC = self._decode_results([self._inbox], step)
-        for indices_C, values_C in zip(indices_SMC[0].cpu(), values_SMC[0].cpu(), strict=True):
+        n_messages = self._size * self._results_per_group
+        indices_MC = indices_SMC.view(n_messages, -1).cpu()
+        values_MC = values_SMC.view(n_messages, -1).cpu()
+        for indices_C, values_C in zip(indices_MC, values_MC, strict=True):
             yield indices_C[values_C != 0.0].numpy(), values_C[values_C != 0.0].numpy()
 
     def add_results(
@@ -137,7 +151,7 @@ class GpuSparseCollective(SparseCollective):
         starts_S = torch.arange(0, len(vector_N), self._n, device=self._device)
         indices_K = (indices_SMC + starts_S.view(-1, 1, 1)).flatten()
         if self._results_overlap:
-            vector_N.index_put_((indices_K,), sign * values_SMC.flatten(), accumulate=True)
+            add_in_fixed_order(vector_N, indices_K, sign * values_SMC.flatten())
         else:
             vector_N.index_add_(0, indices_K, values_SMC.flatten(), alpha=sign)
 
@@ -149,7 +163,7 @@ class GpuSparseCollective(SparseCollective):
 
     @abstractmethod
     def _run_rounds(
-        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
         """Select and exchange the elements, and leave the results in the inbox. Collective."""
 
@@ -158,20 +172,20 @@ class GpuSparseCollective(SparseCollective):
         """Return the (S, M, C) indices within each shard and the values, padded with zeros."""
 
     def _messages_in(self, inbox: np.ndarray, codec: GpuSparseCodec) -> np.ndarray:
-        """Return the start of a byte buffer that holds one message for each group."""
-        return inbox[: self._size * codec.nbytes]
+        """Return the start of a byte buffer that holds the messages of all groups."""
+        return inbox[: self._size * self._results_per_group * codec.nbytes]
 
     def _decode(self, codec: GpuSparseCodec, inboxes: Sequence[np.ndarray]) -> SparseRows:
         """Copy all groups' messages in each inbox to the device at once, and decode them."""
-        shape = (len(inboxes) * self._size, codec.nbytes)
+        shape = (len(inboxes) * self._size * self._results_per_group, codec.nbytes)
         pinned_MB = empty_host_buffer(shape, torch.uint8, self._device)
         parts = [self._messages_in(inbox, codec) for inbox in inboxes]
         np.concatenate(parts, out=pinned_MB.numpy().reshape(-1))
         return codec.decode(pinned_MB.to(self._device, non_blocking=True))
 
     def _by_shard(self, rows_MC: Tensor) -> Tensor:
-        """Reshape (S M, C) to (S, M, C)."""
-        return rows_MC.view(-1, self._size, rows_MC.shape[1])
+        """Reshape (S M, C) to (S, M, C). Several messages of one group share a row."""
+        return rows_MC.view(-1, self._size, self._results_per_group * rows_MC.shape[1])
 
     def _group_indices(self) -> Tensor:
         """Return 0, ..., M - 1 with shape (M, 1)."""
@@ -189,7 +203,7 @@ class GpuSparseAllgather(GpuSparseCollective):
         self._codec = GpuSparseCodec(self._n, k, self._coding)
 
     def _run_rounds(
-        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
         codec = self._codec
         message_1B = _encode_and_subtract(
@@ -214,9 +228,10 @@ class GpuSparseReduceScatter(GpuSparseCollective):
 
     def _partition_among_groups(self) -> None:
         self._partition = BlockCyclicPartition(self._n, self._size)
-        length = 0 if self._rank is None else self._partition.part_length(0)
+        self._held_parts = [] if self._rank is None else self._list_held_parts(self._rank)
+        length = len(self._held_parts) * self._partition.part_length(0)
         self._residual_N = torch.zeros(length, dtype=torch.float32, device=self._device)
-        """The sums that this owner has not forwarded, padded with zeros to the longest part."""
+        """The sums that this rank has not forwarded. Each part is padded to the longest one."""
         self._before_step_N = self._residual_N
         self._snapshot_N: Tensor | None = None
 
@@ -227,18 +242,22 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         self._gather = GpuSparseCodec(n, -(-k // self._size), self._coding)
 
     def pending(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
-        assert self._rank is not None
         residual_N = self._residual_N if self._snapshot_N is None else self._snapshot_N
-        length = self._partition.part_length(self._rank)
-        spans = (self._partition.part_range(self._rank, start),) if length else ()
-        return residual_N[:length], spans
+        by_part = self._split_by_part(residual_N)
+        spans = [self._partition.part_range(part, start) for part in by_part if len(by_part[part])]
+        return torch.cat(list(by_part.values())), tuple(spans)
+
+    def load_pending(self, saved_N: Tensor) -> int:
+        count = 0
+        for held_N in self._split_by_part(self._residual_N).values():
+            held_N.copy_(saved_N[count : count + len(held_N)])
+            count += len(held_N)
+        return count
 
     def release_to_tensor(self, total_N: Tensor) -> None:
-        assert self._rank is not None
-        length = self._partition.part_length(self._rank)
-        positions_N = torch.arange(length, device=total_N.device)
-        indices_N = self._to_indices(self._rank, positions_N)
-        total_N.index_add_(0, indices_N, self._residual_N[:length].to(total_N.device))
+        for part, held_N in self._split_by_part(self._residual_N).items():
+            positions_N = torch.arange(len(held_N), device=total_N.device)
+            total_N.index_add_(0, self._to_indices(part, positions_N), held_N.to(total_N.device))
         self._before_step_N = self._residual_N
         self._residual_N = torch.zeros_like(self._residual_N)
 
@@ -246,11 +265,12 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         if parts is None:
             self._residual_N = self._before_step_N
             return
-        assert self._rank is not None
-        owned = self._partition.part_range(self._rank, 0)
-        for part in parts:
-            region = slice(owned.count_below(part.start), owned.count_below(part.stop))
-            self._residual_N[region] = self._before_step_N[region]
+        before = self._split_by_part(self._before_step_N)
+        for part, held_N in self._split_by_part(self._residual_N).items():
+            held = self._partition.part_range(part, 0)
+            for refused in parts:
+                region = slice(held.count_below(refused.start), held.count_below(refused.stop))
+                held_N[region] = before[part][region]
 
     def remember(self) -> None:
         self._snapshot_N = self._residual_N
@@ -263,7 +283,7 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         self._snapshot_N = None
 
     def _run_rounds(
-        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
         messages_MB = self._encode_for_owners(feedback)
         received = np.empty(messages_MB.numel(), np.uint8)
@@ -271,6 +291,15 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         message_1B = self._sum_and_encode_largest(received)
         inbox = self._messages_in(self._inbox, self._gather)
         return (yield from rounds.send(phases[1].iallgather, self._gather, message_1B, inbox))
+
+    def _list_held_parts(self, rank: int) -> list[int]:
+        """Return the parts of the partition for which this rank keeps a residual."""
+        return [rank]
+
+    def _split_by_part(self, residual_N: Tensor) -> dict[int, Tensor]:
+        """Return a view of each held part of a residual, without its padding."""
+        rows = zip(self._held_parts, residual_N.chunk(len(self._held_parts)), strict=True)
+        return {part: row_N[: self._partition.part_length(part)] for part, row_N in rows}
 
     def _encode_for_owners(self, feedback: GpuErrorFeedback) -> Tensor:
         """Return each owner's message, and subtract what it holds from the accumulator."""
@@ -332,7 +361,7 @@ class GpuDisjointPartitionTopk(GpuSparseCollective):
         self._sums_start = self._size * self._index_codec.nbytes
 
     def _run_rounds(
-        self, rounds: _Rounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
         assert self._rank is not None
         acc_N = feedback.device_accumulator()
@@ -378,6 +407,14 @@ class GpuDisjointPartitionTopk(GpuSparseCollective):
         parts_M1 = (self._group_indices() + step) % self._size
         starts_M1 = parts_M1.clamp(max=n_longer).add_(parts_M1, alpha=length)
         return (positions_MC + starts_M1).clamp_(max=self._n - 1)
+
+
+def add_in_fixed_order(vector_N: Tensor, indices_K: Tensor, values_K: Tensor) -> None:
+    """Add values at indices that may repeat, with the same rounding on every rank. Local."""
+    if vector_N.is_cuda:
+        vector_N.index_put_((indices_K,), values_K, accumulate=True)
+    else:  # here it is `index_put_` that adds in several threads
+        vector_N.index_add_(0, indices_K, values_K)
 
 
 def _encode_and_subtract(

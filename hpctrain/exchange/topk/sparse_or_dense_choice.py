@@ -17,7 +17,7 @@ from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.density_cost_model import Compressor, StepTimeCostModel
 from hpctrain.exchange.topk.density_schedule import DensityTuner
-from hpctrain.exchange.topk.gradient_shards import KINDS, TopkGradientShards
+from hpctrain.exchange.topk.gradient_shards import MessageSizes, TopkGradientShards
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
@@ -33,7 +33,7 @@ _TIMED_STEPS = 5
 
 
 def measure_network_cost_model(
-    comm: Communicator, kind: str, coding: SparseEncoding, compute_s: float = 0.0
+    comm: Communicator, sizes: MessageSizes, coding: SparseEncoding, compute_s: float = 0.0
 ) -> StepTimeCostModel:
     """Measure the network's latency and bandwidth, to predict step time from message size.
 
@@ -43,7 +43,7 @@ def measure_network_cost_model(
 
     Args:
         comm: One rank per compression group; it runs a few all-gathers of 128 KiB per rank.
-        kind: The sparse collective, which determines how often each payload bit is sent.
+        sizes: Those of the sparse collective, which say how often each payload bit is sent.
         coding: The wire format of the elements.
         compute_s: Step time that communication does not overlap; the maximum over ranks is used.
     """
@@ -59,7 +59,7 @@ def measure_network_cost_model(
 
     k = 1000  # any count will do, because it cancels out
     payload_bytes = k * coding.bytes_per_element()
-    times_sent = KINDS[kind].sent_bytes(comm.size, coding, k) / payload_bytes
+    times_sent = sizes.sent_bytes(comm.size, coding, k) / payload_bytes
     per_payload_bit_s = per_byte_s * times_sent / 8
     return StepTimeCostModel(latency_s, per_payload_bit_s, compute_s)
 
@@ -325,7 +325,7 @@ class TopkCountScheduler:
         assert tune is not None
         if tune.cost == "seconds":
             comm = self._shards.groups.phase_comms[0]
-            step_time = measure_network_cost_model(comm, self._shards.kind, coding, compute_s)
+            step_time = measure_network_cost_model(comm, self._shards.sizes, coding, compute_s)
         else:
             step_time = StepTimeCostModel(0.0, 0.0)  # the other costs do not read it
 

@@ -30,6 +30,7 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gradient_shards import GradientShard, TopkGradientShards
+from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
@@ -90,9 +91,13 @@ class TopkExchange(Exchange):
             node = self._groups.intra_comm
             self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
 
+        self._routing = GroupRouting(config, context, self._groups)
+        leaders = self._routing.leaders
+        self._routes = leaders.routes if leaders else None
+
         # The selection. A single group sends nothing, so it does not select.
         self._shards = TopkGradientShards(
-            config, context, self._buckets, self._groups, self._gpu_sums
+            config, context, self._buckets, self._groups, self._gpu_sums, leaders
         )
         self._policy = SparseOrDenseSelector(config, self._shards)
         selects_on_cpu = self._groups.count > 1 and context.on_host
@@ -304,7 +309,7 @@ class TopkExchange(Exchange):
         """
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
-        return State(self._shards.state(), counters)
+        return State(self._shards.state(), counters | self._routing.counters)
 
     def load_state(self, state: State) -> None:
         """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
@@ -323,6 +328,7 @@ class TopkExchange(Exchange):
                     f"{value}. Resume with the [exchange], [optimizer] and [model] tables the run "
                     "was started with"
                 )
+        self._routing.warn_if_regrouped(state)
         self.forget()
         self._step = int(state.counters["step"] or 0)
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
@@ -433,7 +439,7 @@ class TopkExchange(Exchange):
 
         if self._policy.is_dense[bucket] or shard.sparse is None:
             yield from feedback.prefetch_full_accumulator()
-            header = shard.dense_allreduce(feedback, dense_comm)
+            header = yield from shard.dense_allreduce(feedback, dense_comm, self._routes, bucket)
             self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
             return
 
@@ -549,6 +555,8 @@ class TopkExchange(Exchange):
             text += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
         if self._config.dense_backend != requested_backend:
             text += " (top-k does not use Horovod on GPUs)"
+        if self._routing.note:
+            text += f"; {self._routing.note}"
         return text
 
 

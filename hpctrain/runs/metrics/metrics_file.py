@@ -79,6 +79,10 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
             "bytes",
             "bytes that one node sends per step, according to the formula of the exchange method",
         ),
+        "bytes_between_groups": (
+            "bytes",
+            "bytes that all of top-k's slice leaders sent to other groups in this step",
+        ),
         "horovod_allreduces": ("", "all-reduces that Horovod completed on rank 0 in this step"),
         "sync": ("", "metrics of each [[sync]] method's last round, named METHOD.NAME"),
         "regulariser": ("", "metrics of each regularizer, named KIND.NAME"),
@@ -175,6 +179,10 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "bytes_sent_inter": (
             "bytes",
             "bytes sent between nodes up to the last step, summed over ranks",
+        ),
+        "bytes_between_groups": (
+            "bytes",
+            "bytes that top-k's slice leaders sent to other groups up to the last step",
         ),
         "after_step": (
             "steps",

@@ -25,7 +25,12 @@ from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.runs.metrics.batch_size_log import BatchSizeLogWriter
 from hpctrain.runs.metrics.metrics_file import LineKind, MetricsWriter
-from hpctrain.runs.metrics.run_totals import BYTE_FIELDS, TIME_FIELDS, read_time_and_bytes_totals
+from hpctrain.runs.metrics.run_totals import (
+    BYTE_FIELDS,
+    GROUP_BYTES_FIELD,
+    TIME_FIELDS,
+    read_time_and_bytes_totals,
+)
 from hpctrain.runs.metrics.tensorboard import TensorBoardWriter
 from hpctrain.runs.model_export import BEST_MODEL_FILE, write_model_safetensors
 from hpctrain.runs.progress_display import ProgressDisplay, RunSummary
@@ -95,6 +100,7 @@ class RunLogger:
         self._unlogged_sums: SummedStepStats | None = None
         """The newest all-reduced sums, until they have been logged."""
         self._n_steps = 0
+        self._bytes_between_groups = 0.0
         self._totals: dict[str, float] = {}
         """The totals of the earlier attempts; set on rank 0 by `load_totals_before_resume`."""
         self._pending_config = ""
@@ -176,6 +182,7 @@ class RunLogger:
             if self._log_trigger.should_fire(clock.step) or self._n_steps == 0 or clock.done:
                 self._write_step_metrics(clock, noise, covered)
         self._n_steps += 1
+        self._bytes_between_groups += exchange.get(GROUP_BYTES_FIELD, 0.0)
         self._progress.update(clock.step, clock.progress)
         self.update_status(clock)
 
@@ -336,6 +343,7 @@ class RunLogger:
             totals[name] += getattr(attempt, name) / self._size
         for name in BYTE_FIELDS:
             totals[name] = round(totals[name] + getattr(attempt, name))
+        totals[GROUP_BYTES_FIELD] += self._bytes_between_groups
         if self._recorder and self._n_steps:
             progress = {"samples": clock.samples, "epoch": clock.epoch}
             self._recorder.write("totals", clock.step, **progress, **totals)
@@ -356,6 +364,7 @@ class RunLogger:
             after_step=int(totals["after_step"]),
             best_model=best_model,
             account=account,
+            bytes_between_groups=int(totals[GROUP_BYTES_FIELD]),
         )
         self._progress.print_summary(summary)
 

@@ -18,6 +18,8 @@ TIME_FIELDS = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
 BYTE_FIELDS = ("bytes_sent_intra", "bytes_sent_inter")
 SUMMED_FIELDS = (*TIME_FIELDS, *BYTE_FIELDS)
 """The fields that hold means per step in a step line, and sums in a totals line."""
+GROUP_BYTES_FIELD = "bytes_between_groups"
+"""A metric of the exchange, which the totals sum up too."""
 START_FIELDS = ("after_step", "after_samples")
 """The fields of a totals line that give the step and sample count after which its sums begin."""
 
@@ -28,11 +30,11 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
     Returns the fields of a "totals" line. The file is read backwards, up to the last such line.
     `samples` is the sample count at `step`, where the totals begin if the file has no steps.
     """
-    totals = dict.fromkeys((*SUMMED_FIELDS, *START_FIELDS), 0.0)
+    totals = dict.fromkeys((*SUMMED_FIELDS, GROUP_BYTES_FIELD, *START_FIELDS), 0.0)
     end, means = step, None
 
     def add(line: Line, n_steps: int) -> None:
-        for name in SUMMED_FIELDS:
+        for name in (*SUMMED_FIELDS, GROUP_BYTES_FIELD):
             totals[name] += (line.get(name) or 0.0) * n_steps
 
     with suppress(OSError):  # a folder that has checkpoints only

@@ -24,12 +24,12 @@ from hpctrain.transport.communicator_base import (
     check_contiguous_array,
     check_reduce_op_and_dtype,
     check_send_recv_buffers,
+    join_handles,
     time_communication,
 )
 from hpctrain.transport.mpi import large_counts
 from hpctrain.transport.mpi.large_counts import (
     iter_segments_with_counts,
-    join_handles,
     split_into_segments,
 )
 from hpctrain.transport.mpi.load_library import MPI

@@ -7,8 +7,6 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from hpctrain.transport.communicator import AsyncOpHandle
-
 MAX_COUNT = 2**31 - 1
 """The most elements in one call of MPI, and the largest offset."""
 
@@ -37,20 +35,3 @@ def iter_segments_with_counts(
     for number, segment in enumerate(split_into_segments(vector_N)):
         inside = [min(max(edge - number * MAX_COUNT, 0), len(segment)) for edge in edges]
         yield segment, [stop - start for start, stop in pairwise(inside)], inside[:-1]
-
-
-def join_handles(handles: Sequence[AsyncOpHandle]) -> AsyncOpHandle:
-    """Return one handle that is complete when all of these are. Local."""
-    return handles[0] if len(handles) == 1 else _JoinedHandles(handles)
-
-
-class _JoinedHandles:
-    def __init__(self, handles: Sequence[AsyncOpHandle]) -> None:
-        self._handles = handles
-
-    def test(self) -> bool:
-        return all(handle.test() for handle in self._handles)
-
-    def wait(self) -> None:
-        for handle in self._handles:
-            handle.wait()

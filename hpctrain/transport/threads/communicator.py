@@ -86,7 +86,7 @@ class _SimulatedRequest:
         self._ledger = comm.ledger if ledger is None else ledger
 
     def test(self) -> bool:
-        self._comm.yield_to_other_ranks(polls=True)
+        self._comm.yield_to_other_ranks(polls=not self._ready())
         done = self._ready()
         if done:
             self._raise_if_failed()

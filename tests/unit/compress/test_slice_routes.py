@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from hpctrain.compress.int4 import allreduce_gpu as quantised_allreduce_gpu
 from hpctrain.compress.int4.allreduce import quantized_allreduce
 from hpctrain.compress.int4.codec import Int4Codec
-from hpctrain.compress.int4.slice_routes import plan_hops
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import shard_bounds
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.tensor_collectives import NcclCollectives
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import GPU, one_gpu

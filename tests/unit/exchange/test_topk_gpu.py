@@ -20,6 +20,7 @@ from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
@@ -37,11 +38,13 @@ def linear_loss(parameters, rank, step):
     return sum((p * draw(p.shape).to(p.device)).sum() for p in parameters)
 
 
-def run_exchange(comm, device, config, optimizer, steps=4):
+def run_exchange(comm, device, config, optimizer, steps=4, groups="node"):
     """Return all that the steps show. Step 1 overflows, and step 2 misses a parameter."""
     flat = FlatModel(ShapedParameters(SMALL).to(device), config.comes_last)
     reducers = partial(make_dense_reducer, comm=comm, device=flat.grads_P.device, stall_check_s=60)
-    exchange = config.build(ExchangeContext(flat, comm, reducers, optimizer))
+    scopes = RankGroupResolver(comm, groups)
+    exchange = config.build(ExchangeContext(flat, comm, reducers, optimizer, scopes=scopes))
+    assert ("; slice leaders" in exchange.algorithm) == (groups != "node")
     seen = []
     for step in range(steps):
         flat.zero_grad()
@@ -93,6 +96,21 @@ def test_parameters_and_state_are_those_of_the_cpu(case, monkeypatch):
     keys, optimizer, node_of = CASES[case]
     config = Topk(**TINY, **keys)
     assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, config=config, optimizer=optimizer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("keys", "node_of"),
+    [
+        ({"xi_every": 3}, [0, 0, 1, 1, 1, 2, 2]),
+        ({"tune": {"cost": "bits"}}, [0, 1, 2, 3, 4]),
+        ({"dense_backend": "mpi"}, [0, 1, 2]),
+    ],
+    ids=["gather", "owner", "without NCCL"],
+)
+def test_slice_leaders_give_the_results_of_the_cpu(keys, node_of, monkeypatch):
+    arguments = {"config": Topk(**TINY, **keys), "optimizer": MOMENTUM, "groups": "nodes:2"}
+    assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, **arguments)
 
 
 class OwnCollective(SparseReduceScatter):

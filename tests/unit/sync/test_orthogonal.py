@@ -13,13 +13,14 @@ from torch import nn
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config.topology_warnings import job_layout_warnings
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Orthogonal, OrthoLoCo, orthogonal
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 
 RULE = expand_preset(OrthoLoCo(every=2, outer=Orthogonal(lr=1.7, momentum=0.6)))
@@ -42,7 +43,7 @@ class Replica:
         self.flat.params_P.zero_()
         self.optimizer = torch.optim.SGD(self.flat.parameters, lr=0.1)
         layout = ReplicaLayout.from_replica_indices(comm, replica_of)
-        scopes = make_scope_resolver(comm, groups)
+        scopes = RankGroupResolver(comm, groups)
         self.sync = ReplicaSynchronizer(
             [RULE], model, self.optimizer, self.flat, comm, layout, scopes
         )

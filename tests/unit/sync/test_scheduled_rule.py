@@ -11,12 +11,13 @@ import torch
 from contract.rules import Lossless
 from torch import nn
 
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Orthogonal, OrthoLoCo, outer_schedule
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.hidden_matrices import find_hidden_matrices
 from hpctrain.sync.replica_layout import ReplicaLayout
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 from tests.unit.sync.test_orthogonal import muon_orthogonal
 
@@ -51,7 +52,7 @@ class Replica:
         self.optimizer = torch.optim.SGD(groups, lr=0.1)
         layout = ReplicaLayout.from_replica_indices(comm, replica_of)
         self.rules = [expand_preset(OrthoLoCo(**keys))]
-        scopes = make_scope_resolver(comm, "node")
+        scopes = RankGroupResolver(comm, "node")
         self.sync = ReplicaSynchronizer(
             self.rules, model, self.optimizer, self.flat, comm, layout, scopes
         )

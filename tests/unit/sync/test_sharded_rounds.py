@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from hpctrain.custom_loop.replicas import backup as replica_backup
-from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer, make_scope_resolver
+from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.optimiser import muon
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (
@@ -31,6 +31,7 @@ from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.transport import tensor_collectives
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.fake_communicator import FakeCommunicator
 from tests.support.fake_gpu import one_gpu
@@ -67,7 +68,7 @@ class Replica:
         flat = FlatModel(self.model.to(device), allows_bfloat16=True)
         self.optimizer = torch.optim.SGD(flat.parameters, lr=0.1)
         layout = ReplicaLayout.from_replica_indices(comm, replica_of)
-        scopes = make_scope_resolver(comm, "node")
+        scopes = RankGroupResolver(comm, "node")
         self.sync = ReplicaSynchronizer(
             rules, self.model, self.optimizer, flat, comm, layout, scopes
         )

@@ -14,8 +14,8 @@ With the groups {0, 1} and {2, 3}, for example, these ranks send to each other:
     2        1 -> 0,  3 -> 2             0 -> 2
     3        0 -> 1,  2 -> 3             1 -> 3
 
-This file only plans the routes; on the host, `allreduce.py` sends the messages. These leaders are
-unrelated to those of Leader SGD (`sync/leader.py`), which are the replicas with the lowest loss.
+This file only plans the routes. These leaders are unrelated to those of Leader SGD
+(`sync/leader.py`), which are the replicas with the lowest loss.
 """
 
 from __future__ import annotations
@@ -49,6 +49,21 @@ def plan_hops(size: int, rank: int, levels: Sequence[Sequence[int]] = ()) -> lis
     """
     partitions = _build_partitions(size, levels)
     return [_plan_hop(partitions, level, rank) for level in range(1, len(partitions))]
+
+
+def find_slice_leaders(group_of: Sequence[int]) -> list[list[int]]:
+    """Return for each slice its leader in every group. Local, pure.
+
+    Args:
+        group_of: Each rank's group, numbered from 0. There are at least two groups, and fewer than
+            ranks.
+    """
+    partitions = _build_partitions(len(group_of), [group_of])
+    first_members = [group_of.index(group) for group in range(max(group_of) + 1)]
+    return [
+        [_find_leader(partitions, 1, member, index) for member in first_members]
+        for index in range(len(group_of))
+    ]
 
 
 def _build_partitions(size: int, levels: Sequence[Sequence[int]]) -> list[_Partition]:

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4.slice_routes import Hop
+from hpctrain.transport.multi_leader.slice_routes import Hop
 
 ExchangeRows = Callable[[Tensor, list[int], list[int]], Tensor]
 """An all-to-all of a tensor's rows, given how many go to each rank and come from each."""

@@ -1,0 +1,91 @@
+"""Decides whether top-k goes through the slice leaders of `topology.groups`, or stays flat."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from hpctrain.errors import UsageError, warn_user
+from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.compression_groups import CompressionGroups
+from hpctrain.exchange.topk.slice_leaders import SliceLeaders
+from hpctrain.state import State
+from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
+from hpctrain.transport.topology import labels_to_dense_ids
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import TopkSettings
+
+_CHECKSUM_KEY = "groups_checksum"
+
+
+class GroupRouting:
+    """Plans the routes of one top-k exchange. Construction is collective.
+
+    Args:
+        config: The [exchange] section.
+        context: The ranks and their groups.
+        senders: The nodes or ranks that select elements. They are the groups' members.
+
+    Attributes:
+        leaders: The routes; None if the exchange is flat.
+        note: Names the groups, or says why the exchange is flat. Empty if none were asked for.
+        counters: Identify the groups in a checkpoint.
+    """
+
+    def __init__(
+        self, config: TopkSettings, context: ExchangeContext, senders: CompressionGroups
+    ) -> None:
+        self.leaders: SliceLeaders | None = None
+        self.note = ""
+        self.counters: dict[str, int] = {}
+        scopes = context.scopes
+        self._warns = scopes is not None and scopes.rank == 0
+        if scopes is None or scopes.groups == "node" or config.scope == "group":
+            return
+        try:
+            _check_leaders_apply(config, context)
+            group_of_rank = labels_to_dense_ids(scopes("group"))
+        except UsageError as error:
+            self.note = f"flat: {error}"
+            return
+        self.counters[_CHECKSUM_KEY] = zlib.crc32(str(group_of_rank).encode())
+
+        # A node follows its first rank, so that no group splits it.
+        group = senders.intra_comm.broadcast_json(group_of_rank[scopes.rank])
+        group_of_sender = dict(senders.world_comm.allgather_json((senders.index, group)))
+        sizes = list(Counter(group_of_sender.values()).values())
+        members = "nodes" if senders.by_node else "ranks"
+        groups = f"{'+'.join(map(str, sizes))} {members}, {scopes.describe_source()}"
+        if not 1 < len(sizes) < senders.count:
+            self.note = f"flat: slice leaders would save nothing in groups of {groups}"
+            return
+        self.note = f"slice leaders in groups of {groups}"
+
+        routes = None
+        if senders.shard_id is not None:
+            # The nodes can have another order in each shard's communicator.
+            comm = senders.phase_comms[0]
+            routes = HostRoutes(comm, labels_to_dense_ids(comm.allgather_json(group)))
+        gathers = config.choose_collective(len(sizes)) == "gather"
+        self.leaders = SliceLeaders(len(sizes), gathers, routes)
+
+    def warn_if_regrouped(self, saved: State) -> None:
+        """Tell the user once if a checkpoint was written with other groups. Local."""
+        if self._warns and saved.counters.get(_CHECKSUM_KEY) != self.counters.get(_CHECKSUM_KEY):
+            self._warns = False
+            warn_user(
+                "top-k resumes in other groups. All residuals are kept, but the run will not be "
+                "bitwise identical to an uninterrupted one"
+            )
+
+
+def _check_leaders_apply(config: TopkSettings, context: ExchangeContext) -> None:
+    """Raise `UsageError` with the reason if this exchange can have no slice leaders."""
+    if not context.bucket_sizing.allows_topk_leaders:
+        raise UsageError("this run began before top-k had slice leaders (0.7.0)")
+    if config.algorithm not in ("auto", "gather", "owner"):
+        raise UsageError(f'algorithm = "{config.algorithm}" has no slice leaders')
+    if not config.feedback:
+        raise UsageError("slice leaders need feedback = true")
