@@ -25,6 +25,7 @@ from tests.support.recorded import lines, losses
 from tests.support.tutorial_pages import full_example_commands
 
 pytestmark = [pytest.mark.data, pytest.mark.timeout(2400)]
+GROUPS = "slice leaders in groups of 2+2 nodes, by SLURM's switches"
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     for text in (
         "8 ranks on 4 nodes (2+2+2+2)",
         "in a Horovod of 2 ranks",
-        "2 replicas: leader over world",
+        GROUPS,
         "topk, gather of",
         "gradient diversity",
     ):
@@ -106,13 +107,13 @@ def test_a_preempted_job_is_bitwise_identical_to_an_uninterrupted_one(
 
     job = site.submit("full.toml", *options, "--name=stopped")
     first_growth = next(line["step"] for line in lines(whole) if line["batch_global"] > 128)
-    first_election = next(line["step"] for line in lines(whole) if line["sync"])
-    reach(slurm, job, stopped, max(first_growth, first_election), limit_s=600)
+    reach(slurm, job, stopped, first_growth, limit_s=600)
     step = preempt(slurm, site, job, stopped)
     log = finish(slurm, site, job, stopped, timeout_s=900)
 
     assert f"continues after step {step}" in log
     assert "8 ranks on 4 nodes (2+2+2+2)" in log
+    assert log.count(GROUPS) == 2
     assert losses(stopped) == losses(whole)
     assert len(final_tensors(whole)) >= 8
     assert final_tensors(stopped) == final_tensors(whole)

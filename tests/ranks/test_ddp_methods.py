@@ -87,6 +87,10 @@ def test_compression_gives_the_bits_of_attach(world, folder, exchange):
     [
         ({"exchange": INT4}, {"rare": True, "overflows": (4, 12), "clip": 0.3, "passes": 2}),
         ({"exchange": TOPK}, {"ddp": SMALL_BUCKETS, "discards": (7,), "norm": True}),
+        (
+            {"exchange": TOPK, "groups": "size:2"},
+            {"rare": True, "overflows": (4,), "discards": (7,)},
+        ),
         ({"exchange": Topk(gives="gradient", dense_below=100)}, {}),
         ({"exchange": PowerSgd(start_step=2)}, {"ddp": SMALL_BUCKETS}),
         ({"exchange": Quantise(chunk=32)}, {}),
@@ -98,7 +102,18 @@ def test_compression_gives_the_bits_of_attach(world, folder, exchange):
             {"overflows": (6,), "passes": 2},
         ),
     ],
-    ids=["int4", "topk", "node topk", "powersgd", "sign", "sparse", "leaders", "pairs", "both"],
+    ids=[
+        "int4",
+        "topk",
+        "slice leaders",
+        "node topk",
+        "powersgd",
+        "sign",
+        "sparse",
+        "leaders",
+        "pairs",
+        "both",
+    ],
 )
 def test_a_stopped_script_resumes_with_the_same_bits(world, folder, methods, options):
     epochs = 4 if "sync" in methods else 2  # under a rule, a stop may take 32 steps

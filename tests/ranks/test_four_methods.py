@@ -1,4 +1,4 @@
-"""Horovod, top-k, Leader SGD and an adaptive batch size together, as arguments of `track`."""
+"""Horovod, top-k, either kind of leader and an adaptive batch size, as arguments of `track`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from hpctrain.batch import Diversity
 from hpctrain.exchange import Topk
+from hpctrain.exchange.topk import topk_exchange
 from hpctrain.sync import Leader
 from hpctrain.transport.topology import Topology
 from tests.ranks import ddp_scripts
@@ -24,6 +25,11 @@ METHODS = {
     "groups": "nodes:2",
     "exchange": Topk(density=0.1, dense_below=100, scope="group", dense_backend="horovod"),
     "sync": Leader(every=4, pull=0.5),
+    "batch": Diversity(batch_max=64),
+}
+WITH_SLICE_LEADERS = {
+    "groups": "auto",
+    "exchange": Topk(density=0.1, dense_below=100, dense_backend="horovod", bucket_mib=0.005),
     "batch": Diversity(batch_max=64),
 }
 SCRIPT = Script(METHODS, epochs=5, batch=2, clip=1.0, sgd=True)
@@ -47,11 +53,22 @@ def test_all_methods_act_and_resume_with_the_same_bits(nodes, folder):
     assert last["passes"] > 1
 
 
-def test_nccl_takes_the_place_of_horovod_on_gpus(nodes, folder, monkeypatch, capsys):
+@needs_horovod
+def test_slice_leaders_resume_exactly_beside_the_backward_pass(nodes, folder, monkeypatch, capsys):
+    monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
+    replace(SCRIPT, methods=WITH_SLICE_LEADERS, epochs=2).assert_resumes_exactly(nodes, folder)
+    last = step_lines(nodes, folder / "whole")[-1]
+    assert last["horovod_allreduces"] > 0
+    assert last["bytes_between_groups"] > 0
+    assert ("slice leaders in groups of 2+1 nodes" in capsys.readouterr().err) == (nodes.rank == 0)
+
+
+@pytest.mark.parametrize("methods", [METHODS, WITH_SLICE_LEADERS], ids=["replicas", "slices"])
+def test_nccl_takes_the_place_of_horovod_on_gpus(methods, nodes, folder, monkeypatch, capsys):
     for module in ("horovod", "horovod.torch"):
         monkeypatch.setitem(sys.modules, module, None)
     with one_gpu_with_ddp():
-        model = replace(SCRIPT, device=GPU, epochs=1, batch=8).run(nodes, folder)
+        model = replace(SCRIPT, methods=methods, device=GPU, epochs=1, batch=8).run(nodes, folder)
         assert vector(model).isfinite().all()
     note = "dense sums by NCCL (top-k does not use Horovod on GPUs)"
     assert capsys.readouterr().err.count(note) == (nodes.rank == 0)

@@ -149,7 +149,6 @@ def test_all_four_methods_of_the_full_configuration_act(comm, rank_tmp_path):
     comm = on_nodes(comm, (0, 0, 1, 2))
     tree["train"] = {"epochs": 5}
     tree["exchange"]["dense_below"] = 100
-    tree["sync"][0]["every"] = 4
     tree["batch"] |= {"batch_global": 32, "batch_max": 256}
     train(comm, tree, rank_tmp_path / "run")
     counts = activity(rank_tmp_path / "run")

@@ -185,7 +185,6 @@ def test_the_full_example_sums_by_nccl_in_place_of_horovod(tmp_path, monkeypatch
     tree |= {key: TREE[key] for key in ("data", "model", "evaluate")}
     tree["train"] = {"samples": 384, "device": "cuda", "share_gpus": True}
     tree["exchange"]["dense_below"] = 20
-    tree["sync"][0]["every"] = 2
     loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=tmp_path / "run")
     monkeypatch.delattr(build_exchange_and_sync, "register_horovod_process_sets")
 
@@ -197,6 +196,8 @@ def test_the_full_example_sums_by_nccl_in_place_of_horovod(tmp_path, monkeypatch
         assert all(run_threads(8, rank_program, node_of=[0, 0, 1, 1, 2, 2, 3, 3], only_waits=True))
     log = " ".join("".join(capfd.readouterr()).split())
     assert "dense sums by NCCL (top-k does not use Horovod on GPUs)" in log
+    assert "slice leaders in groups of 2+2 nodes" in log
+    assert "between groups" in log
 
 
 @pytest.mark.parametrize(("optimiser", "lr"), [("sgd", 0.5), ("adamw", 0.02)])

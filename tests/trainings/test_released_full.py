@@ -1,4 +1,4 @@
-"""The example `full` got other methods after 0.5.0. Its released commands and runs keep working."""
+"""The example `full` has had other methods. Its released commands and runs keep working."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ from tests.support.job_fakes import FakePrograms
 from tests.support.recorded import lines, losses
 
 RELEASED = Path(__file__).parents[1] / "released"
-EXPECTED = json.loads((RELEASED / "0.5.0/expected.json").read_text())
 FULL = EXAMPLES_DIR / "full.toml"
 
 
@@ -63,25 +62,32 @@ def test_what_the_released_submit_command_queues_trains(tmp_path, monkeypatch):
     train(queued, tmp_path / "run", 4, 2)
 
 
-def test_the_earlier_file_is_available_by_name():
-    kept = load_config(EXAMPLES_DIR / "full-qsparse.toml", ["name=full"])
-    assert kept.run == load_config(RELEASED / "configs/full.toml").run
+@pytest.mark.parametrize(
+    ("name", "released"), [("full-qsparse", "full"), ("full-leader", "full-0.6.0")]
+)
+def test_the_earlier_file_is_available_by_name(name, released):
+    kept = load_config(EXAMPLES_DIR / f"{name}.toml", ["name=full"])
+    assert kept.run == load_config(RELEASED / f"configs/{released}.toml", ["name=full"]).run
 
 
-def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(tmp_path, capfd):
-    run = shutil.copytree(RELEASED / "0.5.0/full", tmp_path / "run")
-    released = EXPECTED["runs"]["full"]
-    train(load_config(FULL, released["overrides"]), run, 2, 2)
+@pytest.mark.parametrize(("release", "nodes"), [("0.5.0", 2), ("0.6.0", 4)])
+def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(
+    release, nodes, tmp_path, capfd
+):
+    run = shutil.copytree(RELEASED / release / "full", tmp_path / "run")
+    expected = json.loads((RELEASED / release / "expected.json").read_text())
+    released = expected["runs"]["full"]
+    train(load_config(FULL, released["overrides"]), run, nodes, 2)
     assert capfd.readouterr().err.count(f"ignores {FULL}") == 1
     resumed = [line for line in lines(run, "eval") if line["attempt"] == 2]
     actual = {f"eval {line['step']}": line["loss"] for line in resumed}
-    tolerance = 0 if rounds_alike(EXPECTED) else 1e-3
+    tolerance = 0 if rounds_alike(expected) else 1e-3
     assert actual == pytest.approx(released["losses"], rel=tolerance, abs=0)
 
     # Today's code has now rewritten config.toml. The methods still stay, and --set still counts.
-    train(load_config(FULL, ["train.epochs=17"]), run, 2, 2)
+    train(load_config(FULL, ["train.epochs=17"]), run, nodes, 2)
     stored = load_config(run / "config.toml").run
-    assert (stored.train.epochs, stored.exchange.kind) == (17, "dense")
+    assert (stored.train.epochs, stored.sync[0].kind) == (17, "leader")
 
 
 @pytest.mark.parametrize(
@@ -90,6 +96,10 @@ def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(tmp_path
         ("0.3.0/full", "full", [], True),
         ("0.5.0/full", "full", ["name=mine", "batch.kind=fixed"], True),
         ("0.5.0/full", "full-qsparse", [], False),
+        ("0.5.0/full", "full-leader", [], True),
+        ("0.6.0/full", "full", ["topology.groups=size:2"], True),
+        ("0.6.0/full", "full-leader", [], False),
+        ("0.6.0/full", "full-leader", ["sync=[]", "exchange.scope=world"], False),
         ("0.5.0/full", "flagship", [], False),
         ("0.5.0/ortholoco", "full", [], False),
     ],

@@ -8,6 +8,7 @@ import shlex
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -95,7 +96,9 @@ def test_groups_relieve_an_uplink_as_measured():
     network = Network(NetworkLink(0.0, 12.5e6), NetworkLink(0.0, 1.25e6), 4)
     fc = forecast(Workload(10**6, 1e-9, 1), network, BY_NAME["int4"], 8, 0)
     assert fc.step_s == pytest.approx(0.52, rel=0.1)
-    assert BY_NAME["topk"].uplink_bytes(8, 8, 4) * 0.51 / 0.04 == pytest.approx(2.21, rel=0.1)
+    assert BY_NAME["topk"].uplink_bytes(8, 8, 4) == 0.01 * 4
+    flat = replace(BY_NAME["int4"], uses_groups=False)
+    assert flat.uplink_bytes(8, 8, 4) == pytest.approx(2.21, rel=0.1)
 
 
 def test_a_larger_batch_needs_fewer_steps_and_more_samples():

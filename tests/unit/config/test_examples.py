@@ -92,7 +92,7 @@ def test_the_long_list_has_every_current_example_with_its_data_set(capsys):
     assert run_command_line(["config", "--example", "all"]) == 0
     table, footer = capsys.readouterr().out.split("\n\n")
     rows = [line.split(maxsplit=2) for line in table.splitlines()[1:]]
-    superseded = {"flagship", "full-qsparse", "gpt-flagship"}
+    superseded = {"flagship", "full-leader", "full-qsparse", "gpt-flagship"}
     assert ", ".join(sorted(superseded)) in footer
     assert sorted(row[0] for row in rows) == sorted({path.stem for path in CONFIGS} - superseded)
     assert ["fashion-adabatch", "fashion-mnist", "fashion-cnn with AdaBatch"] in rows

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, validate_config
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.errors import ConfigError
@@ -195,3 +196,23 @@ def test_a_batch_that_leaves_ranks_without_samples_gets_a_warning():
     assert warnings("digits", 16, 4) == []
     (text,) = warnings("digits", 256, 4)
     assert "batch_global = 64 leaves 960 of 1024 ranks without a sample" in text
+
+
+@pytest.mark.parametrize(
+    ("nodes", "rules", "count"),
+    [
+        (8, '{kind="leader"}', 0),
+        (10, '{kind="leader"}', 1),
+        (10, '{kind="leader"}, {kind="leader", every=64}', 1),
+        (10, '{kind="leader"}, {kind="average", every=64}', 0),
+    ],
+)
+def test_leader_sgd_alone_warns_once_beyond_four_replicas(nodes, rules, count):
+    found = warnings("full-leader", nodes, 2, f"sync=[{rules}]")
+    assert sum("only Leader SGD joins 5 replicas" in text for text in found) == count
+
+
+def test_check_warns_of_the_layout(capsys):
+    replicas = ["--set=exchange.kind=none", '--set=sync=[{kind="leader"}]']
+    assert run_command_line(["check", *replicas, "--ranks=5"]) == 0
+    assert capsys.readouterr().err.count("only Leader SGD joins 5 replicas") == 1
