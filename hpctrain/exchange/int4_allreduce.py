@@ -34,7 +34,6 @@ from torch import Tensor
 from hpctrain.compress.int4 import allreduce as quantized
 from hpctrain.compress.int4.allreduce import (
     BucketMessages,
-    CombinedRequest,
     split_into_rank_slices,
 )
 from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, make_int4_codec
@@ -48,6 +47,7 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator_base import join_handles
 from hpctrain.transport.half_allreduce import CpuBucketAllreduce
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.pinned_memory import AsyncHostCopy
@@ -347,7 +347,7 @@ class QuantizedReducer(QuantizationResidual):
             for owner, part in enumerate(parts)
             if owner != inside.rank
         ]
-        yield CombinedRequest(handles)
+        yield join_handles(handles)
         for received in arriving:
             parts[inside.rank].add_(received)
 
@@ -363,4 +363,4 @@ class QuantizedReducer(QuantizationResidual):
                 continue
             peers = (rank for rank in range(inside.size) if rank != inside.rank)
             handles += [inside.isend(message, rank, _NODE_GATHER_TAG) for rank in peers]
-        return CombinedRequest(handles)
+        return join_handles(handles)

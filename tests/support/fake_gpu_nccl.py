@@ -21,10 +21,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4.allreduce import CombinedRequest
 from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator_base import join_handles
 from tests.support.fake_gpu import on_gpu
 from tests.support.fake_gpu_streams import GPU, FakeEvent, FakeStream
 
@@ -207,7 +207,7 @@ class FakeDistributed:
             ):
                 parts = np.split(array, np.cumsum(sizes)[:-1] * send.shape[1:].numel())
                 handles += [start(part, r) for r, part in enumerate(parts) if part.size]
-            handle = CombinedRequest(handles)
+            handle = join_handles(handles)
         work = Work(handle, recv, result)
         return self._begin(work, group.stream.launch("all-to-all", send, recv), async_op)
 

@@ -20,6 +20,7 @@ from torch import Tensor
 from hpctrain.compress.int4.codec import Codec
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator_base import join_handles
 from hpctrain.transport.multi_leader.slice_routes import Hop, plan_hops
 
 
@@ -167,25 +168,6 @@ def split_into_rank_slices(vector_N: Tensor, count: int) -> list[Tensor]:
     return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
 
 
-class CombinedRequest:
-    """Combines several non-blocking MPI requests into one that can be tested or waited on."""
-
-    def __init__(self, handles: list[AsyncOpHandle]) -> None:
-        self._pending = handles
-
-    def test(self) -> bool:
-        """Return True if all operations have completed, without blocking."""
-        while self._pending and self._pending[-1].test():  # testing one request progresses all
-            self._pending.pop()
-        return not self._pending
-
-    def wait(self) -> None:
-        """Block until all operations have completed."""
-        for handle in self._pending:
-            handle.wait()
-        self._pending = []
-
-
 def _start_hop(
     comm: Communicator,
     tag: int,
@@ -200,7 +182,7 @@ def _start_hop(
         for message, source in zip(incoming[index], sources, strict=True)
     ]
     sends = [(dest, outgoing[index]) for index, dest in hop.destinations.items()]
-    return CombinedRequest(handles + _start_sends(comm, tag, sends))
+    return join_handles(handles + _start_sends(comm, tag, sends))
 
 
 def _forward_messages(
@@ -210,7 +192,7 @@ def _forward_messages(
     for tag, hop in enumerate(reversed(hops), len(hops)):
         handles = [comm.irecv(messages[i], leader, tag) for i, leader in hop.destinations.items()]
         sends = [(dest, messages[i]) for i, members in hop.sources.items() for dest in members]
-        yield CombinedRequest(handles + _start_sends(comm, tag, sends))
+        yield join_handles(handles + _start_sends(comm, tag, sends))
 
 
 def _start_sends(
