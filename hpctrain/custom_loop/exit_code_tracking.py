@@ -9,7 +9,7 @@ import threading
 from typing import NoReturn
 
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
-from hpctrain.transport.failure_detection.failure_reports import record_exit_code
+from hpctrain.transport.failure_detection.failure_reports import record_exit, record_exit_code
 from hpctrain.transport.failure_detection.failure_reports import (
     recorded_exit_code as recorded_exit_code,
 )
@@ -24,7 +24,7 @@ class _ExitCodeRecorder:
 
     def __init__(self, error: SystemExit) -> None:
         self.code = exit_code_for_exception(error)
-        record_exit_code(self.code)
+        record_exit(error)
 
     def __del__(self) -> None:
         if sys.is_finalizing() or recorded_exit_code() != self.code:

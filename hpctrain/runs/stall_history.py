@@ -10,6 +10,7 @@ from hpctrain.errors import check_format_version, warn_user
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.size_limited_read import read_with_size_limit
 
+STALLS_FILE = "stalls.json"
 _FORMAT = 1
 
 
@@ -18,7 +19,7 @@ def record_stall(run: Path, place: str) -> bool:
 
     All stalls are kept, since two long calls between two checkpoints would otherwise take turns.
     """
-    path = run / "stalls.json"
+    path = run / STALLS_FILE
     places = []
     with suppress(OSError, ValueError, KeyError, TypeError):
         content = json.loads(read_with_size_limit(path))

@@ -11,6 +11,7 @@ import pytest
 
 from hpctrain.launch.frozen_code import freeze_code
 from hpctrain.runs.status import read_status
+from hpctrain.transport.failure_detection.failure_reports import read_reports
 
 RUN = ("-m", "hpctrain", "run")
 TRAINING = """
@@ -59,6 +60,41 @@ def test_the_state_follows_the_exit_code(command, ending, expected):
     Path("train.py").write_text(TRAINING + ending)
     code, _, errors = python(*command, "0")
     assert (code, state()) == expected, errors
+
+
+FRAMEWORK = """
+import sys
+
+def run(error, code=1):
+    try:
+        raise error
+    except Exception:
+        sys.exit(code)
+"""
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("script", "kind"),
+    [
+        ("from framework import run; run(KeyError())", "error"),
+        ("from framework import run; run(KeyError(), 3)", "exit"),
+        (FRAMEWORK + "run(KeyError())", "exit"),
+        (FRAMEWORK + "run(OSError(5, 'Input/output error'))", "io"),
+    ],
+)
+def test_a_job_learns_of_the_exception_behind_an_exit_unless_that_is_deliberate(script, kind):
+    Path("framework.py").write_text(FRAMEWORK)
+    Path("train.py").write_text(script)
+    python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")
+    assert [report.kind for report in read_reports(Path("reports"))] == [kind]
+
+
+def test_a_tracked_script_ends_as_the_exception_behind_its_exit_would():
+    Path("train.py").write_text(TRAINING + FRAMEWORK + "main(); run(RuntimeError('CUDA error'))")
+    code, _, errors = python("train.py", "0", HPCTRAIN_REPORTS="reports")
+    assert code == 71, errors
+    assert [report.kind for report in read_reports(Path("reports"))] == ["device"]
 
 
 def test_the_model_can_be_freed_after_join():

@@ -23,6 +23,7 @@ from hpctrain.transport.failure_detection.failure_kinds import (
     exit_code_for_exception,
 )
 from hpctrain.transport.failure_detection.failure_reports import (
+    get_hidden_error,
     report_failure,
     wait_unless_rank_was_killed,
 )
@@ -165,6 +166,8 @@ class AbortAllRanksGuard:
 
         Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
+        if error := get_hidden_error():
+            self.abort_with_exception(error)
         if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED):
             report_failure(SystemExit(code))
         if code and not self._all_ranks_exit(""):

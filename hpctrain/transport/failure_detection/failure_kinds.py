@@ -19,7 +19,7 @@ FailureKind = Literal[
 
 - device: This rank's own GPU has failed, is busy or is missing.
 - io: A file system or a connection has failed.
-- permanent: Wrong usage or configuration, or `sys.exit` in training.
+- permanent: Wrong usage or configuration, `sys.exit` in training, or a repeated stall.
 - memory: The host or a GPU is out of memory.
 - nan: The loss, a gradient or the state holds inf or NaN.
 - error: Any other exception.
@@ -68,6 +68,21 @@ def classify_failure(error: BaseException) -> FailureKind:
     if isinstance(error, errors.HpctrainError) and not isinstance(error, errors.DataError):
         return "permanent"
     return "error"
+
+
+def is_hidden_by_exit(error: BaseException) -> bool:
+    """Return True if `sys.exit(1)` in an exception's handler only passes that exception on. Local.
+
+    Hydra and other frameworks end like that. But an ordinary error that the script has caught
+    itself, or one that stands for an exit code, as Click's do, leads to a deliberate exit.
+    """
+    kind = classify_failure(error)
+    if kind in ("device", "io", "lost"):
+        return True
+    trace = error.__traceback__  # it begins at the frame that has caught the exception
+    is_caught_by_script = trace and trace.tb_frame.f_globals.get("__name__") == "__main__"
+    is_exit = kind == "permanent" or getattr(error, "exit_code", None) == 1
+    return not (is_caught_by_script or is_exit)
 
 
 def exit_code_for_exception(error: BaseException) -> int:

@@ -28,6 +28,7 @@ from hpctrain.transport.failure_detection.failure_kinds import (
     FailureKind,
     classify_failure,
     exit_code_for_exception,
+    is_hidden_by_exit,
 )
 
 REPORTS_ENV = "HPCTRAIN_REPORTS"
@@ -65,6 +66,7 @@ class _Progress:
     has_trained: bool = False
     has_failed: bool = False
     exit_code: int = 0
+    hidden_error: BaseException | None = None
 
 
 _progress = _Progress()
@@ -79,6 +81,20 @@ def note_step(step: int | None) -> None:
 def record_exit_code(code: int) -> None:
     """Record the code with which the script is exiting, or 0 if it continues. Local."""
     _progress.exit_code = code
+    _progress.hidden_error = None
+
+
+def record_exit(request: SystemExit) -> None:
+    """Record an exit's code, and in a job also the exception that it hides. Local."""
+    record_exit_code(exit_code_for_exception(request))
+    error = request.__context__ or sys.exc_info()[1]  # it has no context before it is raised
+    if request.code == 1 and error and os.environ.get(REPORTS_ENV) and is_hidden_by_exit(error):
+        _progress.hidden_error = error
+
+
+def get_hidden_error() -> BaseException | None:
+    """Return the exception that a framework has turned into the recorded exit, if any. Local."""
+    return _progress.hidden_error
 
 
 def recorded_exit_code() -> int:
@@ -94,9 +110,9 @@ def report_failure(error: BaseException) -> None:
         _call_with_timeout(lambda: _report_exception(error, kind), _WRITE_TIMEOUT_S)
 
 
-def report_stall(text: str) -> None:
+def report_stall(text: str, kind: FailureKind = "lost") -> None:
     """Tell the job script, if there is one, that no rank shows life. Local."""
-    report = FailureReport("lost", EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
+    report = FailureReport(kind, EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
     _call_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
 
 
@@ -129,7 +145,7 @@ def report_early_failures() -> None:
             raise SystemExit(EXIT_PROCESS_LOST)
 
     sys.excepthook = report_and_exit
-    atexit.register(_report_exit_before_training)
+    atexit.register(_report_exit)
     report_crashes()
 
 
@@ -206,8 +222,13 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
         record_own_node()  # job scripts of 0.4.0 read only this
 
 
-def _report_exit_before_training() -> None:
-    if not _progress.has_trained and not _progress.has_failed:
+def _report_exit() -> None:
+    """Report an exit that hides an exception, or that comes before any training."""
+    if error := _progress.hidden_error:
+        # The exit code 1 does not tell of a lost peer, so that is reported too.
+        kind = classify_failure(error)
+        _call_with_timeout(lambda: _report_exception(error, kind), _WRITE_TIMEOUT_S)
+    elif not _progress.has_trained and not _progress.has_failed:
         _write_report(FailureReport("exit", 0, socket.gethostname()))
 
 

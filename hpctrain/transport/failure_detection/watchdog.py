@@ -60,6 +60,8 @@ HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 _HEARTBEAT_TIMEOUT_S = 90.0
 _STALL_ENV = "HPCTRAIN_STALL"
 _MIN_BEATS_PER_STALL = 10
+_REPEATED_STALL_FACTOR = 4
+"""A stall that recurs at one place may be a long call, and gets this many times the limit."""
 
 _FILE_PHASES = ("checkpoint", "export")
 _ABORT_TIMEOUT_S = 30.0
@@ -306,25 +308,30 @@ class Watchdog:
         return replace(status, lifeless_s=lifeless_s)
 
     def _abort_if_lifeless(self) -> None:
-        """On rank 0, end the attempt if no rank shows life, unless an earlier one ended there."""
+        """On rank 0, end the attempt if no rank shows life, but later at a known place."""
         if not self._record_stall:
             return
         statuses = [status for status, _ in self._routes.statuses]
         if not all(status and status.lifeless_s >= self._stall_s for status in statuses):
             self._tolerates_stall = False
             return
-        if self._tolerates_stall:
+        ranks = [status for status in statuses if status]
+        longest_s = _REPEATED_STALL_FACTOR * self._stall_s
+        limit_s = longest_s if self._tolerates_stall else self._stall_s
+        if any(status.lifeless_s < limit_s for status in ranks):
             return
         # The ranks that wait for others are not the cause, unless all of them do.
-        ranks = [status for status in statuses if status]
         causes = [status for status in ranks if not status.waits] or ranks
         lines = sorted({status.at for status in causes})
         place = f"step {self.training_step()}, at {'; '.join(lines)}"
-        text = f"no rank has shown life for {self._stall_s:g} s (--stall) in {place}"
+        text = f"no rank has shown life for {limit_s:g} s (--stall) in {place}"
         last_resort = _start_exit_timer(EXIT_PROCESS_LOST)  # the file system may be what hangs
         self._report(f"{text}\nstacks of rank 0:\n{format_all_thread_stacks()}")
-        if self._record_stall(place):
-            report_stall(text)
+        if self._tolerates_stall or self._record_stall(place):
+            if self._tolerates_stall:  # a third attempt would idle for as long
+                report_stall(f"the repeated stall (--stall) in {place}", "permanent")
+            else:
+                report_stall(text)
             self._report_and_abort(
                 EXIT_PROCESS_LOST,
                 "ending all ranks; the run can resume from its last checkpoint. If they were only "
@@ -334,7 +341,7 @@ class Watchdog:
             self._tolerates_stall = True
             self._report(
                 "an earlier attempt stalled at the same place and step, so this may be one long "
-                "call, and the job continues. If it hangs, end it with hpctrain stop --force"
+                f"call. The job ends if it lasts for {longest_s:g} s"
             )
         last_resort.cancel()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from hpctrain.custom_loop import watchdog as loop_watchdog
 from hpctrain.transport import group_timeouts, tensor_collectives
 from hpctrain.transport.failure_detection import watchdog
+from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV, read_reports
 from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus
 from hpctrain.transport.polling import poll_until
 from hpctrain.transport.topology import Topology
@@ -76,6 +78,19 @@ def test_a_stalled_round_of_a_configured_run_blames_no_node(job):
     job.dog = watchdog.Watchdog(job.comm, (), 60, 1800, print, job.codes.append)
     stall(job, 0, HOURS_S)
     assert (job.codes, job.failed) == ([71], [])
+
+
+def test_a_repeated_stall_ends_the_job_after_four_times_the_limit(job, monkeypatch, tmp_path):
+    monkeypatch.setenv("HPCTRAIN_STALL", "100")
+    monkeypatch.setenv(REPORTS_ENV, str(tmp_path))
+    dog = watchdog.Watchdog(job.comm, (), 60, None, print, job.codes.append)
+    dog.enforce_stall_limit(lambda place: False)
+    status = RankProgressStatus(7, "compute", -1, HOURS_S, False, "train.py:9")
+    for lifeless_s, codes in ((100, []), (399, []), (400, [71])):
+        dog._routes.statuses = [(replace(status, lifeless_s=lifeless_s), 0.0)] * 4
+        dog._abort_if_lifeless()
+        assert job.codes == codes
+    assert [report.kind for report in read_reports(tmp_path)] == ["permanent"]
 
 
 def test_the_node_of_a_lost_heartbeat_is_blamed(job):

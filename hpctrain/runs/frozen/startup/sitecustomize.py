@@ -54,16 +54,15 @@ def _observe_program() -> None:
     if not importlib.util.find_spec("hpctrain"):
         return
     # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
-    from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
     from hpctrain.transport.failure_detection.failure_reports import (
-        record_exit_code,
+        record_exit,
         report_early_failures,
     )
 
     if os.environ.get("HPCTRAIN_REPORTS"):
         report_early_failures()
     hooks = _load_module("import_hooks")
-    hooks.observe_main_module(lambda request: record_exit_code(exit_code_for_exception(request)))
+    hooks.observe_main_module(record_exit)
     script = sys.argv[0]
     code = hooks.get_active_code()
     is_redirected = code and code.has_file(script)
