@@ -2,8 +2,9 @@
 
     python -m benchmarks.faults.existing_programs --sources FOLDER --image IMAGE [CASE ...]
 
-It needs root, PBS_EXEC, and the packages datasets, evaluate and jsonargparse[signatures]. FOLDER
-holds a clone of nanoGPT, and examples/pytorch/language-modeling/run_clm.py of Transformers 5.
+It needs root, PBS_EXEC, and the packages datasets, evaluate, hydra-core and
+jsonargparse[signatures]. FOLDER holds a clone of nanoGPT, and
+examples/pytorch/language-modeling/run_clm.py of Transformers 5.
 The cases run side by side, each on a virtual cluster of its own.
 
 The programs train for only a few seconds. To meet the job's real time limit, they are paused until
@@ -29,6 +30,8 @@ from typing import Any
 import psutil
 
 from benchmarks.faults.harness.public_programs import (
+    HOROVOD,
+    HYDRA,
     LIGHTNING,
     NANOGPT,
     RUN_CLM,
@@ -42,7 +45,8 @@ from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import job_id
 from tests.cluster.slurm import ENDED, Slurm
 
-FAULT_STEPS = (90, 170)
+FAULT_STEPS = (90, 170, 250)
+THREE_FAULTS = ("kill", "time limit", "preemption")
 TIMEOUT_S = 600
 
 
@@ -59,8 +63,12 @@ class Case:
 
 CASES = {
     "run_clm-whole": Case(RUN_CLM, (), ("--time=1h",)),
-    "run_clm": Case(RUN_CLM),
+    "run_clm": Case(RUN_CLM, THREE_FAULTS),
     "run_clm-torn-hang": Case(RUN_CLM, ("torn", "hang"), ("--time=1h", "--stall=80s")),
+    "hydra-whole": Case(HYDRA, (), ("--time=1h",)),
+    "hydra": Case(HYDRA, THREE_FAULTS),
+    "horovod-whole": Case(HOROVOD, (), ("--time=1h",)),
+    "horovod": Case(HOROVOD, THREE_FAULTS),
     "lightning-whole": Case(LIGHTNING, (), ("--time=1h",)),
     "lightning": Case(LIGHTNING),
     "lightning-own-requeue": Case(LIGHTNING, options=("--stop-signal=USR1",)),
@@ -139,9 +147,12 @@ class Job:
         ranks, attempt = self.ranks(), len(self.attempts())
         if fault == "hang":
             ranks[-1].suspend()
-        elif fault == "time limit":
+        elif fault in ("time limit", "preemption"):
             for rank in ranks:
                 rank.suspend()
+            if fault == "preemption":
+                urgent = (f"--nodes={self.program.nodes}", "--exclusive", "--partition=urgent")
+                self.scheduler.call("sbatch", *urgent, "--wrap=true", cwd=self.folder)
             self.wait(lambda: any(map(_was_signaled, ranks)))
             for rank in ranks:
                 with suppress(psutil.NoSuchProcess):
@@ -161,7 +172,9 @@ class Job:
         table = self.scheduler.job(self.id)
         return {
             "completed": table["JobState"] == "COMPLETED",
-            "jobs": len(self.scheduler.call("squeue", "-h", "--states=all").splitlines()),
+            "jobs": len(
+                self.scheduler.call("squeue", "-h", "--states=all", "--name=job").splitlines()
+            ),
             "requeues": int(table["Restarts"]),
         }
 
@@ -183,8 +196,9 @@ def run_case(name: str, arguments: argparse.Namespace) -> None:
     folder = Path(tempfile.mkdtemp(prefix=f"existing-{name}.", dir="/tmp"))
     print(f"{name} runs in {folder}", flush=True)
     prepare(case.program, arguments.sources, folder)
+    packages = [Path(path) for path in os.environ.get("PYTHONPATH", "").split(":") if path]
     with ExitStack() as stack:
-        cluster = Cluster.up(case.program.nodes, "none", shared=[folder], measure=False)
+        cluster = Cluster.up(case.program.nodes, "none", shared=[folder, *packages], measure=False)
         stack.enter_context(cluster)
         if case.scheduler == "pbs":
             os.chown(folder, UID, UID)

@@ -22,10 +22,12 @@ from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain
 from hpctrain.launch.job_validation import find_job_warnings
 from hpctrain.launch.launcher_translation import translate_launcher
 from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
+from hpctrain.launch.own_checkpoints.submission import review_submission
 from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
 from hpctrain.launch.submit import versioned_file_path
 from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
 from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
+from hpctrain.launch.track_detection import calls_track
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -96,9 +98,12 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         own_checkpoints=parse_own_checkpoints(
             request.checkpoints, request.resume_args, request.stop_signal
         ),
+        watches_itself=bool(request.stall)
+        and not request.checkpoints
+        and calls_track(request.program),
     )
     warnings = _collect_warnings(configs, job, {**os.environ, **rank_env})
-    return site, replace(job, warnings=(*warnings, *bind_warnings))
+    return site, replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))
 
 
 def _check_program_options(request: SubmitRequest) -> None:

@@ -100,7 +100,7 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
         attempt_loop.render_run_attempt(
             snippets.before_attempt,
             snippets.watchdogs,
-            watch_output=bool(job.user_argv and job.stall_s),
+            watch_output=bool(job.user_argv and job.stall_s) and not job.watches_itself,
         ),
         attempt_loop.render_decide(job, launcher_keeps_code=_launcher_keeps_exit_code(site)),
     ]

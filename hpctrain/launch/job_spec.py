@@ -119,6 +119,8 @@ class BatchJob(JobResourceOptions):
     stall_s: int | None = None
     """--stall in seconds; 0: off; None: the default, which spares programs without `track`."""
     own_checkpoints: OwnCheckpoints | None = None
+    watches_itself: bool = False
+    """True if an explicit --stall is left to `track`, which knows more signs of life."""
 
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""

@@ -131,6 +131,7 @@ def add_accelerate_config(command: LauncherCommand, env: Mapping[str, str]) -> N
         ) from None
     if "multi_gpu" in command.options:  # the flag overrides the file
         config.pop("distributed_type", None)
+        config.pop("use_cpu", None)
     for name, value in config.items():
         is_unset = str(value).lower() in ("", "no", "false", "null", "none", "{}", "[]", "-1")
         if not is_unset and name not in command.options:

@@ -20,6 +20,7 @@ from hpctrain.launch.launcher_command import (
     add_accelerate_config,
     parse_launcher_command,
 )
+from hpctrain.launch.mpi_launcher_check import MPI_LAUNCHERS, make_mpi_launcher_error
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit_options import SubmitRequest
 
@@ -39,9 +40,10 @@ _RENAMED_VARIABLES = {
     "enable_cpu_affinity": "ACCELERATE_CPU_AFFINITY",
     "num_cpu_threads_per_process": "OMP_NUM_THREADS",
 }
-_WRAPPERS = r"env|srun|mpirun|mpiexec|uv|conda|poetry|pixi|nohup|time|timeout|nsys|numactl|(ba)?sh"
+_WRAPPERS = r"\w+=.*|env|uv|conda|poetry|pixi|nohup|time|timeout|nsys|numactl|(ba)?sh"
 _LAUNCHER_CALL = (
     r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate launch)\s|deepspeed --num"
+    rf"|\b({MPI_LAUNCHERS})\s"
 )
 _KEEP_NOTE = (
     "{} stays in the command because of --ranks-per-node 1. It starts once on each node, and must "
@@ -58,6 +60,7 @@ def translate_launcher(request: SubmitRequest, site: Site) -> SubmitRequest:
     gpus = parse_gpu_type_and_count(request.gpus_per_node)[1]
     command = parse_launcher_command(request.program, in_container=bool(request.container))
     if command is None:
+        _check_mpi_launcher(request, request.job_options.get("nodes", site.nodes))
         if request.program and (request.ranks_per_node or gpus) > 1:
             _check_wrapped_launcher(request.program)
         return request
@@ -188,8 +191,20 @@ def _parse_count(command: LauncherCommand, name: str, text: str) -> int:
     return int(text)
 
 
+def _check_mpi_launcher(request: SubmitRequest, nodes: int) -> None:
+    """Refuse mpirun and its like, unless the user has asked for a single rank that runs it."""
+    names = [Path(word).name for word in request.program]
+    for index, name in enumerate(names):
+        if re.fullmatch(rf"({MPI_LAUNCHERS})(\.(hydra|mpich|openmpi))?", name):
+            if nodes != 1 or request.ranks_per_node != 1:
+                raise make_mpi_launcher_error(request, index, nodes)
+            warn_user(_KEEP_NOTE.format(name))
+        if name.endswith((".py", ".sh")) or not re.fullmatch(_WRAPPERS, names[0]):
+            return  # the remaining words are the program's arguments
+
+
 def _check_wrapped_launcher(program: Sequence[str]) -> None:
-    """Refuse a launcher behind a command such as srun, and warn of one in a shell script."""
+    """Refuse a launcher behind a command such as conda, and warn of one in a shell script."""
     problem = (
         "so every rank would start all processes again. Put the launcher first, as in `hpctrain "
         "submit ... -- torchrun train.py`, or keep this command with --ranks-per-node 1"

@@ -105,7 +105,9 @@ class JobResourceOptions:
     max_attempts: Annotated[
         int,
         CliOption(
-            "Maximum number of attempts. Those with progress count only if you set it.", minimum=1
+            "Maximum number of attempts. Those with progress count only if you set it. Otherwise "
+            "a job with --checkpoints has 200 in total.",
+            minimum=1,
         ),
     ] = 20
     max_failures: Annotated[

@@ -1,4 +1,4 @@
-"""Commands and made-up data for three programs that write their own checkpoints."""
+"""Commands and made-up data for programs that write their own checkpoints."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ class Program:
         return [int(step) + 1 for step in re.findall(r"iter (\d+): loss", log)]
 
     def final_loss(self, folder: Path, log: str) -> float:
-        """Return the loss of the last step (run_clm), validation (nanoGPT) or all data."""
+        """Return the loss of validation (nanoGPT), all data (Lightning) or the last step."""
         if self is RUN_CLM:  # the log has only four digits
             history = json.loads((folder / "out/trainer_state.json").read_text())["log_history"]
             return float([entry["loss"] for entry in history if "loss" in entry][-1])
-        label = "val loss" if self is NANOGPT else "final loss"
+        label = {NANOGPT: "val loss", LIGHTNING: "final loss"}.get(self, "loss")
         return float(re.findall(rf"{label} ([\d.]+)", log)[-1])
 
 
@@ -75,13 +75,27 @@ NANOGPT = Program(
     checkpoints="out/ckpt.pt",
     resume_args="--init_from=resume",
 )
+HYDRA = Program(
+    "hydra_program.py",
+    nodes=2,
+    command=f"torchrun hydra_program.py +steps={STEPS} +save_every={SAVE_EVERY}",
+    checkpoints="outputs/*/*/*.ckpt",
+    resume_args="+ckpt_path='{checkpoint}'",
+)
+HOROVOD = Program(
+    "horovod_program.py",
+    nodes=2,
+    command=f"python horovod_program.py {STEPS} {SAVE_EVERY}",
+    checkpoints="out/*.pt",
+    resume_args="",
+)
 
 
 def prepare(program: Program, sources: Path, folder: Path) -> None:
     """Copy a program from `sources` into `folder` unchanged, and write its data there."""
     # A random walk, so that there is something to learn.
     tokens = np.random.default_rng(0).integers(1, 4, 50_000).cumsum() % _WORDS
-    if program is LIGHTNING:
+    if program in (LIGHTNING, HYDRA, HOROVOD):
         shutil.copy(Path(__file__).with_name(program.script), folder)
     elif program is NANOGPT:
         for name in ("train.py", "model.py", "configurator.py"):

@@ -15,12 +15,22 @@ from multiprocessing.connection import Connection, Pipe, wait
 from hpctrain import errors
 from hpctrain.control import stop_request
 from hpctrain.control.stop_request import StopRequestWatcher
-from hpctrain.launch.own_checkpoints.integrity import describe_damage
+from hpctrain.launch.own_checkpoints.integrity import QUIET_S
 from hpctrain.launch.own_checkpoints.links import connect_ranks
-from hpctrain.launch.own_checkpoints.listing import Checkpoint, find_newest, list_checkpoints
+from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.launch.own_checkpoints.options import JOB_STOP, OwnCheckpoints
-from hpctrain.launch.own_checkpoints.parent import POLL_S, STOP, receive, run_child, send
-from hpctrain.launch.own_checkpoints.selection import find_newest_whole, prepare_resume
+from hpctrain.launch.own_checkpoints.parent import (
+    CLEAN_EXIT,
+    POLL_S,
+    SIGNAL_SPREAD_S,
+    STOP,
+    receive,
+    run_child,
+    send,
+)
+from hpctrain.launch.own_checkpoints.record import read_record
+from hpctrain.launch.own_checkpoints.resume import prepare_resume
+from hpctrain.launch.own_checkpoints.watcher import SaveWatcher
 from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.account.job_records import find_submission_time_s
 from hpctrain.runs.lock.lease import FolderLockLostError, RunFolderLock, acquire_folder_lock
@@ -34,7 +44,9 @@ log = logging.getLogger(__name__)
 _STATES: dict[int, FinalState] = {errors.EXIT_COMPLETE: "complete", errors.EXIT_STOPPED: "stopped"}
 _FAILURE_GRACE_S = 5.0
 """After one rank has failed, the others get this long to report their own errors."""
-_SCAN_S = 5.0
+_SCAN_S = 2.0
+_LAST_CHANCE_S = 1.0
+"""At the end of the wait for quiet, any moment without an unfinished file will do."""
 
 
 @dataclass
@@ -60,12 +72,14 @@ class SupervisedAttempt:
             with StopRequestWatcher() as stop:
                 return run_child(self.argv, self.options.stop_signal, links[0], stop)
         try:
-            return self._lead(int(env["GROUP_WORLD_SIZE"]), links)
+            return self._lead(env, links)
         except OSError as error:
             raise make_write_error(self.folder.path, error) from None
 
-    def _lead(self, nodes: int, peers: list[Connection]) -> int:
+    def _lead(self, env: dict[str, str], peers: list[Connection]) -> int:
         folder = self.folder
+        nodes = int(env["GROUP_WORLD_SIZE"])
+        is_restart = env["TORCHELASTIC_RESTART_COUNT"] != "0"
         own_link, child_link = Pipe()
         links = [own_link, *peers]
         began_s = stop_request.process_start_time_s()
@@ -79,24 +93,26 @@ class SupervisedAttempt:
             arguments = (self.argv, self.options.stop_signal, child_link, stop)
             own_rank = threading.Thread(target=run_child, args=arguments, daemon=True)
             own_rank.start()
+            watcher = None
             try:
-                _broadcast(links, prepare_resume(self.options, folder))
-            except errors.DataError as error:
+                watcher = self._start_programs(links, is_restart=is_restart)
+            except (errors.DataError, errors.NewerFormatError) as error:
                 log.error("%s", error)
                 code = error.exit_code
             else:
-                scanner = threading.Thread(target=self._scan, args=(lease,), daemon=True)
+                scanner = threading.Thread(target=self._scan, args=(watcher, lease), daemon=True)
                 scanner.start()
-                code = self._wait_for_ranks(links, stop)
+                code = self._wait_for_ranks(links, stop, watcher)
                 self._must_end.set()
-                scanner.join(_SCAN_S)
+                scanner.join(QUIET_S)
             send(own_link, code)
             own_rank.join()
             lease.raise_if_lost()
             times.outcome = _STATES.get(code, "")
             step = 0
-            with suppress(OSError):  # another rank's program may still remove files
-                step = self._note_checkpoint(find_newest_whole(self.options.pattern, folder.path))
+            if watcher:
+                with suppress(OSError):  # the next attempt completes the record
+                    step = self._note_checkpoint(watcher.finish(code))
             folder.write_final_status(_STATES.get(code, "failed"), step, 0, 0.0, code)
         _broadcast(peers, code)
         return code
@@ -113,7 +129,7 @@ class SupervisedAttempt:
         lease = acquire_folder_lock(folder.path, errors.warn_user)
         stack.callback(lease.release)
         folder.attempt = lease.number
-        folder.own_checkpoint = ""
+        folder.own_checkpoint = (status and status.own_checkpoint) or ""
         folder.stop_request_file.unlink(missing_ok=True)
         log_file, size = folder.rank_log_path(0), times.untracked_ranks
         stack.enter_context(log_to_file(log_file, rank=0, size=size, attempt=folder.attempt))
@@ -124,10 +140,24 @@ class SupervisedAttempt:
         stack.enter_context(meter)
         return lease
 
-    def _wait_for_ranks(self, links: list[Connection], stop: StopRequestWatcher) -> int:
+    def _start_programs(self, links: list[Connection], *, is_restart: bool) -> SaveWatcher:
+        """Send all ranks the arguments with which to resume."""
+        folder = self.folder
+        record = read_record(folder.path)
+        if not record.attempt:  # hpctrain 0.6.0 kept only the status
+            record.resumed = folder.own_checkpoint or ""
+        arguments = prepare_resume(self.options, folder, record, len(links), is_restart=is_restart)
+        _broadcast(links, arguments)
+        return SaveWatcher(record, self.options.pattern, folder.path)
+
+    def _wait_for_ranks(
+        self, links: list[Connection], stop: StopRequestWatcher, watcher: SaveWatcher
+    ) -> int:
         """Wait until all programs have ended or their time is up, and return the attempt's code."""
         codes: dict[object, int] = {}
-        stopped_s = failed_s = math.inf
+        n_clean = 0
+        was_quiet = False
+        due_s = check_s = stopped_s = failed_s = math.inf
         requeue_s = min(max(self.lead_s / 4, 5), 30)  # what the job script needs before the limit
         while running := [link for link in links if link not in codes]:
             reason = stop.poll_stop_reason(self.lead_s / 2)  # it reserves the time of two saves
@@ -136,69 +166,94 @@ class SupervisedAttempt:
                 if (message := receive(link)) == STOP:
                     reason = reason or stop_request.TERM
                     continue
+                if message == CLEAN_EXIT:
+                    n_clean += 1
+                    continue
+                if message:
+                    watcher.ended_s = min(watcher.ended_s, time.time() - SIGNAL_SPREAD_S)
+                    if check_s < math.inf and errors.EXIT_STOPPED in codes.values():
+                        message = errors.EXIT_STOPPED  # its peers have got a signal before it
                 codes[link] = message
                 if message not in _STATES and failed_s == math.inf:
                     log.warning("a rank has failed with %d, so the attempt ends", message)
                     failed_s = time.time()
             now_s = time.time()
-            if reason and stopped_s == failed_s == math.inf:
-                self._stop_ranks(links, reason)
-                stopped_s = time.time()
+            end_s = stop.job_end_time_s - requeue_s
+            if reason and due_s == failed_s == math.inf:
+                self._announce_stop(reason)
+                due_s = min(now_s + self.lead_s / 2, end_s)
+                check_s = now_s + SIGNAL_SPREAD_S  # a scheduler's own signal must not be repeated
+            if now_s >= check_s:
+                if _may_signal(watcher, due_s - now_s):
+                    was_quiet = time.time() - watcher.changed_s >= QUIET_S
+                    _broadcast(links, STOP)
+                    stopped_s, check_s = time.time(), math.inf
+                else:
+                    check_s = time.time() + SIGNAL_SPREAD_S
             if now_s > failed_s + _FAILURE_GRACE_S:
-                if not self._is_saving():
+                if not _is_saving(watcher):
                     break
                 failed_s = now_s
-            last_s = min(stopped_s + self.lead_s, stop.job_end_time_s - requeue_s)
+            last_s = min(stopped_s + self.lead_s, end_s)
             if self._must_end.is_set() or now_s > max(last_s, min(stopped_s, failed_s) + 1):
                 log.warning("the program is killed; --signal-lead sets its time to save and exit")
                 break
+        watcher.has_exited_cleanly = was_quiet and n_clean == len(links)
         if failures := set(codes.values()) - set(_STATES):
             # The loss of a peer only follows from another failure, and a signal explains most.
             return max(failures - {errors.EXIT_PROCESS_LOST} or failures)
         return max(codes.get(link, errors.EXIT_STOPPED) for link in links)
 
-    def _stop_ranks(self, links: list[Connection], reason: int) -> None:
-        """Have the stop signal sent between two saves, since most programs die of it."""
+    def _announce_stop(self, reason: int) -> None:
         cause = stop_request.describe_stop_reason(reason)
         with suppress(OSError):
             if self.folder.stop_request_file.read_bytes() == JOB_STOP:
                 cause = "SLURM's signal before the time limit or the job's end"
         log.warning("stopped by %s: the program gets SIG%s", cause, self.options.stop_signal)
-        until_s = time.monotonic() + self.lead_s / 2
-        while time.monotonic() < until_s and not self._must_end.is_set() and self._is_saving():
-            time.sleep(0.5)
-        _broadcast(links, STOP)
 
-    def _is_saving(self) -> bool:
-        """Return True if a kill would tear a checkpoint, which may be the only one."""
-        with suppress(OSError):
-            newest = find_newest(list_checkpoints(self.options.pattern))
-            if newest and abs(time.time() - newest.written_ns / 1e9) < _FAILURE_GRACE_S:
-                return bool(describe_damage(newest))
-        return False
-
-    def _scan(self, lease: RunFolderLock) -> None:
-        """Rewrite status.json whenever the newest checkpoint changes, which --stall observes."""
-        written_ns = 0
-        pause_s = 0.0
+    def _scan(self, watcher: SaveWatcher, lease: RunFolderLock) -> None:
+        """Poll the saves, and rewrite status.json whenever they change, which --stall observes."""
+        noted_s = pause_s = 0.0
         while not self._must_end.wait(pause_s):
             start_s = time.monotonic()
             try:
-                newest = find_newest(list_checkpoints(self.options.pattern))
                 lease.raise_if_lost()
-                if newest and newest.written_ns != written_ns and not self._must_end.is_set():
-                    written_ns = newest.written_ns
+                newest = watcher.poll()
+                if newest and watcher.changed_s != noted_s and not self._must_end.is_set():
+                    noted_s = watcher.changed_s
                     self.folder.update_status(self._note_checkpoint(newest), 0, 0.0, at_once=True)
             except FolderLockLostError:
                 self._must_end.set()
             except OSError as error:  # the program removes old checkpoints meanwhile
                 log.debug("the checkpoints were not listed: %s", error)
-            pause_s = min(max(_SCAN_S, 100 * (time.monotonic() - start_s)), 60)
+            pause_s = min(max(_SCAN_S, 20 * (time.monotonic() - start_s)), 60)
 
     def _note_checkpoint(self, newest: Checkpoint | None) -> int:
         """Name a checkpoint in the next status, and return its number."""
-        self.folder.own_checkpoint = str(newest.path) if newest else ""
-        return newest.numbers[-1] if newest and newest.numbers else 0
+        self.folder.own_checkpoint = newest.path if newest else ""
+        return newest.position.numbers[-1] if newest and newest.position.unit else 0
+
+
+def _may_signal(watcher: SaveWatcher, left_s: float) -> bool:
+    """Return True between two saves, since most programs die of the signal, or if time is up."""
+    quiet_s = QUIET_S if left_s > _LAST_CHANCE_S else 0
+    with suppress(OSError):  # the program removes old checkpoints meanwhile
+        # Opening many files takes time, in which the next save may begin.
+        if watcher.is_quiet(quiet_s) and not watcher.has_cut_file() and watcher.is_quiet(quiet_s):
+            if not quiet_s and not watcher.is_quiet():
+                log.warning("the saves did not pause for %g s in half of --signal-lead", QUIET_S)
+            return True
+    if left_s <= 0:
+        log.warning("the signal may cut a save, which needs more than half of --signal-lead")
+    return left_s <= 0
+
+
+def _is_saving(watcher: SaveWatcher) -> bool:
+    """Return True if a kill would tear a checkpoint, which may be the only one."""
+    with suppress(OSError):
+        watcher.poll()
+        return time.time() - watcher.changed_s < QUIET_S and watcher.has_cut_file()
+    return False
 
 
 def _broadcast(links: list[Connection], message: object) -> None:

@@ -1,92 +1,125 @@
-"""Lists the checkpoints that match a pattern, and orders them by the numbers in their names."""
+"""Lists the matches of a pattern, and reads their files and the counters in their names."""
 
 from __future__ import annotations
 
 import glob
 import os
 import re
-from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 TORN_FOLDER = "torn-checkpoints"
+LARGE_SHARE = 0.1
+"""A file is large if it has this share of the largest one's size."""
+LOG_NAME = re.compile(r".*(\.(log|out|err|csv|jsonl|wandb)|log[^/]*\.txt|\.tfevents\.[^/]*)")
+_TEMPORARY = (".tmp", ".part")
 _UNITS = {"epoch": "epoch|ep", "step": "steps?|iter|iteration|updates?"}
-_NO_COUNTER = re.compile(
-    r"(=|\d+\.)[\d.]*\d(e-?\d+)?|(?<![a-z])(v|version|rank|seed|run|fold)[-_]?\d+"
-)
+_NO_COUNTER = re.compile(r"\d+\.[\d.]*\d(e-?\d+)?|(?<![a-z])(v|version|rank|seed|run|fold)[-_]?\d+")
 """Metrics and other numbers that do not count a training's progress."""
-_BARE_NUMBER = re.compile(r"(?:(?<![a-z\d])|ckpt|checkpoint|model)(\d{1,9})(?![a-z\d])")
+_BARE_NUMBER = re.compile(r"(?:(?<![a-z\d=])|ckpt|checkpoint|model)(\d{1,9})(?![a-z\d])")
+
+
+class Position(NamedTuple):
+    """What a name says about the training's progress."""
+
+    unit: str = ""
+    """What the numbers count, or "" if there are none. Only numbers of one unit are comparable."""
+    numbers: tuple[int, ...] = ()
+    others: tuple[int, ...] = ()
+    """The numbers that follow, which may be a finer counter or the index of a shard."""
 
 
 @dataclass
 class Checkpoint:
-    """A file or folder that matches the pattern."""
+    """A file or folder that matches the pattern. Its files are read once, on demand."""
 
-    path: Path
-    unit: str
-    """What its numbers count, or "" if it has none. Only numbers of one unit are comparable."""
-    numbers: list[int]
+    path: str
+    pattern: Path
 
     @cached_property
-    def files(self) -> list[Path]:
-        paths = self.path.rglob("*") if self.path.is_dir() else [self.path]
-        return [path for path in paths if path.is_file()]
+    def all_files(self) -> dict[str, os.stat_result]:
+        """The file itself, or the files below the folder without its logs."""
+        paths = [self.path]
+        if os.path.isdir(self.path):
+            paths = [f"{top}/{name}" for top, _, names in os.walk(self.path) for name in names]
+            paths = [path for path in paths if not LOG_NAME.fullmatch(path)]
+        return stat_files(paths)
 
     @cached_property
-    def written_ns(self) -> int:
-        return max(path.stat().st_mtime_ns for path in self.files or [self.path])
+    def files(self) -> dict[str, os.stat_result]:
+        """The same without temporary files, which show a save in progress but are never loaded."""
+        return {
+            path: file for path, file in self.all_files.items() if not path.endswith(_TEMPORARY)
+        }
+
+    @cached_property
+    def large_files(self) -> dict[str, os.stat_result]:
+        limit = LARGE_SHARE * max((file.st_size for file in self.files.values()), default=0)
+        return {path: file for path, file in self.files.items() if file.st_size >= limit}
+
+    @cached_property
+    def saved_ns(self) -> int:
+        """The time of the large files, since a small result may be added much later."""
+        files = self.large_files or self.all_files or stat_files([self.path])
+        return max((file.st_mtime_ns for file in files.values()), default=0)
 
     @property
-    def position(self) -> list[int]:
-        """What orders the checkpoints of one unit."""
-        return self.numbers or [self.written_ns]
+    def open_parts(self) -> list[str]:
+        """The parts of the path that the pattern does not spell out."""
+        return [part for part in self.path.split("/") if part not in self.pattern.parts]
+
+    @cached_property
+    def position(self) -> Position:
+        for part in reversed(self.open_parts):
+            name = part.lower()
+            if position := _parse_labeled_numbers(name):
+                return position
+            numbers = _BARE_NUMBER.findall(_NO_COUNTER.sub("", name))
+            for constant in _BARE_NUMBER.findall(re.sub(r"\[.*?\]", "*", self.pattern.name)):
+                if constant in numbers:  # as in vit_b_16_*.pt
+                    numbers.remove(constant)
+            # Several numbers may be a date, and that of an enclosing folder a job's id.
+            may_count = self.path.endswith(part) or re.search("checkpoint|ckpt", name)
+            if len(numbers) == 1 and may_count:
+                return Position("number", (int(numbers[0]),))
+        return Position(others=_parse_other_numbers(self.path))
 
 
-def list_checkpoints(pattern: str) -> list[Checkpoint]:
-    """Return the matches of a pattern, without temporary files and dangling links. Local."""
+def list_checkpoints(pattern: str) -> dict[str, Checkpoint]:
+    """Return the matches by path, without temporary files and logs. Local; it opens no match."""
     pattern = os.path.expanduser(pattern)
-    checkpoints = []
-    for path in map(Path, sorted(glob.glob(pattern, recursive=True))):
-        if path.exists() and path.suffix not in (".tmp", ".part") and TORN_FOLDER not in path.parts:
-            checkpoints.append(Checkpoint(path, *_parse_numbers(path, Path(pattern))))
-    # A program may create its one folder long before it saves.
-    return [item for item in checkpoints if item.numbers or item.files]
+    template = Path(pattern)
+    checkpoints = {}
+    for path in map(Path, glob.glob(pattern, recursive=True)):
+        is_log = LOG_NAME.fullmatch(path.name) and not LOG_NAME.fullmatch(pattern)
+        if not (is_log or path.suffix in _TEMPORARY or TORN_FOLDER in path.parts):
+            checkpoints[str(path)] = Checkpoint(str(path), template)
+    return checkpoints
 
 
-def find_highest(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """Return the last checkpoint of each unit, and several if they have equal numbers. Local."""
-    highest = {item.unit: item.position for item in sorted(checkpoints, key=lambda c: c.position)}
-    return [item for item in checkpoints if item.position == highest[item.unit]]
+def stat_files(paths: list[str]) -> dict[str, os.stat_result]:
+    """Return the status of those paths that still exist. Local."""
+    files = {}
+    for path in paths:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            files[path] = os.stat(path)
+    return files
 
 
-def find_newest(checkpoints: Sequence[Checkpoint]) -> Checkpoint | None:
-    """Return the checkpoint with the highest number, or else the latest written. Local.
+def _parse_labeled_numbers(name: str) -> Position | None:
+    labeled = {}
+    end = 0
+    for unit, labels in _UNITS.items():
+        for found in re.finditer(rf"(?<![a-z])(?:{labels})[-_= ]?(\d+)", name):
+            labeled[unit] = int(found[1])
+            end = max(end, found.end())
+    if not labeled:
+        return None
+    return Position(" ".join(labeled), tuple(labeled.values()), _parse_other_numbers(name[end:]))
 
-    A later `last.ckpt` wins over numbered ones, which may be only the best so far.
-    """
-    if any(item.numbers for item in checkpoints):
-        checkpoints = [c for c in checkpoints if c.numbers or re.search("last|latest", c.path.name)]
-    return max(find_highest(checkpoints), key=lambda item: item.written_ns, default=None)
 
-
-def _parse_numbers(path: Path, pattern: Path) -> tuple[str, list[int]]:
-    """Find the epoch and the step in the parts of a path that the pattern leaves open."""
-    for part in reversed(path.parts):
-        if part in pattern.parts:
-            continue
-        name = part.lower()
-        labeled = {}
-        for unit, labels in _UNITS.items():
-            if numbers := re.findall(rf"(?<![a-z])(?:{labels})[-_= ]?(\d+)", name):
-                labeled[unit] = int(numbers[-1])
-        if labeled:
-            return " ".join(labeled), list(labeled.values())
-        numbers = _BARE_NUMBER.findall(_NO_COUNTER.sub("", name))
-        for constant in _BARE_NUMBER.findall(re.sub(r"\[.*?\]", "*", pattern.name)):
-            if constant in numbers:  # as in vit_b_16_*.pt
-                numbers.remove(constant)
-        # Several numbers may be a date, and that of an enclosing folder a job's id.
-        if len(numbers) == 1 and (part == path.name or re.search("checkpoint|ckpt", name)):
-            return "number", [int(numbers[0])]
-    return "", []
+def _parse_other_numbers(text: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", _NO_COUNTER.sub("", text))))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from dataclasses import dataclass
 
@@ -10,6 +11,10 @@ from hpctrain.errors import UsageError
 PLACEHOLDER = "{checkpoint}"
 JOB_STOP = b"job\n"
 """The content of a STOP file that a SLURM job script has written."""
+TOTAL_ATTEMPTS_FACTOR = 10
+"""By default, all attempts together may be this many times those without progress."""
+_QUOTED_OVERRIDE = re.compile(r"""(?<!\S)[+\w][+\w.@/]*=(['"])[^'"]*\{checkpoint\}[^'"]*\1(?!\S)""")
+"""Hydra parses the value of `key='...'` itself, and needs the quotes if a path has `=` in it."""
 _STOP_SIGNALS = ("TERM", "INT", "HUP", "USR1", "USR2")
 
 
@@ -31,7 +36,8 @@ def parse_own_checkpoints(pattern: str, resume_args: str, signal: str) -> OwnChe
     name = signal.upper().removeprefix("SIG") or "TERM"
     if name not in _STOP_SIGNALS:
         raise UsageError(f"--stop-signal {signal}: give one of {', '.join(_STOP_SIGNALS)}")
+    text = _QUOTED_OVERRIDE.sub(lambda found: shlex.quote(found[0]), resume_args)
     try:
-        return OwnCheckpoints(pattern, tuple(shlex.split(resume_args)), name)
+        return OwnCheckpoints(pattern, tuple(shlex.split(text)), name)
     except ValueError as error:
         raise UsageError(f"--resume-args {resume_args}: {error}") from None

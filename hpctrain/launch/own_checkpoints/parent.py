@@ -9,24 +9,32 @@ from __future__ import annotations
 
 import ctypes
 import json
+import math
 import os
 import signal
 import subprocess
 import sys
 import time
 from contextlib import suppress
+from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from typing import Any
 
 from hpctrain import errors
 from hpctrain.control.stop_request import StopRequestWatcher
 from hpctrain.launch.launcher_command import parse_launcher_command
+from hpctrain.launch.own_checkpoints import process_tree as tree
+from hpctrain.runs.status import get_process_start_ticks
 from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV
 
 STOP = "stop"
+CLEAN_EXIT = "clean exit"
+"""Precedes the exit code if the program has answered hpctrain's own signal with code 0."""
 POLL_S = 0.1
-_SIGNAL_SPREAD_S = 0.3
+SIGNAL_SPREAD_S = 0.3
 """The time that a scheduler's signal gets to reach all processes of a job."""
+_SEARCH_S = 1.0
+_WRAPPER_GRACE_S = 2.0
 _PR_SET_PDEATHSIG = 1
 
 
@@ -55,12 +63,11 @@ def run_child(argv: list[str], stop_signal: str, link: Connection, stop: StopReq
         # A preemption signals every process, and a second signal may interrupt the saving. This
         # idle process dies of such a signal, and so tells whether the program has got it already.
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as witness:
-            child = _start_child([*argv, *message], stop_signal)
+            program = _Program(_start_child([*argv, *message], stop_signal), number, is_launcher)
             try:
-                return _watch_child(child, witness, number, link, stop, is_launcher)
+                return _watch_program(program, witness, link, stop)
             finally:
-                if child.poll() is None:
-                    _signal_all([child.pid, *_list_children(child.pid)], signal.SIGKILL)
+                program.signal_everything(signal.SIGKILL)
     except OSError as error:
         errors.warn_user(f"{error.filename or argv[0]}: cannot be started: {error.strerror}")
         send(link, errors.EXIT_USAGE)
@@ -68,18 +75,6 @@ def run_child(argv: list[str], stop_signal: str, link: Connection, stop: StopReq
         return errors.EXIT_USAGE
     finally:
         link.close()
-
-
-def _list_children(pid: int) -> list[int]:
-    with suppress(OSError), open(f"/proc/{pid}/task/{pid}/children") as file:
-        return [int(word) for word in file.read().split()]
-    return []
-
-
-def _signal_all(pids: list[int], number: int) -> None:
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
 
 
 def _start_child(argv: list[str], stop_signal: str) -> subprocess.Popen[bytes]:
@@ -97,31 +92,81 @@ def _start_child(argv: list[str], stop_signal: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(argv, env=env, close_fds=False, preexec_fn=die_with_parent)
 
 
-def _watch_child(
-    child: subprocess.Popen[bytes],
-    witness: subprocess.Popen[bytes],
-    stop_signal: int,
-    link: Connection,
-    stop: StopRequestWatcher,
-    is_launcher: bool,
+@dataclass
+class _Program:
+    """The child process, and the trainers that it may have started as a wrapper."""
+
+    child: subprocess.Popen[bytes]
+    stop_signal: int
+    is_launcher: bool
+    trainers: list[int] = field(default_factory=list)
+    """They are remembered, because a preemption kills their wrapper while they save."""
+
+    def find_trainers(self) -> None:
+        if self.child.poll() is not None:
+            return
+        pid = self.child.pid
+        # A torchrun that has stayed in the command would kill its ranks while they save.
+        roots = tree.list_children(pid) if self.is_launcher else [pid]
+        found = [
+            handler for root in roots for handler in tree.find_handlers(root, self.stop_signal)
+        ]
+        self.trainers = found or self.trainers
+
+    def has_trainers(self) -> bool:
+        self.trainers = list(filter(get_process_start_ticks, self.trainers))
+        return bool(self.trainers)
+
+    def stop(self) -> None:
+        self.find_trainers()
+        if self.has_trainers():
+            # A shell would go on to its next command, as if the training were complete.
+            shells = filter(tree.is_shell, tree.list_tree(self.child.pid, without=self.trainers))
+            tree.signal_all([*shells, *self.trainers], self.stop_signal)
+        else:
+            self.signal_everything(self.stop_signal)
+
+    def signal_everything(self, number: int) -> None:
+        roots = [self.child.pid] if self.child.poll() is None else []
+        roots += self.trainers if self.has_trainers() else []
+        tree.signal_all([pid for root in roots for pid in tree.list_tree(root)], number)
+
+
+def _watch_program(
+    program: _Program, witness: subprocess.Popen[bytes], link: Connection, stop: StopRequestWatcher
 ) -> int:
     is_stopping = was_signaled = has_reported = False
+    search_s = 0.0
+    wrapper_end_s = math.inf
     while True:
         if link.poll(POLL_S):
             if (message := receive(link)) != STOP:
                 return int(message)
             is_stopping = True
-            time.sleep(_SIGNAL_SPREAD_S)
-            if child.poll() is None and witness.poll() != -stop_signal:
-                # A torchrun that has stayed in the command would kill its ranks while they save.
-                ranks = _list_children(child.pid) if is_launcher else []
-                _signal_all(ranks or [child.pid], stop_signal)
+            if program.child.poll() is None and witness.poll() != -program.stop_signal:
+                program.stop()
                 was_signaled = True
         elif stop.is_signaled and not is_stopping:
             is_stopping = True
             send(link, STOP)
-        if not has_reported and (code := child.poll()) is not None:
-            time.sleep(_SIGNAL_SPREAD_S)
+
+        now_s = time.monotonic()
+        if not is_stopping and now_s > search_s:
+            program.find_trainers()
+            search_s = now_s + _SEARCH_S
+        if program.has_trainers() and is_stopping:
+            wrapper_end_s = now_s + _WRAPPER_GRACE_S
+            continue
+        if now_s > wrapper_end_s:  # what has ended was only a helper, or its wrapper goes on
+            program.signal_everything(program.stop_signal)
+            wrapper_end_s = math.inf
+
+        if not has_reported and (code := program.child.poll()) is not None:
+            time.sleep(SIGNAL_SPREAD_S)
+            if stop.is_signaled and not is_stopping:
+                continue  # its trainers may still be saving
+            if was_signaled and code == errors.EXIT_COMPLETE:
+                send(link, CLEAN_EXIT)
             # A rank also fails because its peers have died of the signal.
             if was_signaled or stop.is_signaled or (code and is_stopping):
                 code = errors.EXIT_STOPPED

@@ -1,124 +1,140 @@
-"""Chooses the checkpoint to resume from, and tells whether an attempt has made progress."""
+"""Chooses the checkpoint to resume from. It changes no file."""
 
 from __future__ import annotations
 
-import logging
-import shutil
-from dataclasses import dataclass
-from pathlib import Path
+import re
+from collections import Counter
+from dataclasses import dataclass, field
 
-from hpctrain.errors import DataError
-from hpctrain.launch.own_checkpoints import listing
-from hpctrain.launch.own_checkpoints.integrity import describe_damage
-from hpctrain.launch.own_checkpoints.listing import Checkpoint
-from hpctrain.launch.own_checkpoints.options import PLACEHOLDER, OwnCheckpoints
-from hpctrain.runs.lock.lease import LEASES_DIR
-from hpctrain.runs.node_hours import read_attempt_files
-from hpctrain.runs.resume_warnings import add_resume_warning
-from hpctrain.runs.run_folder import RunFolder
+from hpctrain.launch.own_checkpoints import integrity
+from hpctrain.launch.own_checkpoints.listing import LARGE_SHARE, Checkpoint
+from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
 
-log = logging.getLogger(__name__)
+_MIN_SIZE_RATIO = 0.75
+"""An export without the optimizer's state has at most about half the size of a checkpoint."""
+_MAX_SIZE_RATIO = 8
+"""The numbered copies may hold only the weights, in half precision."""
+_N_PREDECESSORS = 3
 
 
 @dataclass(frozen=True)
-class OwnProgress:
-    """What the checkpoints show after an attempt."""
+class Candidate:
+    """A save, and the one of its matches that the program would be given."""
 
-    positions: dict[str, list[int]]
-    """The highest `Checkpoint.position` of each unit so far."""
-    has_advanced: bool
-    has_matches: bool
-    is_numbered: bool
+    save: Save
+    match: Checkpoint
+    entry: Entry
 
 
-def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) -> OwnProgress:
-    """Compare the whole checkpoints with earlier `positions`. Local; changes no file."""
-    starts = _read_starts(run)
-    whole, torn = _separate_torn(pattern, starts)
-    numbered = [item for item in whole if item.numbers]
-    positions = dict(before)
-    for item in listing.find_highest(numbered or whole):
-        positions[item.unit] = max(item.position, before.get(item.unit, []))
+@dataclass(frozen=True)
+class Rejection:
+    """A save that is torn, or may be."""
 
-    # A program that starts over may get a little further by chance, but rewrites all on its way.
-    old = [item for item in numbered if item.numbers <= before.get(item.unit, [])]
-    start_ns = max(starts, default=0)
-    has_started_over = len(old) > 1 and all(item.written_ns > start_ns for item in old)
-    has_advanced = positions != before and not has_started_over
-    return OwnProgress(positions, has_advanced, bool(whole or torn), bool(numbered))
+    candidate: Candidate
+    reason: str
+    is_proven: bool
 
 
-def prepare_resume(options: OwnCheckpoints, folder: RunFolder) -> list[str]:
-    """Move torn checkpoints aside, and return the arguments to append. Local, under the lease.
+@dataclass
+class Choice:
+    """The save to resume from, and the newer ones that were rejected."""
 
-    Raises:
-        DataError: The program would start over or load a torn checkpoint.
-    """
-    starts = _read_starts(folder.path)
-    whole, torn = _separate_torn(options.pattern, starts)
-    newest = listing.find_newest(whole)
-    for item, damage in torn:
-        text = f"{item.path} is torn ({damage})"
-        if newest is None:  # it stays, so that the next submission does not start over either
-            raise DataError(f"{text}, and no checkpoint is whole. Remove it to start over")
-        if any(start_ns <= item.written_ns for start_ns in starts):
-            name = "_".join(item.path.parts[-2:])
-            target = folder.path / listing.TORN_FOLDER / f"{folder.attempt}-{name}.torn"
-            while target.exists():
-                target = target.with_name(f"{target.name}.torn")
-            target.parent.mkdir(exist_ok=True)
-            shutil.move(item.path, target)
-            text += f", and was moved to {target}"
-        elif any(PLACEHOLDER in word for word in options.resume_args):
-            text += ", and stays in place because this run did not write it"
-        else:
-            raise DataError(f"{text}, and this run did not write it. Move it away to resume")
-        log.warning("%s", text)
-        add_resume_warning(folder.path, "torn", text)
-    if newest is None:
-        return []
-    log.warning("the newest checkpoint is %s", newest.path)
-    path = f"./{newest.path}" if str(newest.path).startswith("-") else str(newest.path)
-    return [word.replace(PLACEHOLDER, path) for word in options.resume_args]
+    newest: Candidate | None = None
+    numbered: Candidate | None = None
+    """The newest usable save that has a counter."""
+    rejections: list[Rejection] = field(default_factory=list)
 
 
-def find_newest_whole(pattern: str, run: Path) -> Checkpoint | None:
-    """Return the checkpoint from which the next attempt would resume. Local."""
-    return listing.find_newest(_separate_torn(pattern, _read_starts(run))[0])
-
-
-def _separate_torn(
-    pattern: str, starts: dict[int, int]
-) -> tuple[list[Checkpoint], list[tuple[Checkpoint, str]]]:
-    """Check from the newest backward, and return the remaining and the torn checkpoints."""
-
-    def find_world_size(item: Checkpoint) -> int:
-        earlier = [start_ns for start_ns in starts if start_ns <= item.written_ns]
-        return starts[max(earlier)] if earlier else 0
-
-    remaining = listing.list_checkpoints(pattern)
-    torn = []
-    while newest := listing.find_newest(remaining):
-        others = [item for item in listing.find_highest(remaining) if item is not newest]
-        for item in (newest, *others):
-            older = [c for c in remaining if c.unit == item.unit and c.position < item.position]
-            predecessor = listing.find_newest(older)
-            if predecessor and not 0 < find_world_size(item) == find_world_size(predecessor):
-                predecessor = None
-            if damage := describe_damage(item, predecessor):
-                torn.append((item, damage))
-                remaining.remove(item)
-                break
-        else:
+def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
+    """Choose the save that the run wrote last. Local; it reads files only if it `inspects`."""
+    candidates = list_candidates(record)
+    regular = [item for item in candidates if not is_best(item.match)]
+    choice = Choice()
+    unnumbered: list[Candidate] = []
+    for item in regular + [item for item in candidates if is_best(item.match)]:
+        if regular and unnumbered and is_best(item.match):
             break
-    return remaining, torn
+        if inspects and (rejection := _inspect(item, candidates, record)):
+            choice.rejections.append(rejection)
+        elif item.match.position.unit:
+            choice.numbered = item
+            unnumbered = [other for other in unnumbered if _resembles(other.entry, item.entry)]
+            break
+        else:
+            unnumbered.append(item)
+            if not any(other.match.position.unit for other in regular):
+                break
+    # Without an alternative, a suspect is tried, as a plain batch script would.
+    suspects = [rejection.candidate for rejection in choice.rejections if not rejection.is_proven]
+    choice.newest = next(filter(None, [*unnumbered, choice.numbered, *suspects]), None)
+    return choice
 
 
-def _read_starts(run: Path) -> dict[int, int]:
-    """Return each attempt's world size by its start, in nanoseconds of the file system's clock."""
-    starts = {}
-    for claim, (_, times) in read_attempt_files(run).items():
-        owner = run / LEASES_DIR / f"{claim:08d}" / "owner.json"
-        if isinstance(times, dict) and owner.exists():
-            starts[owner.stat().st_mtime_ns] = times.get("untracked_ranks", 0)
-    return starts
+def list_candidates(record: SaveRecord) -> list[Candidate]:
+    """Return this run's saves from the last to the first, and then the others by their names."""
+    sizes: Counter[str] = Counter()
+    for entry in record.entries.values():
+        sizes[entry.kind] = max(sizes[entry.kind], entry.size)
+    # A wide pattern also matches results and settings, whose kinds of file are always small.
+    kinds = {kind for kind in sizes if sizes[kind] >= LARGE_SHARE * max(sizes.values())}
+    kinds |= {"/", *integrity.TENSOR_SUFFIXES}
+
+    candidates = []
+    for save in record.list_saves():
+        matches = [match for match in save if record[match].kind in kinds]
+        if matches := [match for match in matches if not is_best(match)] or matches:
+            limit = LARGE_SHARE * max(record[match].size for match in matches)
+            last = [match for match in matches if record[match].size >= limit][-1]
+            candidates.append(Candidate(save, last, record[last]))
+    own = [item for item in candidates if item.entry.attempt]
+    own.sort(key=lambda item: record.get_order(item.match))
+
+    # Times say little about copied files, so they decide only where numbers are not comparable.
+    others = [item for item in candidates if not item.entry.attempt]
+    others.sort(key=lambda item: item.match.position)
+    unit_times = {item.match.position.unit: item.entry.saved_ns for item in others}
+    unit_times.pop("", None)
+    others.sort(key=lambda item: unit_times.get(item.match.position.unit, item.entry.saved_ns))
+    return (others + own)[::-1]
+
+
+def is_best(match: Checkpoint) -> bool:
+    """Return True for a best model so far, which may be old and lack the optimizer's state."""
+    return any(re.search("(?<![a-z])best", part.lower()) for part in match.open_parts)
+
+
+def _resembles(entry: Entry, numbered: Entry) -> bool:
+    ratio = entry.size / max(numbered.size, 1)
+    return entry.kind == numbered.kind and _MIN_SIZE_RATIO <= ratio <= _MAX_SIZE_RATIO
+
+
+def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> Rejection | None:
+    """Check the structure of any save, but look for missing files only in one that may be cut."""
+    if damage := integrity.describe_damage(item.save):
+        return Rejection(item, damage, is_proven=True)
+    if item is not candidates[0]:
+        return None
+    entry = item.entry
+    predecessors = [other for other in candidates[1:] if _is_same_series(item, other)]
+    del predecessors[_N_PREDECESSORS:]
+    if record.has_failed:
+        # A save that hung, as after the loss of a node, has only seemed to be outlived.
+        is_suspect = item.match.path == record.resumed
+    elif predecessors and entry.size < LARGE_SHARE * predecessors[0].entry.size:
+        is_suspect = True  # a folder that was prepared for the next save
+    else:
+        is_suspect = entry.attempt > 0 and not all(record[match].is_outlived for match in item.save)
+    if not is_suspect:
+        return None
+    reason = integrity.describe_partial_rewrite(item.match, entry)
+    reason = reason or integrity.describe_missing(item.save, [other.save for other in predecessors])
+    return Rejection(item, reason, is_proven=False) if reason else None
+
+
+def _is_same_series(item: Candidate, other: Candidate) -> bool:
+    """Return True if two saves should have the same files."""
+    is_comparable = item.entry.ranks == other.entry.ranks and item.entry.kind == other.entry.kind
+    if item.entry.kind == "/":
+        return is_comparable and item.match.position.unit in ("", other.match.position.unit)
+    names = {integrity.mask_numbers(match.path) for match in other.save}
+    return is_comparable and integrity.mask_numbers(item.match.path) in names

@@ -26,14 +26,15 @@ from typing import Any
 
 from hpctrain import errors
 from hpctrain.launch.frozen_code import select_code
-from hpctrain.launch.own_checkpoints.options import JOB_STOP
-from hpctrain.launch.own_checkpoints.selection import OwnProgress, measure_own_progress
+from hpctrain.launch.own_checkpoints.options import JOB_STOP, TOTAL_ATTEMPTS_FACTOR
+from hpctrain.launch.own_checkpoints.progress import OwnProgress, measure_own_progress
 from hpctrain.launch.restart.decision import (
     Attempt,
     Decision,
     Limits,
     choose_nodes,
     decide,
+    explain_used_attempts,
     find_first_report,
     has_hit_time_limit,
 )
@@ -53,6 +54,7 @@ from hpctrain.runs.lock.lock_owner import PREDECESSOR_ENV
 from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE, find_current_training
 from hpctrain.runs.resume_warnings import add_resume_warning
 from hpctrain.runs.run_folder import RunFolder
+from hpctrain.runs.stall_history import STALLS_FILE
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import (
     OPEN_END_FILE,
@@ -113,11 +115,7 @@ def _explain_unwanted_requeue(variables: _Variables, history: History) -> str:
         return ""
     if _has_user_stopped(variables):
         return "ended by hpctrain stop"
-    limits = _read_limits(variables, history)
-    n_free = 0 if limits.counts_all_attempts else history.free_attempts
-    if history.attempt - n_free >= limits.max_attempts:
-        return f"all {limits.max_attempts} attempts used (--max-attempts)"
-    return ""
+    return explain_used_attempts(history.attempt, _read_limits(variables, history), history)
 
 
 def _has_user_stopped(variables: _Variables) -> bool:
@@ -129,6 +127,11 @@ def _has_user_stopped(variables: _Variables) -> bool:
 def _describe_limit(limits: Limits) -> str:
     if limits.counts_all_attempts:
         return f"the limit on attempts is {limits.max_attempts}, with or without progress"
+    if limits.max_total:
+        return (
+            f"the limit is {limits.max_attempts} attempts without a higher number in a "
+            f"checkpoint's name, and {limits.max_total} attempts in total"
+        )
     return (
         f"the limit is {limits.max_attempts} attempts without a later checkpoint; in a loop "
         "without a known end, every time limit counts too"
@@ -200,8 +203,7 @@ def _add_own_progress(
     if own.is_numbered:
         advice = (
             f". The numbers of {variables['checkpoints']} do not advance: if the program starts "
-            "over each time, correct --resume-args. If it numbers only its best checkpoints, "
-            "give --checkpoints the name of its latest, such as last.ckpt"
+            "over each time, correct --resume-args"
         )
     progress = history.progress + own.has_advanced
     return replace(
@@ -210,6 +212,7 @@ def _add_own_progress(
         checkpoint_step=progress,
         has_trained=own.has_matches,
         shows_progress=True,
+        may_start_over=not own.is_proven,
         no_progress_advice=advice,
         stopped_by_user=_has_user_stopped(variables),
     )
@@ -247,15 +250,16 @@ def _probe_node(variables: _Variables) -> None:
 
 
 def _read_limits(variables: _Variables, history: History) -> Limits:
-    may_start_over = list(history.positions) == [""]  # its checkpoints have no numbers
+    max_attempts = int(variables["max_attempts"])
     return Limits(
         nodes=int(variables["nodes"]),
         min_nodes=int(variables["nodes" if history.needs_all_nodes else "min_nodes"]),
-        max_attempts=int(variables["max_attempts"]),
+        max_attempts=max_attempts,
         max_failures=int(variables["max_failures"]),
         retry_errors=variables["retry_errors"] == "yes",
         min_time_s=int(variables["min_time_s"]),
-        counts_all_attempts=may_start_over or variables.get("count_all") != "no",
+        counts_all_attempts=variables.get("count_all") != "no",
+        max_total=TOTAL_ATTEMPTS_FACTOR * max_attempts if variables.get("checkpoints") else None,
     )
 
 
@@ -267,6 +271,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
     reports = read_reports(Path(variables["reports"]))
     if variables.get("stalled") == "yes":
         reports.insert(0, FailureReport("lost", 0, "", origin="the program has stalled (--stall)"))
+    stalls = folder.path / STALLS_FILE
     lost_file = _lost_hosts_file(variables)
     run_code = variables["run_code"]
     launcher_code = int(variables["launcher_code"])
@@ -293,6 +298,9 @@ def _read_attempt(variables: _Variables) -> Attempt:
         has_open_end=Path(variables["reports"], OPEN_END_FILE).exists(),
         stopped_by_user=bool(variables["user_stop"]),
         is_superseded=_is_held_by_another_job(folder.path, variables["job_id"]),
+        no_progress_advice=f". If the program hangs, {stalls} shows where"
+        if stalls.exists()
+        else "",
     )
 
 

@@ -57,6 +57,8 @@ class Limits:
     """No attempt starts with less time than this before the job's limit."""
     counts_all_attempts: bool = True
     """False if attempts with progress do not count toward `max_attempts`."""
+    max_total: int | None = None
+    """The limit on all attempts together, for a program that could advance for ever."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,8 @@ class Attempt:
     """True if hpctrain sees the program's checkpoints."""
     has_open_end: bool = False
     """True if the training loop has no end that hpctrain knows."""
+    may_start_over: bool = False
+    """True if the new checkpoint could also be that of a program that has started over."""
     stopped_by_user: bool = False
     is_superseded: bool = False
     """True if another job trains the run."""
@@ -180,6 +184,16 @@ def has_hit_time_limit(attempt: Attempt, code: int) -> bool:
     return is_own_stop or attempt.interruption == "time-limit"
 
 
+def explain_used_attempts(number: int, limits: Limits, history: History) -> str:
+    """Return which limit forbids an attempt after the one with this number, or "". Local, pure."""
+    n_free = 0 if limits.counts_all_attempts else history.free_attempts
+    if number - n_free >= limits.max_attempts:
+        return f"all {limits.max_attempts} attempts used (--max-attempts)"
+    if limits.max_total and number >= limits.max_total:
+        return f"all {limits.max_total} attempts used, with or without progress (--max-attempts)"
+    return ""
+
+
 def choose_nodes(usable: Sequence[str], limits: Limits, failures: Mapping[str, int]) -> list[str]:
     """Choose the nodes that train, and prefer those that have failed least. Local, pure."""
     ranked = sorted(usable, key=lambda node: failures.get(node, 0))
@@ -225,7 +239,7 @@ def _count_progress(attempt: Attempt, code: int, history: History) -> History:
     is_time_limit = has_hit_time_limit(attempt, code)
     if attempt.progress > history.progress:
         history = replace(history, progress=attempt.progress, failures=0, idle_time_limits=0)
-        if is_time_limit and attempt.has_open_end:
+        if attempt.may_start_over or (is_time_limit and attempt.has_open_end):
             return history  # such a loop could make progress for ever
         return replace(history, free_attempts=history.free_attempts + 1)
     if is_time_limit and attempt.shows_progress:
@@ -244,9 +258,8 @@ def _explain_why_nothing_follows(attempt: Attempt, limits: Limits, history: Hist
         return f"another job is training {attempt.run}, so this one is not restarted"
     if limits.max_attempts == 1:
         return f"this job has only one attempt; {_RESUBMIT}"
-    n_free = 0 if limits.counts_all_attempts else history.free_attempts
-    if attempt.number - n_free >= limits.max_attempts:
-        return f"all {limits.max_attempts} attempts used (--max-attempts); {_RESUBMIT}"
+    if reason := explain_used_attempts(attempt.number, limits, history):
+        return f"{reason}; {_RESUBMIT}"
     if history.idle_time_limits >= _MAX_IDLE_TIME_LIMITS:
         return (
             "not restarted: two time limits in a row have passed without a later checkpoint. Give "

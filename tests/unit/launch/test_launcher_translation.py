@@ -114,6 +114,37 @@ def test_accelerates_default_file_applies_below_its_options(text):
     assert job.environment["ACCELERATE_DYNAMO_BACKEND"] == "INDUCTOR"
 
 
+def test_multi_gpu_overrides_a_file_from_a_machine_without_gpus():
+    Path("accelerate/default_config.yaml").write_text("use_cpu: true")
+    assert "ACCELERATE_USE_CPU" not in build("accelerate launch --multi_gpu a.py").environment
+
+
+@pytest.mark.parametrize(
+    ("command", "instead"),
+    [
+        (
+            "mpirun -np 8 -x A=b python a.py",
+            "--env=A=b --nodes 2 --ranks-per-node 4 -- python a.py",
+        ),
+        ("/opt/mpiexec.hydra -n 2 ./a.sh -n 6", "--nodes 2 --ranks-per-node 1 -- ./a.sh -n 6"),
+        (
+            "horovodrun -np 8 -H a:4,b:4 python3 a.py",
+            "--nodes 2 --ranks-per-node 4 -- python3 a.py",
+        ),
+        ("srun torchrun a.py", "-- torchrun a.py"),
+        ("conda run -n ml srun --mpi pmix python a.py", "-- conda run -n ml python a.py"),
+    ],
+)
+def test_an_mpi_launcher_is_refused_with_the_command_to_use(command, instead):
+    with pytest.raises(UsageError, match=f"hpctrain submit ... {instead}$"):
+        build(command, nodes=2)
+
+
+def test_a_single_rank_may_run_an_mpi_launcher(capsys):
+    assert build("mpirun -n 4 python a.py", ranks_per_node=1).user_argv[0] == "mpirun"
+    assert "stays in the command" in capsys.readouterr().err
+
+
 def test_a_file_that_shards_the_model_is_refused():
     Path("sharded").write_text(YAML.replace("MULTI_GPU", "FSDP"))
     with pytest.raises(UsageError, match="FSDP` in sharded"):
@@ -121,8 +152,8 @@ def test_a_file_that_shards_the_model_is_refused():
 
 
 def test_a_launcher_behind_another_command_is_noticed(capsys):
-    with pytest.raises(UsageError, match="srun calls a launcher"):
-        build("srun torchrun a.py")
+    with pytest.raises(UsageError, match="uv calls a launcher"):
+        build("uv run torchrun a.py")
     Path("a.sh").write_text("torchrun a.py\n")
     build("bash a.sh")
     assert "a.sh seems to call a launcher" in capsys.readouterr().err

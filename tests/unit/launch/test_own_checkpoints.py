@@ -2,54 +2,44 @@
 
 from __future__ import annotations
 
-import io
-import json
 import os
-import zipfile
+import shutil
 from pathlib import Path
 
 import pytest
 
-from hpctrain.errors import DataError, UsageError
-from hpctrain.launch.job_request import build_job_from_request
-from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
-from hpctrain.launch.own_checkpoints.selection import measure_own_progress, prepare_resume
-from hpctrain.launch.submit_options import make_submit_request
-from hpctrain.runs.run_folder import RunFolder
+from hpctrain.errors import DataError, NewerFormatError
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from tests.support.drawn_layouts import Draw
+from tests.support.saving_program import SavingProgram, count_poll_calls, make_zip
 
-RUN = Path("run")
 HEADER = b'{"__metadata__": {}, "w": {"data_offsets": [0, 4]}}'
 SAFETENSORS = len(HEADER).to_bytes(8, "little") + HEADER + b"1234"
+CUT = make_zip()[:1000]
+RARE_SEEDS = (217, 1249, 1757, 2004, 2558)
+"""Draws with fractional counters, and with reused names beside late results."""
 
 
 @pytest.fixture(autouse=True)
-def first_attempt(tmp_path, monkeypatch):
+def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    begin_attempt(10)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
 
 
-def write(name, time_s, content=b"state"):
-    Path(name).parent.mkdir(parents=True, exist_ok=True)
-    Path(name).write_bytes(content)
-    os.utime(name, (time_s, time_s))
+def start(*options):
+    program = SavingProgram(*options)
+    assert program.start() == ""
+    return program
 
 
-def begin_attempt(time_s, ranks=2):
-    usage = {"format": 1, "job": "", "nodes": 1, "began_s": 0, "seen_s": 0}
-    content = json.dumps(usage | {"times": {"untracked_ranks": ranks}}).encode()
-    write(f"run/claims/{time_s:08d}/node_hours.json", time_s, content)
-    write(f"run/claims/{time_s:08d}/owner.json", time_s)
+def warnings(program):
+    return str(read_resume_warnings(program.folder.path))
 
 
-def resume(pattern="out/*", arguments="{checkpoint}"):
-    return prepare_resume(parse_own_checkpoints(pattern, arguments, ""), RunFolder(RUN))
-
-
-def make_zip():
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        archive.writestr("data.pkl", "no pickle")
-    return buffer.getvalue()
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [*range(80), *RARE_SEEDS])
+def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
+    Draw(seed).check()
 
 
 @pytest.mark.parametrize(
@@ -71,70 +61,277 @@ def make_zip():
         ("*/model.pth", "step-10/model.pth step-9/model.pth", 0, True),
     ],
 )
-def test_names_decide_which_checkpoint_is_newest(pattern, names, newest, is_numbered):
-    assert resume(pattern) == []
-    for time_s, name in enumerate(names.split(), 11):
-        write(name, time_s)
-    assert resume(pattern) == [names.split()[newest]]
-    first = measure_own_progress(pattern, RUN, {})
-    assert first.has_advanced
-    write(names.split()[newest], 20)
-    assert measure_own_progress(pattern, RUN, first.positions).has_advanced != is_numbered
+def test_names_order_what_was_there_before_the_run(pattern, names, newest, is_numbered):
+    program = SavingProgram(pattern)
+    program.write(names)
+    assert program.start() == names.split()[newest]
+    progress = program.measure()
+    assert (progress.has_advanced, progress.is_numbered) == (False, is_numbered)
+
+
+def test_a_copied_folder_is_ordered_by_its_names():
+    program = SavingProgram()
+    program.write("out/model_2.pt out/model_10.pt out/model_0.pt")
+    assert program.start() == "out/model_10.pt"
+    program.write("out/model_11.pt out/model_12.pt")
+    program.end(75)
+    program.write("out/model_12.pt out/model_11.pt out/model_0.pt")
+    assert program.start() == "out/model_12.pt"
+
+
+@pytest.mark.parametrize("code", [75, None])
+@pytest.mark.parametrize(
+    ("pattern", "first", "second", "newest"),
+    [
+        ("*.pt", "checkpoint1.pt c_last.pt", "c_2_400.pt c_last.pt c_best.pt", "c_last.pt"),
+        ("*.ckpt", "last.ckpt", "last-v1.ckpt", "last-v1.ckpt"),
+        ("*-last", "loss=0.9-step=5-last/w", "loss=0.4-step=9-last/w", "loss=0.4-step=9-last"),
+        ("*/*.pt", "zk3f/step_5.pt", "ab9x/step_8.pt", "ab9x/step_8.pt"),
+        ("*/latest.pt", "31-12-25/latest.pt", "01-01-26/latest.pt", "01-01-26/latest.pt"),
+        ("*/*.pt", "a/snapshot-5.pt", "b/snapshot-1.pt b/snapshot-3.pt", "b/snapshot-3.pt"),
+        ("*.pt", "checkpoint.pt checkpoint0005.pt", "checkpoint.pt", "checkpoint.pt"),
+        ("*.pt", "step_500.pt", "step_4k.pt", "step_4k.pt"),
+        ("*.pt", "epoch_1.pt", "epoch_2.pt best_epoch_1.pt", "epoch_2.pt"),
+        ("*.pt", "best_1.pt", "best_2.pt", "best_2.pt"),
+        ("m*", "m_1.pt", "m_2.pt m.onnx", "m_2.pt"),
+    ],
+)
+def test_the_last_save_is_the_newest_whatever_the_clock_says(pattern, first, second, newest, code):
+    program = start(pattern)
+    program.write(first)
+    program.restart(code)
+    program.skew_s = -3600
+    program.write(second)
+    assert program.restart(code) == newest
+    assert not program.list_moved()
+
+
+def test_an_export_a_result_and_a_renamed_old_save_are_not_the_newest():
+    program = start()
+    program.write("out/step_1.pt out/step_2.pt", pause_s=10)
+    program.write("out/weights.pt", make_zip(size=600))
+    program.write("out/eval_step_1.json", b"{}")
+    os.rename("out/step_1.pt", "out/kept_step_1.pt")
+    assert program.restart() == "out/step_2.pt"
+    assert "the later out/weights.pt is passed over" in warnings(program)
+
+
+def test_another_experiment_neither_replaces_the_runs_saves_nor_hides_its_progress():
+    program = SavingProgram()
+    program.write("out/a_epoch-40.pt")
+    program.start()
+    program.write("out/b_epoch-1.pt out/b_epoch-2.pt")
+    program.end(75)
+    assert program.measure().has_advanced
+    program.wait()
+    program.write("out/c_epoch-3.pt")
+    assert program.start() == "out/b_epoch-2.pt"
+    assert "out/a_epoch-40.pt has a higher number" in warnings(program)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "has_advanced", "is_proven"),
+    [
+        ("1.pt 2.pt", "3.pt", True, True),
+        ("1.pt 2.pt", "", False, False),
+        ("1.pt 2.pt", "2.pt last.pt", False, False),
+        ("1.pt 2.pt", "1.pt 2.pt 3.pt", False, True),
+        ("step-2/w.pt", "step-1/w.pt", False, False),
+        ("last.pt", "last.pt", True, False),
+        ("ep0-ba300-rank0.pt", "ep0-ba400-rank0.pt ep0-ba500-rank0.pt", True, False),
+        ("a/5.pt", "b/1.pt b/2.pt", True, False),
+    ],
+)
+def test_names_tell_progress_from_starting_over(first, second, has_advanced, is_proven):
+    program = start("**/*.pt")
+    program.write(first)
+    program.end(75)
+    assert program.measure().has_advanced
+    program.start()
+    program.write(second)
+    program.end(75)
+    progress = program.measure()
+    assert (progress.has_advanced, progress.is_proven) == (has_advanced, is_proven)
+    assert not program.measure().has_advanced, "an attempt that did not even start"
 
 
 @pytest.mark.parametrize("length", [0, 2, 20, -1])
 @pytest.mark.parametrize("suffix", ["pt", "safetensors"])
 def test_a_cut_file_is_no_progress_and_is_moved(suffix, length):
     content = make_zip() if suffix == "pt" else SAFETENSORS
-    write(f"out/1.{suffix}", 11, content)
-    before = measure_own_progress("out/*", RUN, {}).positions
-    write(f"out/2.{suffix}", 12, content[:length])
-    assert not measure_own_progress("out/*", RUN, before).has_advanced
-    assert resume() == [f"out/1.{suffix}"]
+    program = start()
+    program.write(f"out/1.{suffix}", content)
+    program.measure()
+    program.restart()
+    program.write(f"out/2.{suffix}", content[:length], pause_s=10)
+    assert not program.measure().has_advanced
+    assert program.restart() == f"out/1.{suffix}"
     assert os.listdir("out") == [f"1.{suffix}"]
-    assert [path.read_bytes() for path in RUN.glob("torn*/*")] == [content[:length]]
+    assert [path.read_bytes() for path in program.list_moved()] == [content[:length]]
+
+
+@pytest.mark.parametrize("torn", [0, 1])
+@pytest.mark.parametrize(("part", "pause_s"), [("rank", 0.1), ("rank", 10), ("part", 0.1)])
+def test_the_files_of_one_step_are_moved_together(torn, part, pause_s):
+    program = start()
+    program.write(f"out/step3-{part}0.pt out/step3-{part}1.pt")
+    for rank in (0, 1):
+        program.write(f"out/step4-{part}{rank}.pt", CUT if rank == torn else make_zip(), pause_s)
+    assert program.restart() == f"out/step3-{part}1.pt"
+    assert len(program.list_moved()) == 2
+
+
+def test_an_attempt_moves_at_most_one_save():
+    program = start()
+    program.write("out/1.pt")
+    program.write("out/2.pt out/3.pt", CUT)
+    assert program.restart() == "out/1.pt"
+    assert sorted(os.listdir("out")) == ["1.pt", "2.pt"]
 
 
 def test_the_only_checkpoint_and_those_of_others_stay():
-    write("out/2.pt", 2, b"")
+    program = SavingProgram()
+    program.write("out/1.pt out/2.pt", b"")
     with pytest.raises(DataError, match="no checkpoint is whole"):
-        resume()
-    write("out/1.pt", 1)
+        SavingProgram().start()
+    program.write("out/1.pt")
     with pytest.raises(DataError, match="this run did not write it"):
-        resume(arguments="--resume latest")
-    assert resume() == ["out/1.pt"]
+        SavingProgram("out/*", "latest").start()
+    assert program.start() == "out/1.pt"
     assert Path("out/2.pt").exists()
 
 
 @pytest.mark.parametrize(
-    ("ranks", "extra", "expected"),
-    [(2, "log", 1), (2, "rng_1", 2), (1, "log", 2), (2, ".metadata", 2)],
+    ("ranks", "extra", "pause_s", "expected"),
+    [
+        (2, "log", 1, 1),
+        (2, "log", 5.5, 2),
+        (2, "rng_1", 1, 2),
+        (1, "log", 1, 2),
+        (2, ".metadata", 1, 2),
+    ],
 )
-def test_folders_are_compared_at_an_equal_world_size(ranks, extra, expected):
-    write("out/step-1/rng_0", 11)
-    write("out/step-1/rng_1", 11)
-    begin_attempt(20, ranks)
-    write("out/step-2/rng_0", 21)
-    write(f"out/step-2/{extra}", 21)
-    assert resume() == [f"out/step-{expected}"]
+def test_only_a_folder_that_may_be_cut_needs_its_predecessors_files(
+    ranks, extra, pause_s, expected
+):
+    program = start()
+    program.write("out/step-1/rng_0 out/step-1/rng_1")
+    program.ranks = ranks
+    program.restart()
+    program.write(f"out/step-2/rng_0 out/step-2/{extra}", pause_s=pause_s)
+    assert program.restart() == f"out/step-{expected}"
 
 
-def test_a_folder_that_awaits_its_first_checkpoint_is_none():
+def test_hashed_names_and_occasional_results_are_not_missed():
+    program = start()
+    program.write("out/1/9069ca78e7 out/2/5ba93c9db0 out/2/eval_results.json out/3/c4ea21bb36")
+    assert program.restart() == "out/3"
+
+
+def test_a_link_to_the_latest_save_survives_a_kill_in_the_next():
+    program = start()
+    program.write("out/1/model.pt out/1/state.pt out/2/model.pt")
+    os.symlink("1", "out/LATEST")
+    assert program.restart() == "out/1"
+    assert sorted(os.listdir("out")) == ["1", "LATEST"]
+
+
+def test_a_suspect_returns_if_its_predecessor_fails():
+    program = start()
+    program.write("out/1/model.pt out/1/state.json out/2/model.pt")
+    assert program.restart() == "out/1"
+    assert program.restart() == "out/1", "a kill is not the checkpoint's fault"
+    assert program.restart(1) == "out/2"
+    assert not program.list_moved()
+
+
+def test_a_suspect_that_is_saved_again_is_the_runs_checkpoint():
+    program = start()
+    program.write("out/1/model.pt out/1/state.json out/2/model.pt")
+    program.restart()
+    program.write("out/2/model.pt out/2/state.json")
+    shutil.rmtree("out/1")
+    assert program.restart(1) == "out/2"
+
+
+@pytest.mark.parametrize(("word", "n_moved"), [("{checkpoint}", 0), ("latest", 1)])
+def test_a_save_that_hung_is_given_up_once_the_program_has_failed_on_it(word, n_moved):
+    program = start("out/*", word)
+    program.write("out/1/rank0.pt out/1/rank1.pt out/2/rank0.pt")
+    program.wait()
+    assert program.restart() == word.format(checkpoint="out/2")
+    assert program.restart(1) == word.format(checkpoint="out/1")
+    assert len(program.list_moved()) == n_moved
+
+
+def test_a_cut_temporary_file_does_not_tear_its_folder():
+    program = start("out")
+    program.write("out/model.pt", pause_s=10)
+    program.write("out/model.pt.tmp", CUT)
+    assert program.restart() == "out"
+
+
+def test_a_half_overwritten_folder_is_used_with_a_warning():
+    program = start("out")
+    program.write("out/model.pt out/optimizer.pt", pause_s=10)
+    program.write("out/model.pt")
+    assert program.restart() == "out"
+    assert "only 1 of its 2 large files" in warnings(program)
+
+
+def test_a_folder_that_awaits_its_checkpoint_is_none():
     Path("out").mkdir()
-    assert resume("out") == []
+    start("out")
+    program = start()
+    program.write("out/1/model.pt")
+    program.write("out/2/config.json", b"{}", pause_s=10)
+    assert program.restart() == "out/1"
 
 
-def test_a_container_sees_the_patterns_folder(tmp_path, monkeypatch):
-    write("scratch/1.pt", 11)
-    monkeypatch.chdir(RUN)
-    monkeypatch.setattr("hpctrain.launch.container_binds.DEFAULT_BINDS", [])
-    monkeypatch.setattr("hpctrain.launch.container_binds.pwd.getpwuid", {}.__getitem__)
-    options = {"scheduler": "pbs", "container": "a.sif", "checkpoints": f"{tmp_path}/scratch/*.pt"}
-    _, job = build_job_from_request(make_submit_request(options, program=("train.py",)))
-    assert str(tmp_path / "scratch") in job.binds
+@pytest.mark.parametrize("other", ["", "out/config.json"])
+def test_only_a_new_submission_starts_over_after_the_checkpoints_have_vanished(other):
+    program = start()
+    program.write(other, b"{}")
+    program.write("out/last.pt", pause_s=3)
+    os.rename("out/last.pt", "last.bak")
+    with pytest.raises(DataError, match="vanished, such as out/last.pt"):
+        program.restart()
+    assert program.start(is_restart=False) == ""
+    assert "starts over" in warnings(program)
 
 
-@pytest.mark.parametrize("options", [("", "--resume", ""), ("*", "'", ""), ("*", "", "KILL")])
-def test_wrong_options_are_refused(options):
-    with pytest.raises(UsageError, match="--resume-args|--stop-signal"):
-        parse_own_checkpoints(*options)
+@pytest.mark.parametrize(
+    ("pattern", "file", "is_quiet"),
+    [
+        ("out/*", "out/1/optimizer.pt", False),
+        ("out/*/model.pt", "out/1/optimizer.pt", False),
+        ("out/*", "out/2.tmp", False),
+        ("out/*", "out/1/optimizer.pt.tmp", False),
+        ("out/*", "out/1/train.log out/events.out.tfevents.1", True),
+    ],
+)
+def test_any_write_but_a_logs_delays_the_stop_signal_by_five_seconds(pattern, file, is_quiet):
+    program = start(pattern)
+    program.skew_s = -3600
+    program.write("out/1/model.pt", pause_s=10)
+    assert program.watcher.is_quiet()
+    program.write(file, pause_s=0)
+    for seconds, expected in ((0, is_quiet), (4.5, is_quiet), (0.5, True)):
+        program.wait(seconds)
+        assert program.watcher.is_quiet() == expected
+
+
+@pytest.mark.parametrize(("pattern", "calls_per_old_save"), [("out/*", 1), ("out/*/*.pt", 2)])
+def test_a_poll_reads_no_old_save_again(pattern, calls_per_old_save):
+    alone = count_poll_calls(pattern, n_saves=1, n_files=20)
+    shutil.rmtree("runs")
+    shutil.rmtree("out")
+    assert count_poll_calls(pattern, n_saves=11, n_files=20) <= alone + 10 * calls_per_old_save
+
+
+@pytest.mark.parametrize(("text", "error"), [('{"format": 2}', NewerFormatError), ("{", DataError)])
+def test_an_unreadable_record_is_named(text, error):
+    program = start()
+    program.write("runs/train/saves.json", text.encode())
+    with pytest.raises(error, match="saves.json"):
+        program.start()

@@ -16,6 +16,7 @@ from hpctrain.cli.run_status import describe_runs
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_monitor import stop_run
 from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
+from hpctrain.launch.own_checkpoints.record import read_record
 from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.runs.status import get_process_start_ticks
@@ -25,6 +26,23 @@ from tests.unit.launch.test_submit_scripts import JOB, SLURM, until
 pytestmark = [pytest.mark.slow, pytest.mark.cold]
 RUN = Path("runs/run")
 IDLE = 'echo $$ >"pid$RANK"; touch "ready$RANK"; while :; do sleep 0.05; done'
+WRAPPED_TRAINER = """
+import multiprocessing, os, pathlib, signal, time
+Process = multiprocessing.get_context("fork").Process
+
+def train(wrapper):
+    worker = Process(target=time.sleep, args=(60,), daemon=True)
+    worker.start()
+    signals = []
+    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+    pathlib.Path("ready0").touch()
+    while not signals:
+        time.sleep(0.05)
+    time.sleep(0.7)
+    pathlib.Path("1.pt").write_text(f"{worker.is_alive()} {os.getppid() == wrapper}")
+
+Process(target=train, args=(os.getpid(),)).start()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -94,6 +112,7 @@ def test_rewrites_count_toward_the_limit(run_job):
     for restarts in range(2):
         _, log = run_job("echo >a.pt; exit 75", restarts, max_attempts=2, counts_all_attempts=False)
         assert "ended with 75" in log
+        assert ("20 attempts in total" in log) == (restarts == 0)
     assert "all 2 attempts used" in log
 
 
@@ -117,12 +136,37 @@ def test_a_stop_reaches_all_ranks_and_waits_for_the_one_that_saves(start_ranks):
     assert wait_for(parents) == [75] * 3
 
 
+def test_a_save_on_the_signal_is_whole_if_the_program_exits_with_0(start_ranks):
+    parents = start_ranks(f"trap 'echo >1.pt; exit 0' TERM; {IDLE}")
+    parents[0].terminate()
+    assert wait_for(parents) == [75]
+    assert read_record(RUN).entries["1.pt"].is_outlived
+
+
 def test_the_stop_signal_waits_for_a_checkpoint_that_is_being_written(start_ranks):
     writes = f"until grep -q 'gets SIGTERM' {RUN}/logs/*; do touch a.pt ready0; sleep 0.1; done"
-    parents = start_ranks(f"{writes}; touch a.pt; sleep 0.7; echo whole >a.pt; {IDLE}")
+    finishes = "touch a.pt; sleep 0.7; echo whole >a.pt; sleep 0.7; echo >b.pt"
+    parents = start_ranks(f"{writes}; {finishes}; {IDLE}")
     parents[0].terminate()
     assert wait_for(parents) == [75]
     assert Path("a.pt").read_text() == "whole\n"
+    assert Path("b.pt").exists()
+
+
+def test_the_stop_signal_reaches_a_trainer_behind_wrappers_and_spares_its_worker(start_ranks):
+    Path("train.py").write_text(WRAPPED_TRAINER)
+    parents = start_ranks(f"trap : EXIT; {sys.executable} -I train.py; touch next")
+    parents[0].terminate()
+    assert wait_for(parents) == [75]
+    assert Path("1.pt").read_text() == "True True"
+    assert not Path("next").exists()
+
+
+def test_a_vanished_checkpoint_ends_the_job(run_job):
+    Path("a.pt").write_text("state")
+    code, log = run_job("rm a.pt; kill -9 $$")
+    assert code == 65, log
+    assert "vanished" in log
 
 
 def test_a_preemption_is_not_repeated_and_cannot_be_ignored(start_ranks):

@@ -60,6 +60,12 @@ def test_an_exception_is_permanent_when_it_comes_back_at_the_same_step():
     assert "KeyError in train.py:7 recurred after step 40" in job.last.reason
 
 
+def test_progress_does_not_lift_the_limit_on_all_attempts():
+    job = Job(counts_all_attempts=False, max_total=200)
+    actions = [job.fail(saved=step, **STOP) for step in range(1, 201)]
+    assert actions == ["requeue"] * 199 + ["exit"]
+
+
 def test_other_exceptions_are_retried_up_to_max_failures():
     job = Job()
     reports = [replace(BUG, origin=f"KeyError in train.py:{line}") for line in range(3)]

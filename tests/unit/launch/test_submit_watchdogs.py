@@ -75,6 +75,21 @@ def test_output_is_watched_only_on_request(tmp_path):
         render(tmp_path, stall="never")
 
 
+@pytest.mark.parametrize(
+    ("source", "is_watched"),
+    [
+        ("import torch, hpctrain\nhpctrain.track(model)", False),
+        ("from loop import fit", False),
+        ("from rich.progress import track\ntrack(batches)  # import hpctrain", True),
+    ],
+)
+def test_a_tracked_script_may_prepare_in_silence(source, is_watched, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text(source)
+    (tmp_path / "loop.py").write_text("import train\nfrom hpctrain import track\ntrack(model)")
+    assert ("end_silent_program" in render(tmp_path, stall="15s")) == is_watched
+
+
 def test_a_site_can_do_without_requeueing(tmp_path):
     assert "-requeue" not in render(tmp_path, site="juelich")
     assert "#SBATCH --requeue" in render(tmp_path, site="juelich", after_stop="requeue")

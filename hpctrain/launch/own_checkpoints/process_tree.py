@@ -1,0 +1,66 @@
+"""Finds the trainer among a program's processes, so that it gets the stop signal first.
+
+The trainer is the topmost process that handles the signal. A wrapper above it must live until it
+has saved: `mp.spawn` interrupts its children when it dies, and `conda run` holds their output.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from collections.abc import Iterable
+from contextlib import suppress
+from glob import glob
+from pathlib import Path
+
+SHELLS = r"(ba|da|k|z)?sh"
+_LOADER_WORKER = "pt_data_worker"
+"""The name of a DataLoader's worker, whose handler only ends it."""
+
+
+def list_children(pid: int) -> list[int]:
+    """Return the processes that any thread of a process has started. Local."""
+    return [int(word) for p in glob(f"/proc/{pid}/task/*/children") for word in _read(p).split()]
+
+
+def list_tree(pid: int, without: Iterable[int] = ()) -> list[int]:
+    """Return a process and its descendants, parents first, but no branch of `without`. Local."""
+    if pid in without:
+        return []
+    return [pid, *(found for child in list_children(pid) for found in list_tree(child, without))]
+
+
+def find_handlers(pid: int, number: int) -> list[int]:
+    """Return the topmost processes of a tree that have a handler for a signal. Local."""
+    status = _read(f"/proc/{pid}/status")
+    found = re.search(r"SigCgt:\s*(\w+)", status)
+    if not found or _LOADER_WORKER in status:
+        return []
+    mask = int(found[1], 16)
+    caught = {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+    # A shell with an EXIT trap and a helper written in Go catch all signals, even this obscure one.
+    catches_all = signal.SIGVTALRM in caught
+    if number in caught and not catches_all:
+        return [pid]
+    return [handler for child in list_children(pid) for handler in find_handlers(child, number)]
+
+
+def is_shell(pid: int) -> bool:
+    """Return True if a process runs a shell. Local."""
+    with suppress(OSError):
+        return bool(re.fullmatch(SHELLS, Path(f"/proc/{pid}/exe").readlink().name))
+    return False
+
+
+def signal_all(pids: Iterable[int], number: int) -> None:
+    """Send a signal to those of the processes that still exist and are the user's. Local."""
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _read(path: str) -> str:
+    with suppress(OSError):  # the process has ended
+        return Path(path).read_text(errors="replace")
+    return ""

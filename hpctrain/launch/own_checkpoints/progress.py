@@ -1,0 +1,69 @@
+"""Tells from a run's saves whether an attempt has advanced or has started over."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from hpctrain.launch.own_checkpoints.listing import Checkpoint
+from hpctrain.launch.own_checkpoints.record import SaveRecord, read_record
+from hpctrain.launch.own_checkpoints.recording import complete_record
+from hpctrain.launch.own_checkpoints.selection import choose_checkpoint, list_candidates
+
+_ATTEMPT = "attempt"
+
+
+@dataclass(frozen=True)
+class OwnProgress:
+    """What the checkpoints show after an attempt."""
+
+    positions: dict[str, list[int]]
+    """The run's highest numbers of each unit so far, and the last attempt that has saved."""
+    has_advanced: bool
+    is_proven: bool
+    """True if a number is higher than ever. Other saves may come from starting over."""
+    has_matches: bool
+    """True if the pattern matches, or has matched during the attempt."""
+    is_numbered: bool
+
+
+def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) -> OwnProgress:
+    """Compare the run's usable saves with earlier `positions`. Local; changes no file."""
+    record = read_record(run)
+    complete_record(record, pattern, run)
+    choice = choose_checkpoint(record)
+    attempt = choice.newest.entry.attempt if choice.newest else 0
+    last_attempt = before.get(_ATTEMPT, [0])[0]
+    positions = {**before, _ATTEMPT: [max(attempt, last_attempt)]}
+    has_advanced = attempt > last_attempt
+    is_proven = False
+    numbered = choice.numbered
+    if numbered and numbered.entry.attempt > last_attempt:
+        unit, numbers, _ = numbered.match.position
+        is_proven = list(numbers) > before.get(unit, [])
+        if is_proven:
+            positions[unit] = list(numbers)
+        has_advanced = not _has_started_over(numbered.match, record)
+    return OwnProgress(positions, has_advanced, is_proven, bool(record.entries), bool(numbered))
+
+
+def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
+    """Return True if the attempt has repeated numbers in the folder from which it resumed."""
+    start = Checkpoint(record.last_numbered, newest.pattern)
+
+    def is_repeated(match: Checkpoint) -> bool:
+        is_comparable = _identify_series(match) == _identify_series(start)
+        return is_comparable and match.position <= start.position
+
+    written = [c.match for c in list_candidates(record) if c.entry.attempt == record.attempt]
+    # Such a program may get a little further by chance, but rewrites all on its way.
+    return is_repeated(newest) or sum(map(is_repeated, written)) > 1
+
+
+def _identify_series(match: Checkpoint) -> tuple[str, str]:
+    """Return the folder in which a match's counter runs, and the counter's unit."""
+    folder = os.path.dirname(match.path)
+    while match.position.unit and Checkpoint(folder, match.pattern).position == match.position:
+        folder = os.path.dirname(folder)  # the counter is in a folder's name
+    return folder, match.position.unit

@@ -1,0 +1,118 @@
+"""Stores in saves.json which attempt wrote each match of --checkpoints, and in which order."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hpctrain.errors import DataError, check_format_version
+from hpctrain.launch.own_checkpoints.listing import Checkpoint
+from hpctrain.runs.checkpoint.atomic_io import write_atomic
+
+_FILE = "saves.json"
+_FORMAT = 1
+
+Save = list[Checkpoint]
+"""The matches that were saved together, such as one file for each rank, in the order of writing."""
+
+
+@dataclass
+class Entry:
+    """What is known of one match."""
+
+    attempt: int = 0
+    """The attempt that wrote it, or 0 if this run did not."""
+    ranks: int = 0
+    """That attempt's world size."""
+    order: int = 0
+    """Rises with each write that was seen, whatever the clocks of the nodes say."""
+    save: int = 0
+    """Is equal for the matches of one save."""
+    kind: str = ""
+    """A file's suffix, or "/" for a folder."""
+    size: int = 0
+    largest_size: int = 0
+    n_large: int = 0
+    saved_ns: int = 0
+    first_file: str = ""
+    """The oldest large file. While it keeps its time, an old save is not read again."""
+    first_ns: int = 0
+    first_inode: int = 0
+    stamp: int = 0
+    """Changes with the size or time of any file."""
+    changed_s: float = 0
+    """When the stamp last changed, by the clock of rank 0."""
+    is_outlived: bool = False
+    outlived_ns: Sequence[int] = (0, 0)
+    """`first_ns` and `saved_ns` of the last outlived version, for a folder that is overwritten."""
+    outlived_n_large: int = 0
+
+    def mark_outlived(self) -> None:
+        """Note that the program has gone on after this version of the match."""
+        self.is_outlived = True
+        self.outlived_ns = (self.first_ns, self.saved_ns)
+        self.outlived_n_large = self.n_large
+
+
+@dataclass
+class SaveRecord:
+    """A run's saves, and what its latest attempt began with."""
+
+    entries: dict[str, Entry] = field(default_factory=dict)
+    """By path. Vanished ones stay until the next resume, since a listing can fail silently."""
+    attempt: int = 0
+    ranks: int = 0
+    is_open: bool = False
+    """True until the matches have been listed after the attempt's end."""
+    resumed: str = ""
+    """The checkpoint from which the attempt resumed."""
+    last_numbered: str = ""
+    """The run's newest numbered checkpoint at that time."""
+    has_failed: bool = False
+    """True if the program failed with an error of its own before it saved again."""
+    suspects: dict[str, str] = field(default_factory=dict)
+    """Where each match is now that was moved without proof of damage."""
+    matches: dict[str, Checkpoint] = field(default_factory=dict)
+    """The latest listing, which is not stored."""
+
+    def __getitem__(self, match: Checkpoint) -> Entry:
+        return self.entries[match.path]
+
+    def list_saves(self) -> list[Save]:
+        """Group the recorded matches into saves, of which the last was written last."""
+        known = [match for path, match in self.matches.items() if path in self.entries]
+        saves: dict[int, Save] = {}
+        for match in sorted(known, key=self.get_order):
+            saves.setdefault(self[match].save, []).append(match)
+        return sorted(saves.values(), key=lambda save: self.get_order(save[-1]))
+
+    def get_order(self, match: Checkpoint) -> tuple[int, int]:
+        """Return a key that sorts matches in the order of their writing."""
+        return self[match].attempt, self[match].order
+
+
+def read_record(run: Path) -> SaveRecord:
+    """Read a run's record, which is empty for a new run and for one of hpctrain 0.6.0. Local.
+
+    Raises:
+        DataError, NewerFormatError: The file is damaged, or a newer hpctrain wrote it.
+    """
+    path = run / _FILE
+    try:
+        content = json.loads(path.read_bytes())
+        check_format_version(content.pop("format"), _FORMAT, path)
+        entries = {name: Entry(**entry) for name, entry in content.pop("entries").items()}
+        return SaveRecord(entries, **content)
+    except FileNotFoundError:
+        return SaveRecord()
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DataError(f"{path} is damaged ({error}). Remove it to go by file times") from None
+
+
+def write_record(run: Path, record: SaveRecord) -> None:
+    """Write a run's record atomically. Local, under the lease."""
+    content = {"format": _FORMAT, **vars(record)}
+    del content["matches"]
+    write_atomic(run / _FILE, json.dumps(content, default=vars).encode())

@@ -1,0 +1,182 @@
+"""Brings the record of saves up to date with the file system.
+
+What appears or changes during an attempt is that attempt's, and is newer than everything seen
+before. File times only order what one listing finds, because the nodes' clocks may differ.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from hpctrain.launch.own_checkpoints import listing
+from hpctrain.launch.own_checkpoints.listing import Checkpoint
+from hpctrain.launch.own_checkpoints.record import Entry, SaveRecord
+from hpctrain.runs.lock.lease import LEASES_DIR
+from hpctrain.runs.node_hours import read_attempt_files
+
+_COARSE_TIME_NS = 10**9
+_UNSEEN_END_NS = 300 * 10**9
+"""How long a killed attempt may have written after its last sign of life, with clock skew."""
+
+
+def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int = 0) -> None:
+    """Add what no poll has seen, by the times of the files and of the attempts. Local.
+
+    `starting` is the number of an attempt that holds the lease, but has not run the program yet.
+    """
+    has_seen_end = record.attempt and not record.is_open
+    slack_ns = _COARSE_TIME_NS if has_seen_end else _UNSEEN_END_NS
+    spans = []
+    for attempt, (_, times) in sorted(read_attempt_files(run).items(), reverse=True):
+        claim = run / LEASES_DIR / f"{attempt:08d}"
+        if attempt != starting and isinstance(times, dict) and (claim / "owner.json").exists():
+            start_ns = (claim / "owner.json").stat().st_mtime_ns
+            if record.is_open and attempt == record.attempt:
+                start_ns = 0  # the record has all that is older, so a slow clock does no harm
+            end_ns = (claim / "node_hours.json").stat().st_mtime_ns + slack_ns
+            spans.append((start_ns, end_ns, attempt, times.get("untracked_ranks", 0)))
+
+    def find_writer(match: Checkpoint) -> tuple[int, int]:
+        if has_seen_end and match.path in record.entries:
+            return 0, 0  # somebody has copied or touched it since
+        for start_ns, end_ns, attempt, ranks in spans:
+            if start_ns <= match.saved_ns <= end_ns:
+                return attempt, ranks
+        return 0, 0
+
+    _record_changes(record, _list_changes(record, pattern, is_final=True), find_writer)
+
+
+def poll_record(record: SaveRecord, pattern: str, *, is_final: bool) -> list[Checkpoint]:
+    """Add what the running attempt has written, and return the matches that changed. Local."""
+    changed = _list_changes(record, pattern, is_final=is_final)
+    _record_changes(record, changed, lambda _: (record.attempt, record.ranks))
+    return changed
+
+
+def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[Checkpoint]:
+    """Return the new and changed matches, oldest first. An old save costs one `stat`."""
+    record.matches = listing.list_checkpoints(pattern)
+    candidates = [match for path, match in record.matches.items() if path not in record.entries]
+    saves = record.list_saves()
+    unnumbered = [save for save in saves if not save[0].position.unit]
+    for save in saves:
+        last = record[save[-1]]
+        is_recent = last.attempt == record.attempt and not last.is_outlived
+        may_change = is_recent or save in saves[-1:] + unnumbered[-1:]
+        probed = save if is_final else [max(save, key=lambda match: record[match].size)]
+        if may_change or any(_has_first_file_changed(record[match]) for match in probed):
+            candidates += save
+
+    changed = []
+    for match in candidates:
+        # A program may create its one folder long before it saves.
+        exists = match.files or (match.position.unit and os.path.isdir(match.path))
+        if not exists or _is_alias(match, record):
+            del record.matches[match.path]
+        elif match.path not in record.entries or record[match].stamp != _make_stamp(match):
+            changed.append(match)
+    return sorted(changed, key=lambda match: (match.saved_ns, match.position, match.path))
+
+
+def _has_first_file_changed(entry: Entry) -> bool:
+    file = listing.stat_files([entry.first_file]).get(entry.first_file)
+    return file is None or file.st_mtime_ns != entry.first_ns
+
+
+def _is_alias(match: Checkpoint, record: SaveRecord) -> bool:
+    """Return True for a link to another match, which would dangle if that one were moved."""
+    if not os.path.islink(match.path):
+        return False
+    target = os.path.join(os.path.dirname(match.path), os.readlink(match.path))
+    return os.path.relpath(target) in record.matches or os.path.abspath(target) in record.matches
+
+
+def _make_stamp(match: Checkpoint) -> int:
+    return sum(file.st_mtime_ns + file.st_size for file in match.all_files.values())
+
+
+def _record_changes(
+    record: SaveRecord,
+    changed: list[Checkpoint],
+    find_writer: Callable[[Checkpoint], tuple[int, int]],
+) -> None:
+    """Update the entries. `find_writer` returns an attempt and its world size, or two zeros."""
+    outlived = {(e.first_inode, e.stamp): e for e in record.entries.values() if e.is_outlived}
+    earlier_saves = record.list_saves()
+    open_matches = [save[-1] for save in earlier_saves if not record[save[-1]].is_outlived]
+    numbered = [save[-1] for save in earlier_saves if save[-1].position.unit]
+    updates = {}
+    written = []
+    for match in changed:
+        old = record.entries.get(match.path)
+        entry = _describe_files(match, old or Entry())
+        attempt, ranks = find_writer(match)
+        if renamed := outlived.get((entry.first_inode, entry.stamp)):
+            entry = _describe_files(match, renamed)
+        elif old is None or (attempt and _is_rewritten(match, old)):
+            entry = replace(entry, attempt=attempt, ranks=ranks, is_outlived=False)
+            written.append(match)
+        elif attempt and entry.n_large < old.n_large:  # it is being removed
+            entry.is_outlived = False
+        updates[match.path] = entry
+    if not written:
+        record.entries |= updates
+        return
+
+    positions = {match.position for match in record.matches.values()}
+    siblings = Counter(position.numbers for position in positions)
+    open_saves = {_identify_save(m, record[m], siblings): record[m].save for m in open_matches}
+    # The newest save may go on after a pause, as when one rank is slow.
+    paused_saves = {(record[m].attempt, m.position): record[m].save for m in numbered[-1:]}
+    last_order = max((entry.order for entry in record.entries.values()), default=0)
+    record.entries |= updates
+    for order, match in enumerate(written, last_order + 1):
+        entry = record[match]
+        entry.order = order
+        save = paused_saves.get((entry.attempt, match.position), order)
+        entry.save = open_saves.setdefault(_identify_save(match, entry, siblings), save)
+
+
+def _describe_files(match: Checkpoint, entry: Entry) -> Entry:
+    """Return a copy of an entry with the present sizes and times of a match."""
+    large = match.large_files or {match.path: os.stat(match.path)}
+    first_file = min(large, key=lambda path: large[path].st_mtime_ns)
+    sizes = [file.st_size for file in match.files.values()]
+    suffix = Path(match.path.rstrip("0123456789.-_")).suffix  # a counter may follow it
+    return replace(
+        entry,
+        kind=re.sub(r"\.(pth|ckpt)$", ".pt", suffix) if match.path in match.files else "/",
+        size=sum(sizes),
+        largest_size=max(sizes, default=0),
+        n_large=len(match.large_files),
+        saved_ns=match.saved_ns,
+        first_file=first_file,
+        first_ns=large[first_file].st_mtime_ns,
+        first_inode=large[first_file].st_ino,
+        stamp=_make_stamp(match),
+    )
+
+
+def _is_rewritten(match: Checkpoint, old: Entry) -> bool:
+    """Tell a new save under an old name from an added result, and from the removal of files."""
+    return any(
+        not old.first_ns <= file.st_mtime_ns <= old.saved_ns
+        for path, file in match.files.items()
+        if path == old.first_file or file.st_size >= listing.LARGE_SHARE * old.largest_size
+    )
+
+
+def _identify_save(match: Checkpoint, entry: Entry, siblings: Counter[tuple[int, ...]]) -> object:
+    """Return what the matches of one save share: their attempt, and all but a shard's index."""
+    unit, numbers, others = match.position
+    if not unit:
+        shared = re.sub(r"\d+", lambda n: "" if int(n[0]) < entry.ranks else n[0], match.path)
+        return entry.attempt, shared
+    max_index = max(entry.ranks, siblings[numbers])
+    return entry.attempt, unit, numbers, *(number for number in others if number > max_index)

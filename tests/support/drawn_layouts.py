@@ -1,0 +1,164 @@
+"""Draws a layout of checkpoints, kills its program at a drawn write, and checks the resume."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import zipfile
+from pathlib import Path
+
+from hpctrain.errors import DataError
+from tests.support.saving_program import KILLED, SavingProgram, make_zip
+
+NAMES = (
+    "checkpoint-{step}",
+    "step_{step:06}",
+    "epoch={step}-loss={loss:.2f}",
+    "ep0-ba{step}00",
+    "step_{half:g}k",
+    "state_3_{step}00",
+    "start{attempt}/snapshot-{since_start}",
+    "{hash}",
+    "slot_{parity}",
+    "last",
+)
+FILES = {
+    "file": (".pt",),
+    "ranks": ("-rank0.pt", "-rank1.pt", "-rank2.pt"),
+    "folder": ("/config.json", "/model.pt", "/optimizer.pt", "/state.json"),
+    "shards": ("/model/0.distcp", "/model/1.distcp", "/model/2.distcp", "/state.json"),
+    "hashes": ("/{hash}a", "/{hash}b", "/state.json"),
+}
+OUTLIVED_S = 8
+
+
+class Draw:
+    """One layout and three kills, all decided by a seed."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = draw = random.Random(seed)
+        self.name = draw.choice(NAMES)
+        self.form = draw.choice(list(FILES))
+        self.keeps = draw.choice([1, 2, 99])
+        self.is_atomic = draw.random() < 0.3
+        self.extras = draw.sample(
+            ["result", "late result", "log", "best", "copy"], draw.randrange(4)
+        )
+        self.program = SavingProgram("out/*/*" if "/" in self.name else "out/*")
+        self.program.ranks = 3
+        self.program.poll_s = draw.choice([2, 2, 60])
+        self.program.has_coarse_times = draw.random() < 0.5
+        self.files: dict[int, list[str]] = {}
+        self.whole: dict[int, str] = {}
+        """The name of each finished save that has been neither removed nor overwritten."""
+        self.outlived: set[int] = set()
+        self.step = 0
+
+    def __repr__(self) -> str:
+        return f"{self.name} as {self.form}, keeping {self.keeps}, with {self.extras}"
+
+    def check(self) -> str:
+        """Return "right", or the undecidable case. Any other outcome is an AssertionError."""
+        program, draw = self.program, self.random
+        program.start()
+        for _ in range(3):
+            program.skew_s = draw.choice([0, 0, -90, 90])
+            n_saves = draw.randrange(4) if self.whole else draw.randrange(1, 4)
+            for index in range(n_saves):
+                self._save(index)
+            # A kill during the training follows a whole save.
+            is_overwritten = draw.random() < 0.8 and self._save(n_saves, is_cut=True)
+            code = draw.choice([KILLED, KILLED, None])
+            try:
+                path = program.restart(code)
+            except DataError:
+                assert not self.whole, f"{self}: refused to resume"
+                return "the only save was overwritten"
+            if not all(map(self._is_whole, self.outlived & self.whole.keys())):
+                is_unseen = program.poll_s == 60 and (code is None or program.skew_s > 0)
+                assert is_unseen, f"{self}: an outlived save was moved"
+                return "rare polls missed that a save was outlived, and it was moved"
+            if not self.whole:
+                return "the only save was overwritten"
+            step = _read_step(Path(path))
+            if step is None or not (self._is_whole(step) or path.endswith("copy.pt")):
+                if is_overwritten:
+                    return "an overwritten save was cut unnoticed"
+                is_unseen = program.poll_s == 60 and program.skew_s < 0
+                assert is_unseen, f"{self}: {path} is torn"
+                return "a slow clock and rare polls made a cut save look outlived"
+            before_cut = self.step - 1 if self.step not in self.outlived else self.step
+            assert step >= max((s for s in self.whole if s <= before_cut), default=0), (
+                f"{self}: {path}"
+            )
+            self.whole = {old: name for old, name in self.whole.items() if old <= step}
+            self.step = step
+        return "right"
+
+    def _save(self, since_start: int, *, is_cut: bool = False) -> bool:
+        """Write the next save or a part of it, and return whether its name was in use."""
+        program, draw = self.program, self.random
+        step = self.step = self.step + 1
+        fields = {"step": step, "half": step / 2, "parity": step % 2, "since_start": since_start}
+        fields |= {"attempt": program.folder.attempt, "loss": draw.random()}
+        fields["hash"] = f"{draw.getrandbits(64):016x}"
+        name = "out/" + self.name.format(**fields)
+        paths = self.files[step] = [name + file.format(**fields) for file in FILES[self.form]]
+        is_overwritten = Path(name).exists() or Path(paths[0]).exists()
+        self.whole = {old: other for old, other in self.whole.items() if other != name}
+        if self.form == "hashes":
+            shutil.rmtree(name, ignore_errors=True)
+        n_whole = draw.randrange(len(paths)) if is_cut else len(paths)
+        for path in paths[:n_whole]:
+            program.write(path, _make_content(path, step), draw.choice([0.01, 0.3, 1]))
+        if not is_cut:
+            self.whole[step] = name
+            self._go_on(name)
+        elif draw.random() < 0.6:
+            path = paths[n_whole]
+            length = 0 if path.endswith(".json") else draw.choice([0, 3, 1000])
+            program.write(path + ".tmp" * self.is_atomic, _make_content(path, step)[:length])
+        if not any(map(os.path.exists, [name, *paths])):
+            self.step -= 1  # nothing shows that this save has begun
+        return is_overwritten
+
+    def _go_on(self, name: str) -> None:
+        """Write the extra files, remove old saves, and train."""
+        program, draw = self.program, self.random
+        separator = "/" if Path(name).is_dir() else "-"
+        if "result" in self.extras and draw.random() < 0.5:
+            program.write(f"{name}{separator}eval.json", b"{}")
+        if "copy" in self.extras and self.form == "file":
+            program.write(f"{Path(name).parent}/copy.pt", make_zip(self.step))
+        if "best" in self.extras:
+            program.write(f"{Path(name).parent}/best.pt", make_zip(1))
+        for old in sorted(self.whole)[: -self.keeps]:
+            shutil.rmtree(self.whole.pop(old), ignore_errors=True)
+            for path in self.files[old]:
+                Path(path).unlink(missing_ok=True)
+        training_s = draw.choice([1.5, OUTLIVED_S, OUTLIVED_S])
+        program.wait(training_s)
+        if training_s == OUTLIVED_S:
+            self.outlived.add(self.step)
+        if "late result" in self.extras:
+            program.write(f"{draw.choice(list(self.whole.values()))}{separator}scores.json", b"{}")
+        if "log" in self.extras:
+            program.write(f"{name}{separator}train.log", bytes(5000))
+
+    def _is_whole(self, step: int) -> bool:
+        paths = map(Path, self.files[step])
+        return all(p.exists() and p.read_bytes() == _make_content(p.name, step) for p in paths)
+
+
+def _make_content(path: str, step: int) -> bytes:
+    return str(step).encode() if path.endswith(".json") else make_zip(step)
+
+
+def _read_step(path: Path) -> int | None:
+    """Return the highest step among the whole large files of a match."""
+    steps = []
+    for file in filter(zipfile.is_zipfile, [path, *path.rglob("*")]):
+        with zipfile.ZipFile(file) as archive:
+            steps.append(int(archive.namelist()[0]))
+    return max(steps, default=None)
