@@ -90,6 +90,13 @@ def test_a_job_learns_of_the_exception_behind_an_exit_unless_that_is_deliberate(
     assert [report.kind for report in read_reports(Path("reports"))] == [kind]
 
 
+@pytest.mark.cold
+def test_an_exit_after_the_loss_of_a_peer_has_the_code_of_that_loss():
+    Path("train.py").write_text(FRAMEWORK + "run(RuntimeError('NCCL error'))")
+    assert python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")[0] == 71
+    assert not read_reports(Path("reports"))
+
+
 def test_a_tracked_script_ends_as_the_exception_behind_its_exit_would():
     Path("train.py").write_text(TRAINING + FRAMEWORK + "main(); run(RuntimeError('CUDA error'))")
     code, _, errors = python("train.py", "0", HPCTRAIN_REPORTS="reports")

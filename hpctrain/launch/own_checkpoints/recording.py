@@ -76,7 +76,7 @@ def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[C
     changed = []
     for match in candidates:
         # A program may create its one folder long before it saves.
-        exists = match.files or (match.position.unit and os.path.isdir(match.path))
+        exists = match.all_files or (match.position.unit and os.path.isdir(match.path))
         if not exists or _is_alias(match, record):
             del record.matches[match.path]
         elif match.path not in record.entries or record[match].stamp != _make_stamp(match):

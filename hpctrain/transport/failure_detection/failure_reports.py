@@ -225,9 +225,10 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
 def _report_exit() -> None:
     """Report an exit that hides an exception, or that comes before any training."""
     if error := _progress.hidden_error:
-        # The exit code 1 does not tell of a lost peer, so that is reported too.
-        kind = classify_failure(error)
-        _call_with_timeout(lambda: _report_exception(error, kind), _WRITE_TIMEOUT_S)
+        report_failure(error)
+        if classify_failure(error) == "lost":
+            # Only the exit code tells of a lost peer. The script's own exit handlers have run.
+            os._exit(EXIT_PROCESS_LOST)
     elif not _progress.has_trained and not _progress.has_failed:
         _write_report(FailureReport("exit", 0, socket.gethostname()))
 
