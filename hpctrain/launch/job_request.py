@@ -61,6 +61,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
     folder = f"runs/{name}.job"
     options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
+    may_track = bool(request.stall) and not request.checkpoints  # only --stall needs to know
     job = BatchJob(
         **{**options, **request.job_options},
         name=name,
@@ -98,9 +99,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         own_checkpoints=parse_own_checkpoints(
             request.checkpoints, request.resume_args, request.stop_signal
         ),
-        watches_itself=bool(request.stall)
-        and not request.checkpoints
-        and calls_track(request.program),
+        watches_itself=may_track and calls_track(request.program),
     )
     warnings = _collect_warnings(configs, job, {**os.environ, **rank_env})
     return site, replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))

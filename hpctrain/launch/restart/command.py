@@ -272,6 +272,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
     if variables.get("stalled") == "yes":
         reports.insert(0, FailureReport("lost", 0, "", origin="the program has stalled (--stall)"))
     stalls = folder.path / STALLS_FILE
+    advice = f". If the program hangs, {stalls} shows where" if stalls.exists() else ""
     lost_file = _lost_hosts_file(variables)
     run_code = variables["run_code"]
     launcher_code = int(variables["launcher_code"])
@@ -298,9 +299,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
         has_open_end=Path(variables["reports"], OPEN_END_FILE).exists(),
         stopped_by_user=bool(variables["user_stop"]),
         is_superseded=_is_held_by_another_job(folder.path, variables["job_id"]),
-        no_progress_advice=f". If the program hangs, {stalls} shows where"
-        if stalls.exists()
-        else "",
+        no_progress_advice=advice,
     )
 
 
