@@ -81,7 +81,8 @@ def find_critical_batch(
     config = _make_batch_trial_config(loaded, world.comm.size)
     branches: list[calibration.BatchTrialResult] = []
     noise: NoiseEstimate | None = None
-    with build_or_resume_trainer(config, world, TrainCommandOptions(dry_run=True)) as trainer:
+    options = TrainCommandOptions(dry_run=True, checkpoint=ckpt.path)
+    with build_or_resume_trainer(config, world, options) as trainer:
         trainer.step_runner.defers_readback = False  # each step is measured by itself
         _restore_checkpoint(trainer, ckpt)
         batch, _ = _batch_size_and_lr_gain(trainer)

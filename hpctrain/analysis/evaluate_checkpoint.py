@@ -48,7 +48,8 @@ def evaluate_checkpoint(
     ckpt = find_and_broadcast_checkpoint(checkpoint, world.comm)
     if folder := find_enclosing_run_folder(ckpt.path):
         loaded = replace(loaded, run=with_saved_class_labels(loaded.run, folder))
-    with build_or_resume_trainer(loaded, world, TrainCommandOptions(dry_run=True)) as trainer:
+    options = TrainCommandOptions(dry_run=True, checkpoint=ckpt.path)
+    with build_or_resume_trainer(loaded, world, options) as trainer:
         try:
             trainer.ctx.flat.load_state(restore.load_model_from_checkpoint(ckpt.path))
         except ConfigError as error:

@@ -196,7 +196,7 @@ def export(
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
     from hpctrain.runs.checkpoint import atomic_io, manifest
-    from hpctrain.runs.hf_model_files import copy_hf_config_and_tokenizer, has_hf_config
+    from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config
     from hpctrain.runs.model_export import MODEL_FILE, export_model
     from hpctrain.runs.status_text import read_last_step
 
@@ -214,8 +214,10 @@ def export(
         raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
     try:
         if as_folder:
-            copy_hf_config_and_tokenizer(run_folder, out.parent)
+            copy_hf_files(run_folder, out.parent)
         export_model(checkpoint.path, out)
+        if as_folder:
+            export_adapter(run_folder, out.parent)
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
     print_escaped(f"{out}: the model after step {checkpoint.step:,}")

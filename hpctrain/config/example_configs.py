@@ -21,8 +21,10 @@ STARTING_POINTS = {
     "digits": "a first run, with no download",
     "csv-table": "predict one column of your CSV or Parquet file",
     "image-folder": "classify your images, in one folder for each class",
+    "image-folder-resnet50": "fine-tune a pretrained ResNet-50 on your images",
     "fashion-cnn": "classify images with a dense all-reduce",
     "shakespeare-gpt": "train a small transformer language model",
+    "shakespeare-distilgpt2": "fine-tune a pretrained language model",
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
     "full": "combine Horovod, top-k, multi-leader groups and an adaptive batch size",
 }

@@ -491,6 +491,13 @@ class Text(OnDisk):
         """True if the files hold token ids instead of text."""
         return self.tokens in ("uint16", "uint32")
 
+    def describe_missing_tokenizer(self, name: str) -> str:
+        """Return the error text for the pretrained model `name` without its tokenizer. Local."""
+        return (
+            "a pretrained model needs the tokens of its tokenizer, not data.tokens = "
+            f'"{self.tokens}": in [data], write tokenizer = "{name}" and leave out tokens'
+        )
+
     @model_validator(mode="before")
     @classmethod
     def _default_tokens_to_tokenizer(cls, keys: Any) -> Any:

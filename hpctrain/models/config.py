@@ -36,6 +36,10 @@ class ModelKeys(Table):
             ValueError: It does not.
         """
 
+    def rebuild(self, spec: Spec) -> nn.Module:
+        """Create the module of a run that has begun, perhaps under an earlier release. Local."""
+        return self.build(spec)
+
     @abstractmethod
     def build(self, spec: Spec) -> nn.Module:
         """Create the `nn.Module`, sized for the dataset that `spec` describes. Local.
@@ -256,13 +260,13 @@ class CustomModel(ModelKeys):
         return self.kind.endswith(".from_pretrained")
 
     def check_data_config(self, data: Source) -> None:
-        """Check that text for a pretrained model is tokenized by a named tokenizer. Local."""
+        """Check that text for a pretrained model is tokenized by a named tokenizer. Local.
+
+        This spares a download. Other kinds are checked once their module is built.
+        """
         if self.uses_from_pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
-            raise ValueError(
-                f"a pretrained model needs the tokens of its tokenizer, not data.tokens = "
-                f'"{data.tokens}": in [data], write tokenizer = "{name}" and leave out tokens'
-            )
+            raise ValueError(data.describe_missing_tokenizer(name))
 
     def build(self, spec: Spec) -> nn.Module:
         """Create the model by calling the function that the user named in `model.kind`. Local.
@@ -275,6 +279,12 @@ class CustomModel(ModelKeys):
         from hpctrain.models.custom_model import make_custom_model
 
         return make_custom_model(self, spec)
+
+    def rebuild(self, spec: Spec) -> nn.Module:
+        """Create the model without the checks and the modes that only new runs get. Local."""
+        from hpctrain.models.custom_model import make_custom_model
+
+        return make_custom_model(self, spec, is_new_run=False)
 
 
 _BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Gpt

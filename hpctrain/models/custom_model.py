@@ -10,20 +10,27 @@ from torch.nn.parameter import is_lazy
 from hpctrain.config_base import import_user_function
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.pretrained import load_pretrained_model, prepare_pretrained_model
+from hpctrain.models.hugging_face import find_hf_models
+from hpctrain.models.pretrained import (
+    check_language_models,
+    load_pretrained_model,
+    switch_off_kv_cache,
+)
+from hpctrain.models.training_modes import switch_hf_models_to_training
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 
-def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
+def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> nn.Module:
     """Create a model by calling the user's own function, and validate the result. Local.
 
-    The function receives `spec`, the description of the dataset's shapes and task.
+    The function receives `spec`, the description of the dataset's shapes and task. A run that has
+    begun gets the checks and modes of release 0.6.0, whose checkpoints do not record the modes.
 
     Raises:
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not
-            a module or has uninitialized lazy layers.
+            a module, has uninitialized lazy layers or does not fit the data.
     """
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
@@ -40,6 +47,11 @@ def make_custom_model(config: CustomModel, spec: Spec) -> nn.Module:
             f'model.kind = "{config.kind}" returned a module with lazy layers, whose sizes are '
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
-    if config.uses_from_pretrained:
-        prepare_pretrained_model(module, spec)
+    if is_new_run and find_hf_models(module):
+        check_language_models(module, spec)
+        switch_hf_models_to_training(module)
+    elif config.uses_from_pretrained:
+        check_language_models(module, spec)
+        module.train()
+    switch_off_kv_cache(module)
     return module

@@ -26,6 +26,7 @@ from hpctrain.compat import torch_compat
 from hpctrain.data.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.params.complex_tensors import find_complex_tensors
 
 Result = TypeVar("Result")
@@ -98,14 +99,14 @@ def per_sample_loss(
     outputs = outputs.to(dtype)
     if spec.task == "regression":
         outputs = outputs.flatten(1) if outputs.ndim > 2 else outputs
-        _check_output_shape(outputs, (len(inputs), spec.n_outputs))
+        _check_output_shape(outputs, (len(inputs), spec.n_outputs), module)
         error_BK = outputs - targets.to(dtype).reshape(outputs.shape)
         return error_BK.square().sum(1) / 2, torch.full_like(error_BK[:, 0].detach(), torch.nan)
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
         logit_B = outputs[:, 0]
         loss_B = F.binary_cross_entropy_with_logits(logit_B, targets.to(dtype), reduction="none")
         return loss_B, ((logit_B.detach() > 0) == (targets > 0)).to(dtype)
-    _check_output_shape(outputs, (len(inputs), spec.n_outputs))
+    _check_output_shape(outputs, (len(inputs), spec.n_outputs), module)
     loss_B = F.cross_entropy(outputs, targets, reduction="none")
     return loss_B, (outputs.detach().argmax(1) == targets).to(dtype)
 
@@ -335,12 +336,22 @@ def _gather_last_dim(values: Tensor, indices: Tensor) -> Tensor:
     return values.gather(-1, indices[..., None])[..., 0]
 
 
-def _check_output_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
-    if outputs.shape != expected:
-        raise ConfigError(
-            f"the model returned outputs of shape {tuple(outputs.shape)}; this task needs "
-            f"{expected}. Correct the model, or give it a method per_sample_loss(inputs, targets)."
+def _check_output_shape(
+    outputs: Tensor, expected: tuple[int, ...], module: nn.Module | None = None
+) -> None:
+    """Raise ConfigError for another shape. Pass `module` if its head gives one row per sample."""
+    if outputs.shape == expected:
+        return
+    remedy = "Correct the model, or give it a method per_sample_loss(inputs, targets)."
+    if module is not None and is_hf_model(module):
+        remedy = (
+            f"For a new head, give from_pretrained num_labels = {expected[1]} and "
+            "ignore_mismatched_sizes = true, in model.args or in your model function."
         )
+    raise ConfigError(
+        f"the model returned outputs of shape {tuple(outputs.shape)}; this task needs "
+        f"{expected}. {remedy}"
+    )
 
 
 def _validate_custom_loss(

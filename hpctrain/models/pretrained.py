@@ -1,16 +1,19 @@
-"""Loads a pretrained model, as from Hugging Face: `kind = "module:Class.from_pretrained"`."""
+"""Loads a pretrained model, as from Hugging Face, and checks it against the data."""
 
 from __future__ import annotations
 
+import inspect
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
 from hpctrain.config_base import import_user_function
+from hpctrain.data.config import Source, Text
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.hugging_face import find_hf_models, is_hf_model, unwrap_peft
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
@@ -34,24 +37,60 @@ def load_pretrained_model(config: CustomModel) -> Any:
         raise ConfigError(f'model.kind = "{config.kind}" refuses [model.args]: {error}') from error
 
 
-def prepare_pretrained_model(module: nn.Module, spec: Spec) -> None:
-    """Make a loaded model ready for training, and check a language model against the data. Local.
+def switch_off_kv_cache(module: Any) -> None:
+    """Run a Hugging Face model without its key-value cache, unless a call asks for it. Local."""
+    if not is_hf_model(module) or hasattr(module, "per_sample_loss"):
+        return
+    # A user's subclass may take nothing but the inputs.
+    arguments = inspect.signature(unwrap_peft(module).forward).parameters
+    if getattr(module.config, "use_cache", False) and arguments.keys() & {"use_cache", "kwargs"}:
+        module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
+
+
+def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> None:
+    """Check that no pretrained model in a module takes bytes or characters for its tokens. Local.
 
     Raises:
-        ConfigError: the data have more tokens or longer windows than the model takes, or it does
+        ConfigError: One does, and its vocabulary does not have their size.
+    """
+    if not isinstance(data, Text) or data.tokenizer or data.has_token_ids:
+        return
+    for model in _find_pretrained_text_models(module):
+        if _count_embeddings(model) != spec.n_outputs:
+            raise ConfigError(data.describe_missing_tokenizer(model.name_or_path))
+
+
+def check_language_models(module: nn.Module, spec: Spec) -> None:
+    """Check the pretrained language models in a module against the data. Local.
+
+    Raises:
+        ConfigError: the data have more tokens or longer windows than a model takes, or it does
             not predict next tokens.
     """
-    if hasattr(module, "get_input_embeddings") and not hasattr(module, "per_sample_loss"):
-        if spec.task == "language":
-            _check_lm_matches_data(module, spec)
-        if getattr(module.config, "use_cache", False):
-            module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
-    module.train()  # from_pretrained switches dropout off
+    if spec.task == "language" and not hasattr(module, "per_sample_loss"):
+        for model in _find_pretrained_text_models(module):
+            _check_lm_matches_data(model, spec, gives_logits=model is unwrap_peft(module))
 
 
-def _check_lm_matches_data(model: Any, spec: Spec) -> None:
-    """Check the model's vocabulary size, context length and causality against the data."""
-    n_embeddings = model.get_input_embeddings().weight.shape[0]
+def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
+    """Return the Hugging Face models in a module that read tokens and have loaded weights."""
+    # transformers marks the parameters that it loads. `name_or_path` does not tell, because a
+    # model that is built from a downloaded config has one too.
+    return [
+        model
+        for model in map(unwrap_peft, find_hf_models(module))
+        if model.main_input_name == "input_ids"
+        and any(hasattr(parameter, "_is_hf_initialized") for parameter in model.parameters())
+    ]
+
+
+def _count_embeddings(model: Any) -> int:
+    return len(model.get_input_embeddings().weight)
+
+
+def _check_lm_matches_data(model: Any, spec: Spec, *, gives_logits: bool) -> None:
+    """Check the vocabulary size, the context length and, if it gives the logits, the causality."""
+    n_embeddings = _count_embeddings(model)
     if spec.n_outputs > n_embeddings:
         raise ConfigError(
             f"the data have {spec.n_outputs:,} different tokens and the model has only "
@@ -65,7 +104,7 @@ def _check_lm_matches_data(model: Any, spec: Spec) -> None:
         )
     # Data for a masked model, or with a label for each token, may be read in both directions.
     next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
-    if next_token and not _is_causal_language_model(model, n_embeddings):
+    if gives_logits and next_token and not _is_causal_language_model(model, n_embeddings):
         raise ConfigError(
             f"{type(model).__name__} is no causal language model: it has no logits for the next "
             "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
@@ -84,8 +123,12 @@ def _is_causal_language_model(model: Any, n_embeddings: int) -> bool:
     inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
     if model.dtype != torch.float64:
         model.float()  # as training will; half precision is too coarse for this test
+    modes = {part: part.training for part in model.modules()}
     with torch.no_grad():
-        first, second = model.eval()(inputs).logits[:, 0]
+        outputs = model.eval()(inputs)
+    for part, mode in modes.items():
+        part.training = mode
+    first, second = getattr(outputs, "logits", outputs)[:, 0]
     return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
 
 

@@ -63,6 +63,7 @@ class FlatModel:
 
     Attributes:
         module: The module. Move it to its device and dtype *before* wrapping it.
+        eval_modules: Its submodules that stay in eval mode during training.
         parameters: Its trainable parameters; `parameters[i]` is named `names[i]`.
         names, shapes: The name and the shape of each parameter, in order.
         slices: The slice of each parameter in both vectors.
@@ -107,7 +108,7 @@ class FlatModel:
         self.module = module
         self.allows_complex = allows_complex
         # A model that is entirely in eval mode, as from transformers, is meant to be trained.
-        self._eval_modules = [m for m in module.modules() if module.training and not m.training]
+        self.eval_modules = {m for m in module.modules() if module.training and not m.training}
         ids = None if held is None else set(map(id, held))
         named = [(strip_wrapper_prefixes(name), p) for name, p in module.named_parameters()]
         named = [(n, p) for n, p in named if (p.requires_grad if ids is None else id(p) in ids)]
@@ -236,7 +237,7 @@ class FlatModel:
     def train(self) -> None:
         """Set training mode, except for submodules that were originally in eval mode. Local."""
         self.module.train()
-        for submodule in self._eval_modules:
+        for submodule in self.eval_modules:
             submodule.training = False
 
     def view(self, position: int, entries_N: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Saves and exports the config and tokenizer files that Hugging Face's `from_pretrained` needs.
+"""Saves and exports the files that `from_pretrained` of transformers or peft needs.
 
 A run saves them when it starts, so that a checkpoint can be exported without the model's code, the
 hub or its cache.
@@ -7,55 +7,66 @@ hub or its cache.
 from __future__ import annotations
 
 import copy
+import json
 import os
 import shutil
-import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from safetensors import safe_open
+
+from hpctrain.data.config import ImageFolder, Source
+from hpctrain.data.sources.image_folder import make_hf_image_processor
+from hpctrain.data.sources.tokenizer import load_tokenizer
 from hpctrain.errors import UsageError, warn_user
+from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
+from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 
 PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
 _CONFIG_FILE = "config.json"
+_ADAPTER_CONFIG_FILE = "adapter_config.json"
+_CONFIG_FILES = (_CONFIG_FILE, _ADAPTER_CONFIG_FILE)
+"""A folder has one of them. With both, transformers would take model.safetensors for the base."""
+_ADAPTER_NAMES_FILE = "adapter_names.json"
+"""Maps peft's name for each tensor of the adapter to its name in model.safetensors."""
 
 
 def has_hf_config(run_folder: Path) -> bool:
-    """Return True if a training output folder holds the config of a Hugging Face model. Local."""
-    return (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
+    """Return True if a run folder holds the config of a Hugging Face model or adapter. Local."""
+    return any((run_folder / PRETRAINED_DIR / name).is_file() for name in _CONFIG_FILES)
 
 
-def save_hf_config_and_tokenizer(
-    run_folder: Path, module: Any, tokenizer: str | None, step: int
-) -> None:
-    """Save a Hugging Face model's config and tokenizer; do nothing for other models. Local.
+def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> None:
+    """Save a Hugging Face model's config and preprocessing; do nothing for other models. Local.
 
     Args:
         run_folder: The run folder to save them in.
         module: The model.
-        tokenizer: The value of `data.tokenizer`.
+        data: The run's [data] section.
         step: The step at which the run starts. A resumed run keeps the files that it has.
     """
-    modeling = sys.modules.get("transformers.modeling_utils")
-    if modeling is None or not isinstance(module, modeling.PreTrainedModel):
+    has_adapter = hasattr(module, "peft_config") and "peft" in map(package_of, module.modules())
+    if not has_adapter and not is_hf_model(module):
         return
-    if step and has_hf_config(run_folder):
+    # Up to release 0.6.0, image runs saved neither their class names nor their preprocessing.
+    has_processor = (run_folder / PRETRAINED_DIR / "preprocessor_config.json").is_file()
+    is_outdated = isinstance(data, ImageFolder) and not has_processor
+    if step and has_hf_config(run_folder) and not is_outdated:
         return
-    from hpctrain.data.sources.tokenizer import load_tokenizer
-
-    config = copy.deepcopy(module.config)
-    # from_pretrained would round the trained weights to the format of the original ones.
-    setattr(config, "dtype" if hasattr(config, "dtype") else "torch_dtype", module.dtype)
-    if type(module).__module__.startswith("transformers."):
-        config.architectures = [type(module).__name__]
-    parts = [config, getattr(module, "generation_config", None)]
-    parts.append(load_tokenizer(tokenizer) if tokenizer else None)
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
-        for part in parts:
-            if part is not None:
-                part.save_pretrained(partial)
+        if has_adapter:
+            _save_adapter_config(module, partial)
+        else:
+            _save_model_config(module, partial)
+        if tokenizer := getattr(data, "tokenizer", None):
+            load_tokenizer(tokenizer).save_pretrained(partial)
+        if isinstance(data, ImageFolder):
+            make_hf_image_processor(data).save_pretrained(partial)
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
@@ -65,20 +76,71 @@ def save_hf_config_and_tokenizer(
         shutil.rmtree(partial, ignore_errors=True)
 
 
-def copy_hf_config_and_tokenizer(run_folder: Path, out: Path) -> None:
-    """Copy the run's Hugging Face config and tokenizer files, if any, to an export folder. Local.
+def _save_model_config(module: Any, folder: Path) -> None:
+    config = copy.deepcopy(module.config)
+    # from_pretrained would round the trained weights to the format of the original ones.
+    setattr(config, "dtype" if hasattr(config, "dtype") else "torch_dtype", module.dtype)
+    if package_of(module) == "transformers":
+        config.architectures = [type(module).__name__]
+    config.save_pretrained(folder)
+    if generation_config := getattr(module, "generation_config", None):
+        generation_config.save_pretrained(folder)
+
+
+def _save_adapter_config(module: Any, folder: Path) -> None:
+    """Save an adapter's config, and the names of the tensors that peft saves for it."""
+    adapter, *others = module.peft_config
+    state = unwrapped_state_dict(module)
+    name_by_id = {id(tensor): name for name, tensor in state.items()}
+    selected = import_module("peft").get_peft_model_state_dict(module, state, adapter)
+    # peft's files have this prefix also for a model that `add_adapter` has left unwrapped.
+    prefix = "base_model.model." if unwrap_peft(module) is module else ""
+    names = {prefix + key: name_by_id.get(id(tensor)) for key, tensor in selected.items()}
+    if others or None in names.values():
+        raise UsageError(
+            "the model has several adapters, or one whose tensors peft computes when it saves; "
+            "after the run, call hpctrain.load(RUN).save_pretrained(FOLDER)"
+        )
+    # Only the model's own method completes the config, and it writes the untrained weights too.
+    untrained = folder / "untrained"
+    module.save_pretrained(untrained)
+    next(untrained.rglob(_ADAPTER_CONFIG_FILE)).replace(folder / _ADAPTER_CONFIG_FILE)
+    shutil.rmtree(untrained)
+    write_atomic(folder / _ADAPTER_NAMES_FILE, json.dumps(names).encode())
+
+
+def export_adapter(run_folder: Path, out: Path) -> None:
+    """Write the run's adapter, if any, from the model.safetensors of an export folder. Local.
 
     Raises:
-        UsageError: The folder has a config.json that is not a model's.
+        OSError: The file cannot be written.
+    """
+    names_file = run_folder / PRETRAINED_DIR / _ADAPTER_NAMES_FILE
+    if names_file.is_file():
+        names = json.loads(names_file.read_bytes())
+        with safe_open(out / MODEL_FILE, "pt") as model:
+            tensors = {key: model.get_tensor(name) for key, name in names.items()}
+        write_model_safetensors(tensors, out / "adapter_model.safetensors")
+
+
+def copy_hf_files(run_folder: Path, out: Path) -> None:
+    """Copy the run's Hugging Face config and preprocessing, if any, to an export folder. Local.
+
+    Raises:
+        UsageError: The folder has a config that belongs to something else.
         OSError: a file cannot be written.
     """
     if not has_hf_config(run_folder):
         return
+    for name in _CONFIG_FILES:
+        is_foreign = (out / name).is_file() and not (run_folder / PRETRAINED_DIR / name).is_file()
+        if is_foreign and out != run_folder:
+            raise UsageError(f"{out / name} would be loaded with this model; name another folder")
     config = out / _CONFIG_FILE
     if config.is_file() and b'"model_type"' not in config.read_bytes():
         raise UsageError(f"{config} is not a model's and would be overwritten; name another folder")
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
-        if file.is_file():
+        if file.is_file() and file.name != _ADAPTER_NAMES_FILE:
             target, content = out / file.relative_to(run_folder / PRETRAINED_DIR), file.read_bytes()
             if not target.is_file() or target.read_bytes() != content:
                 target.parent.mkdir(parents=True, exist_ok=True)

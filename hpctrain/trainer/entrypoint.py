@@ -12,11 +12,7 @@ from typing import Any, TypeVar
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
-from hpctrain.runs.hf_model_files import (
-    copy_hf_config_and_tokenizer,
-    has_hf_config,
-    save_hf_config_and_tokenizer,
-)
+from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
@@ -156,8 +152,7 @@ def run_training(
             logger.print_lines(_dry_run_one_batch(trainer))
             return TrainingResult(False, "dry run", folder, clock.step, clock.samples, results)
         if ctx.comm.rank == 0 and folder:
-            tokenizer = getattr(ctx.config.data, "tokenizer", None)
-            save_hf_config_and_tokenizer(folder, ctx.flat.module, tokenizer, clock.step)
+            save_hf_files(folder, ctx.flat.module, ctx.config.data, clock.step)
         logger.load_totals_before_resume(clock)
         first_step = clock.step
         stop_reason = trainer.train()
@@ -222,8 +217,9 @@ def _export_final_model(ctx: TrainingContext) -> None:
     if ctx.comm.rank != 0 or folder is None:
         return
     try:
-        copy_hf_config_and_tokenizer(folder, folder)
+        copy_hf_files(folder, folder)
         write_model_safetensors(tensors, folder / MODEL_FILE)
+        export_adapter(folder, folder)
     except OSError as error:
         is_saved = ctx.run_manager.checkpointer.saved_step == ctx.clock.step
         later = "; `hpctrain export` does it later" if is_saved else ""

@@ -23,6 +23,7 @@ from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError, warn_user
+from hpctrain.models.training_modes import describe_modes
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
@@ -137,6 +138,8 @@ def format_startup_summary(
         if ctx.replicas.replica_comm.size > 1
         else "exchange  nothing to exchange: one rank per replica",
     ]
+    if modes := describe_modes(ctx.flat.module):
+        lines.append(f"modes     {modes}")
     if ctx.budget:
         before = format_node_hours(ctx.budget.used_before_s)
         lines.append(f"budget    {run.train.budget}, of which {before} are used")

@@ -10,6 +10,7 @@ from hpctrain.batch.policy import Decision
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.data.loader import RankBatch
 from hpctrain.errors import NonFinite
+from hpctrain.models.training_modes import modes_state_dict
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
 from hpctrain.trainer.evaluator import Evaluator
@@ -153,6 +154,7 @@ class Trainer:
         if ctx.budget:
             counters |= ctx.budget.lr_schedule_state_dict()
         counters |= ctx.unused_params.never_used_state_dict()
+        counters |= modes_state_dict(ctx.flat)
         replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))
         return ctx.state_dict() | {
             "evaluation": State(ctx.control_plane.state().tensors, counters),

@@ -34,8 +34,11 @@ from hpctrain.data.spec import DataSets
 from hpctrain.errors import warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
+from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.loss import check_class_labels
+from hpctrain.models.pretrained import check_tokenizer_is_named
 from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
+from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.params.flat import FlatModel
@@ -72,6 +75,8 @@ class TrainCommandOptions:
     """
     dry_run: bool = False
     """Build all components, but lock no folder and write no file."""
+    checkpoint: Path | None = None
+    """The checkpoint that the caller of a dry run will load, for which the model is built."""
 
 
 @dataclass(frozen=True)
@@ -141,8 +146,9 @@ def build_or_resume_trainer(
         )
         data = load_data(run.model_copy(update={"data": data_config}), comm)
         rng = RngState(run.seed, comm.rank)
-        checkpoint = run_manager.resume_checkpoint
-        flat = build_model(run, data, device, rng, comm, checkpoint.path if checkpoint else None)
+        resumed = run_manager.resume_checkpoint
+        checkpoint = resumed.path if resumed else options.checkpoint
+        flat = build_model(run, data, device, rng, comm, checkpoint)
         ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
         trainer, exchange = Trainer(ctx), ctx.exchange
         watchdog.set_buckets_and_async_mode(
@@ -151,13 +157,13 @@ def build_or_resume_trainer(
         _resume_from_checkpoint(trainer, keeper)
         clock = ctx.clock
         watchdog.training_step = lambda: clock.step
+        flat.train()
         if comm.rank == 0:
             log_run_start(trainer, loaded, world.facts(), cores)
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
             run_manager.preallocate_host_buffers(trainer.state_dict())
-        flat.train()
         try:
             yield trainer
         except BaseException as error:
@@ -262,7 +268,8 @@ def build_model(
 ) -> FlatModel:
     """Build the model and broadcast rank 0's initial parameters. Collective.
 
-    With a `checkpoint` to restore, the parameters take its order, and `model.start` is not read.
+    With a `checkpoint` to restore, the model takes its order of parameters and its training modes,
+    and `model.start` is not read.
 
     Raises:
         ConfigError: The model does not fit the data, or `model.start` does not fit the model.
@@ -270,10 +277,16 @@ def build_model(
     """
     rng.seed_for_model_init()
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
-    module = run.model.build(data.spec)
+    stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
+    if checkpoint:
+        module = run.model.rebuild(data.spec)
+        restore_modes(module, stored.get("evaluation", State()).counters)
+    else:
+        module = run.model.build(data.spec)
+        check_tokenizer_is_named(module, run.data, data.spec)
+    set_class_names(module, data.classes)
     check_class_labels(module, data)
     module = cast_module(module, device, dtype)
-    stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
     order = saved_order(stored.get("model", State()))
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
     if not checkpoint and run.model.start and comm.rank == 0:

@@ -1,4 +1,4 @@
-"""A tiny, randomly initialised Hugging Face model with a tokenizer, saved in a folder."""
+"""Tiny, randomly initialized Hugging Face models, saved in a folder."""
 
 from __future__ import annotations
 
@@ -23,6 +23,20 @@ def save_tiny_model(folder: Path) -> Path:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         transformers.GPT2LMHeadModel(config).to(torch.bfloat16).save_pretrained(folder)
+    return folder
+
+
+def save_tiny_resnet(folder: Path) -> Path:
+    """Save a classifier with five classes and three batch normalization layers."""
+    import torch
+    import transformers
+
+    config = transformers.ResNetConfig(
+        embedding_size=4, hidden_sizes=[4], depths=[1], layer_type="basic", num_labels=5
+    )
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        transformers.ResNetForImageClassification(config).save_pretrained(folder)
     return folder
 
 

@@ -18,7 +18,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.support.data_files import write_cifar
-from tests.support.tiny_pretrained import overrides_for, save_tiny_model
+from tests.support.tiny_pretrained import overrides_for, save_tiny_model, save_tiny_resnet
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
@@ -84,6 +84,9 @@ def test_config_trains_three_steps(path, tmp_path, request):
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
     if getattr(run.data, "tokenizer", None):
         overrides += overrides_for(save_tiny_model(tmp_path / "tiny"))
+    elif "ImageClassification" in run.model.kind:
+        tiny = save_tiny_resnet(tmp_path / "tiny")
+        overrides.append(f"model.args.pretrained_model_name_or_path={tiny}")
     reference = load_config(path, overrides)
     train = reference.run.train.model_copy(update={"epochs": None, "samples": None, "steps": 3})
     loaded = replace(reference, run=reference.run.model_copy(update={"train": train}))

@@ -15,6 +15,7 @@ from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.config.run_config import Run
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
+from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.output_probe import OutputProbe, preserve_generators
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
@@ -88,7 +89,8 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
     with preserve_generators():
         data = read_data_description(folder) or _describe_training_data(folder, run)
         GLOBAL_RNGS.seed(run.seed)  # what the model draws and does not save must be the same
-        module = run.model.build(data.spec)
+        module = run.model.rebuild(data.spec)
+        set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
         _load_state(folder, module, saved)
         module.eval()

@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib import import_module
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -115,6 +116,23 @@ def channel_statistics(config: ImageFolder) -> tuple[tuple[float, ...], tuple[fl
     """Return the mean and the standard deviation of each channel, from 0 to 255. Local, pure."""
     mean = tuple(255 * value for value in config.mean or _MEAN)
     return mean, tuple(255 * value for value in config.std or _STD)
+
+
+def make_hf_image_processor(config: ImageFolder) -> Any:
+    """Return an image processor of transformers that prepares images as validation does. Local."""
+    transformers = import_module("transformers")
+    # BiT's is a plain resize and center crop, which suits any model. Where transformers has both
+    # classes, the second needs torchvision.
+    make = getattr(transformers, "BitImageProcessorPil", None) or transformers.BitImageProcessor
+    # It crops whole pixels, so only equal margins keep the crop in the center.
+    margin = round(config.side * (_RESIZE_RATIO - 1) / 2)
+    return make(
+        size={"shortest_edge": config.side + 2 * margin},
+        crop_size=config.side,
+        resample=import_module("PIL.Image").Resampling.BILINEAR,
+        image_mean=config.mean or _MEAN,
+        image_std=config.std or _STD,
+    )
 
 
 def _test_folder_is_train_folder(config: ImageFolder) -> bool:

@@ -1,0 +1,91 @@
+"""Decides which layers of a Hugging Face model are in training mode, and keeps that over a resume.
+
+`from_pretrained` returns a model in eval mode, so that mode does not tell what the user wants.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+from torch import nn
+
+from hpctrain.models.hugging_face import find_hf_models, package_of, unwrap_peft
+from hpctrain.params.flat import FlatModel
+from hpctrain.state import Counter
+
+_EVAL_MODULES = "eval_modules"
+"""Name of the checkpoint counter that lists the submodules in eval mode, as JSON."""
+
+
+def switch_hf_models_to_training(module: nn.Module) -> None:
+    """Switch the trainable Hugging Face models in a module from eval mode to training. Local.
+
+    Frozen batch normalization stays in eval mode. Frozen models stay as they are, and so do
+    models on which the user has called `train()`.
+    """
+    # As in `FlatModel`, a root in eval mode means that no modes were chosen.
+    is_root_in_eval = not module.training
+    stay_in_eval: list[nn.Module] = []
+    for model in find_hf_models(module):
+        if _is_frozen(model):
+            stay_in_eval += [part for part in model.modules() if not part.training]
+        elif is_root_in_eval or _is_wholly_in_eval(unwrap_peft(model)):
+            model.train()
+            stay_in_eval += filter(_is_frozen, filter(_is_normalization, model.modules()))
+    if is_root_in_eval:
+        module.train()
+    for part in stay_in_eval:
+        part.training = False
+
+
+def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
+    """Return the modes as counters for a checkpoint; none without a Hugging Face model. Local."""
+    if not find_hf_models(flat.module):
+        return {}
+    names = [name for name, part in flat.module.named_modules() if part in flat.eval_modules]
+    return {_EVAL_MODULES: json.dumps(names)}
+
+
+def restore_modes(module: nn.Module, counters: Mapping[str, Counter]) -> None:
+    """Set the modes of `modes_state_dict`, which checkpoints up to release 0.6.0 lack. Local."""
+    if _EVAL_MODULES in counters:
+        names = set(json.loads(str(counters[_EVAL_MODULES])))
+        for name, part in module.named_modules():
+            part.training = name not in names
+
+
+def describe_modes(module: nn.Module) -> str:
+    """Say how many dropout and normalization layers do not train; "" if all of them do. Local."""
+    counts = []
+    for kind, is_of_kind in ("dropout", _is_dropout), ("normalization", _is_normalization):
+        modes = [layer.training for layer in module.modules() if is_of_kind(layer)]
+        if not all(modes):
+            counts.append(f"{modes.count(False)} of {len(modes)} {kind} layers")
+    return f"{' and '.join(counts)} do not train (eval mode)" if counts else ""
+
+
+def _is_wholly_in_eval(module: nn.Module) -> bool:
+    """Return True if nothing shows that `train()` was called on a part of a loaded model."""
+    # Adapters and a new linear head are in training mode only because they were made later.
+    package = package_of(module)
+    if package == "peft":
+        return True
+    mode_matters = package != "torch" or _is_dropout(module) or _is_normalization(module)
+    if module.training and mode_matters:
+        return False
+    return all(map(_is_wholly_in_eval, module.children()))
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    """Return True if a module has parameters, and none of them is trainable."""
+    return {parameter.requires_grad for parameter in module.parameters()} == {False}
+
+
+def _is_dropout(module: nn.Module) -> bool:
+    return "Dropout" in type(module).__name__  # torch's classes have no public base
+
+
+def _is_normalization(module: nn.Module) -> bool:
+    """Return True for a layer with running statistics; other normalization ignores the mode."""
+    return getattr(module, "track_running_stats", False)

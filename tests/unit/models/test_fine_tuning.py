@@ -1,0 +1,280 @@
+"""Modes, checks and exported files of tiny Hugging Face models, however they are built."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from torch import nn
+
+import hpctrain
+from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.data.spec import Spec
+from hpctrain.errors import ConfigError
+from hpctrain.models import CustomModel
+from hpctrain.models.training_modes import describe_modes, switch_hf_models_to_training
+from hpctrain.params.flat import FlatModel
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.threads import RankError, run_threads
+from tests.support.data_files import load as load_data
+from tests.support.tiny_pretrained import save_tiny_model, save_tiny_resnet
+
+pytestmark = pytest.mark.frameworks("transformers", "peft")
+
+CHARACTERS = {"kind": "text", "train": "text.txt", "context": 8, "tokens": "char"}
+TEXT = CHARACTERS | {"tokens": "tokenizer", "tokenizer": "gpt"}
+PHOTOS = {"kind": "images", "train": "photos", "test": "photos", "side": 14, "workers": 0}
+TOKENS = torch.arange(8)[None]
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("files")
+    save_tiny_model(folder / "gpt")
+    save_tiny_resnet(folder / "resnet")
+    (folder / "text.txt").write_text("the king and the queen\n" * 40)
+    for n, pixels in enumerate(np.random.default_rng(0).integers(0, 256, (8, 32, 48, 3), np.uint8)):
+        file = folder / "photos" / ("cat", "dog")[n % 2] / f"{n}.png"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(file)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def folder(files, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(files, tmp_path / "work"))
+    monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+
+
+def gpt(spec=None):
+    import transformers
+
+    return transformers.AutoModelForCausalLM.from_pretrained("gpt")
+
+
+def from_scratch(spec):
+    import transformers
+
+    config = transformers.AutoConfig.from_pretrained("gpt")
+    return transformers.AutoModelForCausalLM.from_config(config)
+
+
+def lora_config():
+    import peft
+
+    return peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1, fan_in_fan_out=True)
+
+
+def lora(spec=None):
+    import peft
+
+    return peft.get_peft_model(gpt(), lora_config())
+
+
+def added_adapter(spec):
+    model = gpt()
+    model.add_adapter(lora_config(), "named")
+    return model
+
+
+def two_adapters(spec):
+    model = lora()
+    model.add_adapter("second", lora_config())
+    return model
+
+
+def resnet(spec=None, num_labels=2):
+    import transformers
+
+    return transformers.AutoModelForImageClassification.from_pretrained(
+        "resnet", num_labels=num_labels, ignore_mismatched_sizes=True
+    )
+
+
+def old_head(spec):
+    return resnet(num_labels=5)
+
+
+def frozen_body(spec=None):
+    model = resnet()
+    model.resnet.requires_grad_(False)
+    return model
+
+
+def wrapped_resnet(spec):
+    return nn.Sequential(resnet())
+
+
+def wrapped_gpt(spec):
+    return nn.Sequential(gpt())
+
+
+def chosen_modes(spec):
+    model = gpt().train()
+    model.transformer.eval()
+    return model
+
+
+def on_one_rank(body):
+    try:
+        return run_threads(1, lambda comm: body(ProcessGroupInfo(comm)))[0]
+    except RankError as error:
+        raise error.__cause__ from None
+
+
+def train(model, data, out="run", steps=2, **keys):
+    config = {
+        "data": data,
+        "model": {"kind": f"{__name__}:{model.__name__}"},
+        "optimizer": {"kind": "adamw"},
+        "lr": {"base": 0.05},
+        "batch": {"batch_global": 4},
+        "evaluate": {"keep_best": "loss"},
+        "train": {"steps": steps, **keys},
+    }
+    options = TrainCommandOptions(out=Path(out), resume="auto")
+    return on_one_rank(lambda world: run_training(world, load_config_from_dict(config), options))
+
+
+def begin_as_release_0_6(model, data):
+    """Train a step without the modes, checks and files that later releases add."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CustomModel, "build", CustomModel.rebuild)
+        patch.setattr("hpctrain.trainer.trainer.modes_state_dict", lambda flat: {})
+        patch.setattr("hpctrain.trainer.trainer_builder.check_tokenizer_is_named", lambda *_: None)
+        train(model, data, steps=1)
+    for file in Path("run").rglob("preprocessor_config.json"):
+        file.unlink()
+
+
+def modes_in_training(module):
+    switch_hf_models_to_training(module)
+    FlatModel(module.float()).train()
+    return describe_modes(module).removesuffix(" do not train (eval mode)")
+
+
+@pytest.mark.parametrize("wrap", [lambda model: model, nn.Sequential], ids=["alone", "wrapped"])
+def test_a_loaded_model_trains_except_for_frozen_batch_norm(wrap):
+    new_head = resnet()
+    new_head.classifier = nn.Sequential(nn.Flatten(), nn.Linear(4, 2))
+    for model in gpt(), lora(), added_adapter(None), resnet(), new_head:
+        assert modes_in_training(wrap(model)) == ""
+    assert modes_in_training(wrap(frozen_body())) == "3 of 3 normalization layers"
+
+
+@pytest.mark.parametrize("root_mode", [True, False])
+def test_a_frozen_teacher_stays_in_eval_mode(root_mode):
+    pair = nn.ModuleList([gpt(), gpt().requires_grad_(False)])
+    pair.training = root_mode
+    assert modes_in_training(pair) == "7 of 14 dropout layers"
+    assert not any(part.training for part in pair[1].modules())
+
+
+def test_modes_that_the_user_has_set_are_kept():
+    checked = CustomModel(kind=f"{__name__}:chosen_modes").build(
+        Spec("language", (8,), "int64", 12)
+    )
+    assert modes_in_training(checked) == "7 of 7 dropout layers"
+    assert modes_in_training(frozen_body().train()) == ""
+    partly = resnet()
+    partly.resnet.encoder.train()
+    assert modes_in_training(nn.Sequential(partly)) == "1 of 3 normalization layers"
+
+
+@pytest.mark.parametrize(
+    ("model", "is_old", "updates"),
+    [
+        (wrapped_resnet, False, 3),
+        (frozen_body, False, 0),
+        (frozen_body, True, 3),
+    ],
+)
+def test_a_run_keeps_and_reports_the_modes_that_it_began_with(model, is_old, updates, capfd):
+    if is_old:
+        begin_as_release_0_6(model, PHOTOS)
+    train(model, PHOTOS, steps=2)
+    train(model, PHOTOS, steps=3)
+    buffers = hpctrain.load("run").named_buffers()
+    assert {int(count) for name, count in buffers if "num_batches" in name} == {updates}
+    line = "modes     3 of 3 normalization layers do not train"
+    assert (line in "".join(capfd.readouterr())) == (updates == 0)
+    assert Path("run/preprocessor_config.json").exists() == (model is frozen_body)
+
+
+@pytest.mark.parametrize("model", [lora, wrapped_gpt, chosen_modes])
+def test_the_pretrained_model_of_a_function_is_checked(model):
+    with pytest.raises(ConfigError, match='write tokenizer = "gpt"'):
+        train(model, CHARACTERS)
+    with pytest.raises(ConfigError, match="set data.context = 8 or less"):
+        train(model, TEXT | {"context": 9})
+
+
+def test_random_weights_and_token_ids_need_no_tokenizer():
+    assert train(from_scratch, CHARACTERS).complete
+    np.save("ids.npy", np.arange(200, dtype=np.uint16) % 12)
+    ids = CHARACTERS | {"train": "ids.npy", "tokens": "uint16", "vocabulary_size": 12}
+    assert train(gpt, ids, out="ids").complete
+
+
+def test_a_run_that_began_without_a_tokenizer_is_not_refused():
+    begin_as_release_0_6(lora, CHARACTERS)
+    loss = train(lora, CHARACTERS).results["loss"]
+    loaded = load_config("run/config.toml")
+    evaluated = on_one_rank(lambda world: evaluate_checkpoint(loaded, world, Path("run")))
+    assert evaluated.results["loss"] == pytest.approx(loss)
+
+
+@pytest.mark.parametrize("model", [lora, added_adapter])
+def test_peft_loads_the_trained_adapter(model):
+    import peft
+
+    train(model, TEXT)
+    train(model, TEXT, out="resumed", steps=1, recompute=True)
+    train(model, TEXT, out="resumed", recompute=True)
+    for folder in "exported", "best":
+        assert run_command_line(["export", "run", folder]) == 0
+    hpctrain.load("run", weights="best").save_pretrained("best")
+    trained = hpctrain.load("run")(TOKENS).logits
+    assert not torch.allclose(trained, gpt().float()(TOKENS).logits, atol=1e-4)
+    for folder in "run", "resumed", "exported", "best":
+        loaded = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
+        torch.testing.assert_close(loaded(TOKENS).logits, trained)
+    assert run_command_line(["export", "run", "gpt"]) == 2  # it holds a whole model
+
+
+def test_several_adapters_get_a_warning_with_the_remedy(monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hpctrain.runs.hf_model_files.warn_user", warnings.append)
+    assert train(two_adapters, TEXT).complete
+    assert "hpctrain.load(RUN).save_pretrained(FOLDER)" in warnings[0]
+    assert not list(Path("run").rglob("adapter*"))
+
+
+def test_the_pipeline_has_the_classes_and_the_preprocessing_of_the_run():
+    import transformers
+
+    train(resnet, PHOTOS | {"mean": [0.1, 0.5, 0.9], "std": [0.2, 0.3, 0.4]})
+    for folder in "exported", "best":
+        assert run_command_line(["export", "run", folder]) == 0
+    hpctrain.load("run", weights="best").save_pretrained("best")
+    inputs, _ = load_data(load_config("run/config.toml").run.data).test.batch(np.arange(1), 0)
+    cat, dog = hpctrain.load("run")(inputs).logits[0].softmax(0).tolist()
+    for folder in "run", "exported", "best":
+        classify = transformers.pipeline("image-classification", folder, device="cpu")
+        with Image.open("photos/cat/0.png") as photo:
+            torch.testing.assert_close(classify.preprocess(photo)["pixel_values"], inputs)
+            scores = {row["label"]: row["score"] for row in classify(photo)}
+        assert scores == pytest.approx({"cat": cat, "dog": dog}, abs=1e-5)
+
+
+def test_a_head_of_the_wrong_size_gets_the_arguments_for_a_new_one():
+    with pytest.raises(ConfigError, match="num_labels = 2 and ignore_mismatched_sizes = true"):
+        train(old_head, PHOTOS)
