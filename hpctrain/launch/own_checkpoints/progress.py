@@ -57,6 +57,8 @@ def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
         return is_comparable and match.position <= start.position
 
     written = [c.match for c in list_candidates(record) if c.entry.attempt == record.attempt]
+    if any(match.position.unit and record[match].is_reused for match in written):
+        return False
     # Such a program may get a little further by chance, but rewrites all on its way.
     return is_repeated(newest) or sum(map(is_repeated, written)) > 1
 

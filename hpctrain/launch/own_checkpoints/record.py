@@ -48,6 +48,8 @@ class Entry:
     outlived_ns: Sequence[int] = (0, 0)
     """`first_ns` and `saved_ns` of the last outlived version, for a folder that is overwritten."""
     outlived_n_large: int = 0
+    is_reused: bool = False
+    """True if one attempt has come back to this name, so that a number in it is no counter."""
 
     def mark_outlived(self) -> None:
         """Note that the program has gone on after this version of the match."""

@@ -122,6 +122,8 @@ def _record_changes(
         elif old is None or (attempt and _is_rewritten(match, old)):
             entry = replace(entry, attempt=attempt, ranks=ranks, is_outlived=False)
             written.append(match)
+            if old and old.attempt == attempt and old.first_ns != entry.first_ns:
+                entry.is_reused |= any(record[last].save != old.save for last in numbered[-1:])
         elif attempt and entry.n_large < old.n_large:  # it is being removed
             entry.is_outlived = False
         updates[match.path] = entry

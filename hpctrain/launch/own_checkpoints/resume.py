@@ -38,11 +38,11 @@ def prepare_resume(
     if record.has_failed:
         _return_suspects(record, folder)
     complete_record(record, options.pattern, folder.path, folder.attempt)
+    choice = choose_checkpoint(record)
     if loss := describe_loss(record):
         if is_restart:
             raise DataError(f"{loss}. Restore one, or submit the job again to start over")
-        _warn(folder, f"{loss}, so it starts over")
-    choice = choose_checkpoint(record)
+        _warn(folder, loss if choice.newest else f"{loss}, so it starts over")
     newest, numbered = choice.newest, choice.numbered
     path = newest.match.path if newest else ""
     if path != record.resumed:
@@ -50,7 +50,7 @@ def prepare_resume(
     _handle_rejections(choice, options, folder, record)
     if newest:
         log.warning("the newest checkpoint is %s", path)
-        if rival := _find_rival(newest, choice, record):
+        if rival := find_rival(newest, choice, record):
             _warn(folder, f"{rival}; narrow --checkpoints if that is wrong")
         for match in newest.save:
             record[match].mark_outlived()  # the end of this attempt cannot cut it
@@ -91,7 +91,8 @@ def _handle_rejections(
         # A program that finds its own checkpoint would fail on the same one for ever.
         is_in_the_way = record.has_failed and not gets_path
         is_outlived = all(record[match].is_outlived for match in item.save)
-        if choice.newest is None:  # it stays, so that the next submission does not start over
+        if choice.newest is None and not _is_first_save(item, record):
+            # It stays, so that the next submission does not start over.
             raise DataError(f"{text}, and no checkpoint is whole. Remove it to start over")
         if item is choice.newest:
             text += ", and is used because there is no other"
@@ -108,6 +109,14 @@ def _handle_rejections(
         else:
             text += ", and stays in place"
         _warn(folder, text)
+
+
+def _is_first_save(item: Candidate, record: SaveRecord) -> bool:
+    """Return True if a save has replaced no other, so that starting over loses nothing."""
+    entry = item.entry
+    saves = {other.save for other in record.entries.values() if other.kind == entry.kind}
+    may_replace = record.resumed or entry.outlived_n_large or not item.match.position.unit
+    return entry.attempt > 0 and len(saves) == 1 and not may_replace
 
 
 def _move_aside(save: Save, folder: RunFolder, record: SaveRecord) -> dict[str, str]:
@@ -134,7 +143,7 @@ def _return_suspects(record: SaveRecord, folder: RunFolder) -> None:
         _warn(folder, f"{max(suspects)} was moved back, because {record.resumed} has failed")
 
 
-def _find_rival(newest: Candidate, choice: Choice, record: SaveRecord) -> str:
+def find_rival(newest: Candidate, choice: Choice, record: SaveRecord) -> str:
     """Name a usable match that is later or has a higher number than the chosen one, if any."""
     rejected = {rejection.candidate.match.path for rejection in choice.rejections}
     unit, numbers, _ = newest.match.position

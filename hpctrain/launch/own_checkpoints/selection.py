@@ -49,10 +49,12 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
     """Choose the save that the run wrote last. Local; it reads files only if it `inspects`."""
     candidates = list_candidates(record)
     regular = [item for item in candidates if not is_best(item.match)]
+    last = next((item for item in regular if item.match.position.unit), None)
+    best = [item for item in candidates if is_best(item.match) and not _continues(item, last)]
     choice = Choice()
     unnumbered: list[Candidate] = []
-    for item in regular + [item for item in candidates if is_best(item.match)]:
-        if regular and unnumbered and is_best(item.match):
+    for item in sorted(candidates, key=lambda item: item in best):
+        if regular and unnumbered and item in best:
             break
         if inspects and (rejection := _inspect(item, candidates, record)):
             choice.rejections.append(rejection)
@@ -83,7 +85,7 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     for save in record.list_saves():
         matches = [match for match in save if record[match].kind in kinds]
         if matches := [match for match in matches if not is_best(match)] or matches:
-            limit = LARGE_SHARE * max(record[match].size for match in matches)
+            limit = _MIN_SIZE_RATIO * max(record[match].size for match in matches)
             last = [match for match in matches if record[match].size >= limit][-1]
             candidates.append(Candidate(save, last, record[last]))
     own = [item for item in candidates if item.entry.attempt]
@@ -101,6 +103,14 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
 def is_best(match: Checkpoint) -> bool:
     """Return True for a best model so far, which may be old and lack the optimizer's state."""
     return any(re.search("(?<![a-z])best", part.lower()) for part in match.open_parts)
+
+
+def _continues(item: Candidate, last: Candidate | None) -> bool:
+    """Return True for a save that resembles `last`, and names a later step or epoch."""
+    unit, numbers, _ = item.match.position
+    if last is None or unit == "number" or unit != last.match.position.unit:
+        return False  # a bare number may be a score
+    return numbers > last.match.position.numbers and _resembles(item.entry, last.entry)
 
 
 def _resembles(entry: Entry, numbered: Entry) -> bool:

@@ -13,7 +13,7 @@ from hpctrain.launch.own_checkpoints.options import PLACEHOLDER, TOTAL_ATTEMPTS_
 from hpctrain.launch.own_checkpoints.process_tree import SHELLS
 from hpctrain.launch.own_checkpoints.record import read_record
 from hpctrain.launch.own_checkpoints.recording import complete_record
-from hpctrain.launch.own_checkpoints.resume import describe_loss
+from hpctrain.launch.own_checkpoints.resume import describe_loss, find_rival
 from hpctrain.launch.own_checkpoints.selection import choose_checkpoint
 from hpctrain.runs.status import read_status
 
@@ -89,7 +89,7 @@ def _review_checkpoints(pattern: str, run: Path) -> list[str]:
     choice = choose_checkpoint(record)
     warnings = [f"{r.candidate.match.path} seems torn ({r.reason})" for r in choice.rejections]
     if loss := describe_loss(record):
-        warnings.append(f"{loss}, so it starts over")
+        warnings.append(loss if choice.newest else f"{loss}, so it starts over")
     if choice.newest is None:
         return warnings
     path = choice.newest.match.path
@@ -100,6 +100,8 @@ def _review_checkpoints(pattern: str, run: Path) -> list[str]:
         warnings.append(f"{path} is the checkpoint of another run, {min(owners)}. {advice}")
     elif not choice.newest.entry.attempt:
         warnings.append(f"{path} exists already, and {run} did not write it. {advice}")
+    if rival := find_rival(choice.newest, choice, record):
+        warnings.append(f"{rival}. If that is wrong, narrow --checkpoints or give a new --name")
     return warnings
 
 

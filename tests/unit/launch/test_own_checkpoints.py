@@ -92,6 +92,8 @@ def test_a_copied_folder_is_ordered_by_its_names():
         ("*.pt", "checkpoint.pt checkpoint0005.pt", "checkpoint.pt", "checkpoint.pt"),
         ("*.pt", "step_500.pt", "step_4k.pt", "step_4k.pt"),
         ("*.pt", "epoch_1.pt", "epoch_2.pt best_epoch_1.pt", "epoch_2.pt"),
+        ("*.pt", "epoch_1.pt", "epoch_2_best.pt", "epoch_2_best.pt"),
+        ("*.pt", "1.pt", "best_87.pt", "1.pt"),
         ("*.pt", "best_1.pt", "best_2.pt", "best_2.pt"),
         ("m*", "m_1.pt", "m_2.pt m.onnx", "m_2.pt"),
     ],
@@ -179,6 +181,35 @@ def test_the_files_of_one_step_are_moved_together(torn, part, pause_s):
         program.write(f"out/step4-{part}{rank}.pt", CUT if rank == torn else make_zip(), pause_s)
     assert program.restart() == f"out/step3-{part}1.pt"
     assert len(program.list_moved()) == 2
+
+
+@pytest.mark.parametrize("name", ["epoch_1_ema.pt", "best_epoch_2.pt"])
+def test_numbered_weights_do_not_replace_the_full_checkpoint(name):
+    program = start()
+    program.write("out/epoch_1.pt")
+    program.write(f"out/{name}", make_zip(size=600))
+    assert program.restart() == "out/epoch_1.pt"
+
+
+def test_a_program_that_alternates_between_slots_advances():
+    program = start()
+    for slots in ("010", "10", "101"):
+        program.write(" ".join(f"out/ckpt_{slot}.pt" for slot in slots), pause_s=10)
+        program.end(75)
+        assert program.measure().has_advanced
+        assert program.start() == f"out/ckpt_{slots[-1]}.pt"
+
+
+def test_a_run_starts_over_only_if_the_cut_save_was_its_first():
+    program = start()
+    program.write("out/1/model.pt", CUT)
+    assert program.restart() == ""
+    assert len(program.list_moved()) == 1
+    program.write("out/1/model.pt", pause_s=10)
+    shutil.rmtree("out/1")
+    program.write("out/2/model.pt", CUT)
+    with pytest.raises(DataError, match="no checkpoint is whole"):
+        program.restart()
 
 
 def test_an_attempt_moves_at_most_one_save():

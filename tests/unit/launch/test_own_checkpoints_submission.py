@@ -50,6 +50,19 @@ def test_it_says_whose_checkpoint_is_resumed_or_that_none_is_left(capsys):
     assert "starts over" in build().warnings[0]
 
 
+def test_it_says_what_becomes_of_saves_that_were_made_between_two_jobs():
+    program = SavingProgram()
+    program.start()
+    program.write("out/6.pt")
+    program.end(75)
+    program.wait()
+    program.write("out/9.pt")
+    assert "out/9.pt has a higher number" in build().warnings[0]
+    Path("out/6.pt").unlink()
+    assert "starts over" not in str(build().warnings)
+    assert program.start(is_restart=False) == "out/9.pt"
+
+
 @pytest.mark.parametrize("text", ["{ckpt}", "{}", "${checkpoint}", "{{checkpoint}}", "{checkpoint"])
 def test_a_misspelled_placeholder_is_refused(text):
     with pytest.raises(UsageError, match="the only placeholder is"):
