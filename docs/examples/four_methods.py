@@ -24,7 +24,7 @@ from hpctrain.batch import Diversity
 from hpctrain.exchange import Topk
 
 EPOCHS = 3
-WARMUP_EPOCHS = 0.2
+WARMUP_EPOCHS = 0.6
 INITIAL_BATCH = 128
 LEARNING_RATE = 0.113  # for the initial batch
 PIXEL_MEAN, PIXEL_STD = 0.2860, 0.3530
@@ -78,7 +78,7 @@ track = hpctrain.track(
     loader=loader,
     scheduler=scheduler,
     groups="auto",
-    exchange=Topk(density=0.05, dense_backend="horovod"),
+    exchange=Topk(density=0.01, dense_backend="horovod"),
     batch=Diversity(batch_max=2048),
 )
 

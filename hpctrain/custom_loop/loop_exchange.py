@@ -26,6 +26,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
+from hpctrain.exchange.topk.momentum_warning import describe_high_momentum
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
@@ -112,6 +113,8 @@ class LoopExchange:
     ) -> None:
         self.comm = comm
         self._scopes = scopes
+        self._checks_momentum = (scopes or comm).rank == 0
+        """True on the job's rank 0, until the first update."""
         self._names_groups = scopes is not None and scopes.groups != "node"
         self._network_group = None
         if scopes and config.sums_inside_groups:
@@ -303,6 +306,10 @@ class LoopExchange:
     def _on_update(self, step: OptimizerStep) -> None:
         if self.has_residual:
             self._rollback.mark_applied(self._find_positions(optimizer_params(step.optimizer)))
+            if self._checks_momentum:
+                self._checks_momentum = False
+                if warning := describe_high_momentum(self.exchange, step.optimizer.param_groups):
+                    warn_user(f"warning: {warning}")
 
     def _find_positions(self, parameters: Iterable[Tensor]) -> list[int]:
         return [self._positions[p] for p in parameters if p in self._positions]

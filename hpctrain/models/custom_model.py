@@ -48,10 +48,10 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
     if is_new_run and find_hf_models(module):
-        check_language_models(module, spec)
+        check_language_models(module, spec, is_loaded=config.uses_from_pretrained)
         switch_hf_models_to_training(module)
     elif config.uses_from_pretrained:
-        check_language_models(module, spec)
+        check_language_models(module, spec, is_loaded=True)
         module.train()
     switch_off_kv_cache(module)
     return module

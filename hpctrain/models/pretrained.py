@@ -60,15 +60,19 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
             raise ConfigError(data.describe_missing_tokenizer(model.name_or_path))
 
 
-def check_language_models(module: nn.Module, spec: Spec) -> None:
+def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> None:
     """Check the pretrained language models in a module against the data. Local.
+
+    `is_loaded` says that `from_pretrained` returned the module, whatever marks its weights have.
 
     Raises:
         ConfigError: the data have more tokens or longer windows than a model takes, or it does
             not predict next tokens.
     """
     if spec.task == "language" and not hasattr(module, "per_sample_loss"):
-        for model in _find_pretrained_text_models(module):
+        is_text_model = is_loaded and hasattr(module, "get_input_embeddings")
+        models = [unwrap_peft(module)] if is_text_model else _find_pretrained_text_models(module)
+        for model in models:
             _check_lm_matches_data(model, spec, gives_logits=model is unwrap_peft(module))
 
 

@@ -23,6 +23,7 @@ from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.data.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError, warn_user
+from hpctrain.exchange.topk.momentum_warning import describe_high_momentum
 from hpctrain.models.training_modes import describe_modes
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs import environment_info
@@ -153,6 +154,11 @@ def format_startup_summary(
         lines.append(f"speed     unused: {faster}")
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
     if ctx.replicas.replica_comm.size > 1 and (text := run.exchange.caution(ctx.flat.shapes)):
+        cautions.append(text)
+    param_groups = [dict(run.optimiser)]  # the built-in AdamW names its betas as torch does
+    for optimizer in ctx.optimizer.list_torch_optimizers():
+        param_groups += optimizer.param_groups
+    if text := describe_high_momentum(ctx.exchange, param_groups):
         cautions.append(text)
     if run.train.dtype == "float64" and find_complex_tensors(ctx.flat.module):
         cautions.append(

@@ -100,6 +100,9 @@ class TopkExchange(Exchange):
             config, context, self._buckets, self._groups, self._gpu_sums, leaders
         )
         self._policy = SparseOrDenseSelector(config, self._shards)
+        shards = chain.from_iterable(self._shards.by_bucket)
+        n_sparse = sum(shard.layout.numel for shard in shards if shard.sparse)
+        self.sparsifies_most_gradients = self.gives == "gradient" and 2 * n_sparse > flat.n_params
         selects_on_cpu = self._groups.count > 1 and context.on_host
         kernel = config.kernel if selects_on_cpu else "numpy"  # compile no unused kernel
         self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
