@@ -76,7 +76,7 @@ def track(
         sync: The methods from `hpctrain.sync` that periodically synchronize parameters, as in local
             SGD. If you combine several synchronization methods, put the method that spans the
             fewest ranks first.
-        groups: How to divide the ranks into groups, for methods that set `scope="group"`.
+        groups: How to divide the ranks into groups, for top-k, 4 bits and `scope="group"`.
         diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient diversity.
         batch: Must be None. The batch size cannot change during training, because the Trainer fixes
             the number of steps when training starts.

@@ -56,7 +56,7 @@ def topology(
     groups: Annotated[
         str,
         typer.Option(
-            metavar="node|numa|switch|world|size:N|nodes:N", help="Grouping of the ranks."
+            metavar="node|numa|switch|auto|world|size:N|nodes:N", help="Grouping of the ranks."
         ),
     ] = "node",
     full: Annotated[bool, typer.Option("--full", help="Draw every node.")] = False,

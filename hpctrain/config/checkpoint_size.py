@@ -36,9 +36,21 @@ def estimate_bytes_per_parameter(
     for rule, group_of in zip(run.sync, by_rule, strict=True):
         vectors += rule.checkpoint_vectors(len(set(replica_of)), len(set(group_of)))
     exact = sum(count * copies for count, copies in vectors)
+    exact += _count_leader_residuals(run, levels)  # a compact checkpoint adds them to the others
     itemsize = 8 if run.train.dtype == "float64" else 4
     dropped = sum(rule.n_optional_vectors for rule in run.sync)
     return CheckpointSize(exact, sum(count for count, _ in vectors) - dropped).times(itemsize)
+
+
+def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
+    """Return the number of groups whose slice leaders hold a residual of top-k."""
+    if run.exchange.kind != "topk" or run.exchange.scope != "world":
+        return 0
+    try:
+        n_groups = len(set(levels.group_id_per_rank("group", run.topology.groups)))
+    except UsageError:  # only the running job knows its switches
+        return 0
+    return n_groups if 1 < n_groups < levels.topology.n_nodes else 0
 
 
 def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) -> SavedVectors:

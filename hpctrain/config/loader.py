@@ -134,7 +134,8 @@ def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
     Released manuals show such commands, which rely on the Leader SGD that the file had up to 0.6.0.
     """
     exchange = changes.get("exchange")
-    has_replicas = isinstance(exchange, dict) and exchange.get("scope", "world") != "world"
+    scope = exchange.get("scope") if isinstance(exchange, dict) else None
+    has_replicas = scope not in (None, "world", "group")  # the last was the file's own value
     return has_replicas and "sync" not in changes and file == _read_packaged_example("full")
 
 

@@ -50,7 +50,6 @@ class GroupRouting:
         except UsageError as error:
             self.note = f"flat: {error}"
             return
-        self.counters[_CHECKSUM_KEY] = zlib.crc32(str(group_of_rank).encode())
 
         # A node follows its first rank, so that no group splits it.
         group = senders.intra_comm.broadcast_json(group_of_rank[scopes.rank])
@@ -58,7 +57,11 @@ class GroupRouting:
         sizes = list(Counter(group_of_sender.values()).values())
         members = "nodes" if senders.by_node else "ranks"
         groups = f"{'+'.join(map(str, sizes))} {members}, {scopes.describe_source()}"
-        if not 1 < len(sizes) < senders.count:
+        has_leaders = 1 < len(sizes) < senders.count
+        # Counters are equal on all ranks of the job, and another replica may have leaders.
+        if has_leaders or config.scope != "world":
+            self.counters[_CHECKSUM_KEY] = zlib.crc32(str(group_of_rank).encode())
+        if not has_leaders:
             self.note = f"flat: slice leaders would save nothing in groups of {groups}"
             return
         self.note = f"slice leaders in groups of {groups}"

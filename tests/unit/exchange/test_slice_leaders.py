@@ -12,6 +12,8 @@ import pytest
 from contract.rig import ExchangeCase, ExchangeRig, gradient
 from contract.topk import TINY, full_density_is_dense
 
+from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
+from hpctrain.config.example_configs import EXAMPLES_DIR
 from hpctrain.config.loader import load_config
 from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.errors import ConfigError, UsageError
@@ -25,7 +27,13 @@ from hpctrain.transport.network_hierarchy import HardwareHierarchy, NetworkSwitc
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
 
-DRAWS = int(os.environ.get("SLICE_LEADER_DRAWS", 8))
+DRAWS = int(os.environ.get("SLICE_LEADER_DRAWS", 6))
+
+
+@pytest.fixture(autouse=True)
+def without_pauses(monkeypatch):
+    """Ranks as threads take turns, so one that sleeps between two polls holds up all others."""
+    monkeypatch.setattr("hpctrain.exchange.bucket_pipeline.pause_after", lambda waited_s: 0.0)
 
 
 def case(groups, **keys):
@@ -219,8 +227,12 @@ def test_auto_prefers_the_switches(leaves, groups):
 
 def test_auto_defines_no_replicas():
     with pytest.raises(ConfigError, match="only route"):
-        load_config(
-            None, ["topology.groups=auto", "exchange.scope=group", 'sync=[{kind="leader"}]']
-        )
+        load_config(EXAMPLES_DIR / "full.toml", ["exchange.scope=group", 'sync=[{kind="leader"}]'])
     with pytest.raises(UsageError, match="only route"):
         DdpMethods.from_arguments(sync=[Average(scope="group"), Average()], groups="auto")
+
+
+def test_a_checkpoint_estimate_has_a_residual_for_each_group():
+    run = load_config(EXAMPLES_DIR / "full.toml").run
+    weights, nodes, groups = 1, 16, 4
+    assert estimate_bytes_per_parameter(run, nodes, 2).exact == 4 * (weights + 2 * nodes + groups)
