@@ -25,6 +25,7 @@ def describe_high_momentum(exchange: Exchange, param_groups: Iterable[Mapping[st
         return ""
     return (
         f"top-k's error feedback delays gradients, and the optimizer's first beta of {beta:g} "
-        "delays them again, which can cost much loss. Set the first beta to 0.3, warm up for a "
-        "fifth of the run, keep dense training's learning rate, and use a density of 0.02"
+        "delays them again, which can cost a transformer much loss. Try a first beta of 0.3, with "
+        "a warm-up of a fifth of the run, dense training's learning rate and a density of 0.02. "
+        "Compare both, because some models need their momentum"
     )

@@ -14,7 +14,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
-ADVICE = "Set the first beta to 0.3"
+ADVICE = "Try a first beta of 0.3"
 
 
 @pytest.mark.parametrize(
