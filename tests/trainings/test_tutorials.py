@@ -83,7 +83,7 @@ def test_top_k_leaders_and_the_adaptive_batch_size_all_act(follow, tmp_path):
     dense, topk, leaders, adaptive = (lines(run, "totals")[-1] for run in runs)
     assert topk["bytes_sent_intra"] < dense["bytes_sent_intra"] / 10
     assert leaders["bytes_sent_intra"] >= topk["bytes_sent_intra"]
-    assert {line["sync"]["0_leader.leader"] for line in lines(runs[2])} == {0, 1}
+    assert 0 < leaders["bytes_between_groups"] < leaders["bytes_sent_intra"] / 3
     assert adaptive["samples"] == dense["samples"]
     assert adaptive["step"] < dense["step"]
     plan = (runs[3] / "batch_plan.jsonl").read_text().splitlines()
