@@ -36,7 +36,7 @@ Stich, Mohtashami, Jaggi 2021, arXiv 2103.02351, allow learning rates up to B / 
 batches and 1 / (L (1 + M + delay)) for delays. We combine these into one rule relative to a tuned
 learning rate. The delay counts twice because, starting from the best rate without delay, their rule
 diverges at delays of M and more, and ours did not in any case tested
-(docs/benchmarks/studies.md).
+(studies/README.md).
 
 Johnson, Agrawal, Gu, Guestrin 2020, arXiv 2007.05105, section 3 (AdaScale's gain, for SGD). They
 advance the schedule and end the run by the sum of the gains; here both follow the sample count, and

@@ -577,7 +577,7 @@ class FedAware(RuleTable):
     reads_gradient_norm = False
 
     def caution(self, partition: str) -> str:
-        """Return a warning unless the moving average is off (docs/benchmarks/studies.md)."""
+        """Return a warning unless the moving average is off (studies/README.md)."""
         if self.alpha == 1.0:
             return ""
         return (

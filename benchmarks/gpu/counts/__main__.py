@@ -4,7 +4,7 @@
 
 One process runs hpctrain's own code as one of 4 x 4 ranks, for a GPT of 1.3 billion parameters.
 Meta tensors, which have shapes but no values, stand for the GPU's memory. The result is the table
-of docs/benchmarks/gpu-counts.md.
+of docs/benchmarks/overhead.md.
 """
 
 from __future__ import annotations

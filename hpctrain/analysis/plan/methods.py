@@ -9,7 +9,7 @@ With M nodes, a node sends these bytes per parameter in one exchange:
 
 NCCL's ring passes through all GPUs, so there M is the number of ranks. The other figures are from
 docs/benchmarks: steps and CPU times from slow-networks.md at commit 508f9c27, GPU times from
-gpu-counts.md. The memory is that of docs/guides/gpus.md.
+overhead.md. The memory is that of docs/guides/gpus.md.
 """
 
 from __future__ import annotations

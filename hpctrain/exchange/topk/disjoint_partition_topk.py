@@ -12,7 +12,7 @@ the group that computed it. Memory: O(k).
 
 This needs the least computation of the three collectives, but only 1 / M of the sent values are
 large, because the other groups send values at indices that they did not select. Even with twice the
-bytes it trained more slowly than `gather` and `owner` (docs/benchmarks/slow-networks.md).
+bytes it trained more slowly than `gather` and `owner` (benchmarks/results/algorithms.json).
 
 Exclusive rotating partitions come from MiCRO (Yoon, Oh 2023, arXiv 2310.00967) and ExDyna (Yoon, Oh
 2024, arXiv 2402.13781). Differences: exactly k elements are selected instead of controlling a
