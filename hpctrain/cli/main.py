@@ -57,12 +57,14 @@ EPILOG = """Examples:
   mpirun -n 2 hpctrain                   # the built-in run on digits
   hpctrain config > my.toml              # start from its configuration
   hpctrain config --example              # list examples; NAME prints one
+  hpctrain config --example full         # all four methods in one file
   hpctrain data fashion-mnist            # download an example's data set
   hpctrain check my.toml --set lr.base=0.3
   mpirun -n 4 hpctrain train my.toml --out runs/a --resume auto
   mpirun -n 4 hpctrain run --ddp train.py
   hpctrain verify -- python train.py --lr 0.1
   hpctrain submit my.toml --scheduler slurm --nodes 4 --time 4h
+  hpctrain submit my.toml --scheduler pbs --container hpctrain.sif
   hpctrain submit --scheduler slurm --nodes 4 -- python train.py
 
 `hpctrain COMMAND --help` shows the options of a command.
@@ -76,7 +78,11 @@ lost or hardware failed, 73 cannot write, 75 stopped early with a good checkpoin
 def hpctrain(
     version: Annotated[bool, typer.Option("--version", help="Print the version and exit.")] = False,
 ) -> None:
-    """Train PyTorch models on many ranks, started by mpirun, srun or mpiexec.
+    """Train PyTorch models with mpirun, on SLURM or PBS, or in Apptainer.
+
+    The four methods are Horovod's ring all-reduce, top-k compression, multi-leader groups and an
+    adaptive batch size. Bring a TOML file, a DDP script or an unchanged program. A submitted job
+    resumes after time limits and lost nodes.
 
     The default command is train: `hpctrain my.toml` means `hpctrain train my.toml`.
     """

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-from statistics import median
+from statistics import mean, median
 
 import pytest
 
-from benchmarks.convergence import slow_links_report
+from benchmarks.convergence import four_methods, slow_links_report, whole_runs
 from benchmarks.speed import (
     custom_loop,
     node_scaling,
     plan_accuracy,
     sparse_exchange,
     stop_cost,
-    track_cost,
 )
 from tests.cluster.cluster import ROOT
 
@@ -42,18 +41,39 @@ def test_the_advice_quotes_the_stored_gains(rate):
     assert row in (ROOT / "docs/methods/choosing.md").read_text()
 
 
-@pytest.mark.parametrize("method", ["OrthoLoCo", "4-bit SlowMo", "DDP's float16 hook"])
-def test_the_readme_quotes_the_stored_times(method):
-    row = rf"^\| \w+ \| {method} \|.* (\d+) s \| (\d+) s \| (\d+) s \|$"
-    ((slow, medium, fast),) = re.findall(row, slow_links_report.format_table(), re.M)
-    readme = " ".join((ROOT / "README.md").read_text().split())
-    assert f" {slow}, {medium} and {fast} s with {method}" in readme
+def readme_prose_after(figure: str) -> str:
+    """Return the README's text from a figure to the end of its section."""
+    _, rest = (ROOT / "README.md").read_text().split(f"figures/{figure}.svg")
+    return " ".join(rest.partition("\n## ")[0].split())
+
+
+def test_the_readme_quotes_the_stored_times():
+    row = r"^\| \w+ \| (?:OrthoLoCo|DDP's float16 hook) \|.* (\d+ s) \| \d+ s \|$"
+    at_270_mbit = re.findall(row, slow_links_report.format_table(), re.M)
+    assert len(at_270_mbit) == 2
+    assert re.findall(r"\d+ s\b", readme_prose_after("link_gains")) == at_270_mbit
+
+
+def test_the_readme_quotes_the_stored_results_of_the_four_methods():
+    def stored(field, variant, *nodes):
+        return mean(
+            run[field]
+            for run in whole_runs.read_results(four_methods.LOG)
+            if run["variant"] == variant and run["nodes"] in nodes
+            if run["seed"] in four_methods.SEEDS and not run["settings"]
+        )
+
+    cases = [("full", 4), ("full", 64), ("dense", 1, 4)]
+    figures = {f"{stored('accuracy', *case):.1%}" for case in cases}
+    dense_mb = stored("mb_between_nodes", "dense", 4)
+    for variant in ("full", "powersgd"):
+        figures.add(f"1/{dense_mb / stored('mb_between_nodes', variant, 4):.0f}")
+    assert set(re.findall(r"[\d.]+%|1/\d+", readme_prose_after("four_methods"))) == figures
 
 
 @pytest.mark.parametrize(
     ("script", "results", "page"),
     [
-        (track_cost, "track_cost.json", OVERHEAD),
         (stop_cost, "stop_cost.json", OVERHEAD),
         (custom_loop, "own_loop.json", OVERHEAD),
         (sparse_exchange, "sparse_exchange_1gbit.json", SLOW_NETWORKS),

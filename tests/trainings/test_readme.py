@@ -18,7 +18,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.batch import Diversity
-from hpctrain.exchange import Dense, Topk
+from hpctrain.exchange import Auto, Dense, Topk
 from hpctrain.launch.torch_distributed_env import RankInfo, compute_torchrun_env_vars
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
@@ -133,19 +133,25 @@ def test_its_unchanged_program_resumes_from_before_a_torn_checkpoint(run_ranks, 
     torch.testing.assert_close(resumed, expected, rtol=0, atol=0)
 
 
-def test_its_table_holds_arguments_of_track():
-    arguments = re.findall(r"^\| `(\w+)=(.+?)` \|", README, re.M)
+def test_the_table_of_methods_holds_arguments_of_track():
+    page = (ROOT / "docs/methods/choosing.md").read_text()
+    arguments = re.findall(r"\| `(\w+)=(.+?)` \|", page)
     assert arguments
-    classes = {kind.__name__: kind for kind in (Dense, Topk, OrthoLoCo, Diversity)}
+    classes = {kind.__name__: kind for kind in (Auto, Dense, Topk, OrthoLoCo, Diversity)}
     for name, value in arguments:
         assert name in inspect.signature(hpctrain.track).parameters
         eval(value, classes)
 
 
+def test_its_configuration_is_an_excerpt_of_the_example():
+    (excerpt,) = re.findall(r"^```toml\n(.*?)^```", README, re.S | re.M)
+    lines = {line.partition("#")[0].strip() for line in excerpt.splitlines()}
+    assert lines <= set((ROOT / "configs/full.toml").read_text().splitlines())
+
+
 def test_its_output_is_worded_like_that_of_the_quickstart():
-    """The quickstart stops the same script at a fixed step, and its test compares the output."""
+    """The quickstart has the same command, and its test compares the output."""
     (output,) = re.findall(r"^```text\n(.*?)^```", README, re.S | re.M)
-    output = re.sub(r"step \d+", "step 125", output).replace("runs/a", "runs/resumed")
     quickstart = (ROOT / "docs/getting-started/quickstart.md").read_text()
     assert set(output.splitlines()) <= set(quickstart.splitlines())
 
@@ -167,11 +173,8 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data
     monkeypatch.setenv("HPCTRAIN_DATA_MIRROR", data_root.as_uri())
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     for argv in [*commands[3:], *map(shlex.split, full_example_commands())]:
-        if "=" in argv[0]:
-            monkeypatch.setenv(*argv.pop(0).split("="))
         if argv[:2] == ["mpirun", "-n"]:
-            assert argv[3:5] == ["--bind-to", "none"]  # or Open MPI gives each rank a single core
-            ended = run_ranks(int(argv[2]), "-m", *argv[5:], cwd=tmp_path)
+            ended = run_ranks(int(argv[2]), "-m", *argv[3:], cwd=tmp_path)
         else:
             argv, target = (argv[:-2], argv[-1]) if ">" in argv else (argv, None)
             if argv[1] == "submit":
