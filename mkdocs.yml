@@ -25,27 +25,6 @@ nav:
       - Installation: getting-started/installation.md
       - Quickstart: getting-started/quickstart.md
       - Tutorial on the four methods: getting-started/top-k-leaders-adaptive-batch.md
-  - Python scripts:
-      - Training scripts: guides/training-scripts.md
-      - Programs with their own checkpoints: guides/existing-programs.md
-      - Methods in DDP scripts: guides/methods-in-ddp-scripts.md
-      - Custom training loops: guides/custom-training-loops.md
-      - Accelerate, Lightning and Transformers: guides/accelerate-lightning-transformers.md
-      - Verifying a script: guides/verify.md
-      - Migrating from Horovod, torchrun or submitit: guides/migrating.md
-  - Configurations:
-      - Configuration files: guides/configuration.md
-      - Datasets and models: guides/data-and-models.md
-  - Clusters:
-      - SLURM and PBS: guides/slurm-and-pbs.md
-      - Frozen code: guides/frozen-code.md
-      - Site profiles and cluster checks: guides/site-profiles.md
-      - Apptainer: guides/apptainer.md
-      - GPUs: guides/gpus.md
-      - Checkpoints and reproducibility: guides/checkpointing-and-fault-tolerance.md
-      - Monitoring: guides/monitoring.md
-      - Profiling: guides/profiling.md
-      - Troubleshooting and exit codes: guides/troubleshooting.md
   - Methods:
       - Choosing a method: methods/choosing.md
       - Ring all-reduce and Horovod: methods/ring-allreduce-and-horovod.md
@@ -54,6 +33,26 @@ nav:
       - Multi-leader groups: methods/multi-leader-groups.md
       - Adaptive batch size: methods/adaptive-batch-size.md
       - Gradient diversity: methods/gradient-diversity.md
+  - Configurations:
+      - Configuration files: guides/configuration.md
+      - Datasets and models: guides/data-and-models.md
+  - Python scripts:
+      - Training scripts: guides/training-scripts.md
+      - Programs with their own checkpoints: guides/existing-programs.md
+      - Methods in DDP scripts: guides/methods-in-ddp-scripts.md
+      - Custom training loops: guides/custom-training-loops.md
+      - Accelerate, Lightning and Transformers: guides/accelerate-lightning-transformers.md
+      - Verifying a script: guides/verify.md
+      - Migrating from Horovod, torchrun or submitit: guides/migrating.md
+  - Clusters:
+      - SLURM and PBS: guides/slurm-and-pbs.md
+      - Frozen code: guides/frozen-code.md
+      - Site profiles and cluster checks: guides/site-profiles.md
+      - Apptainer: guides/apptainer.md
+      - GPUs: guides/gpus.md
+      - Checkpoints and reproducibility: guides/checkpointing-and-fault-tolerance.md
+      - Monitoring and profiling: guides/monitoring.md
+      - Troubleshooting and exit codes: guides/troubleshooting.md
   - Reference:
       - Python API: reference/python-api.md
       - Command line: reference/cli.md
@@ -62,15 +61,15 @@ nav:
       - Metrics: reference/metrics.md
       - Run folder: reference/run-folder.md
       - Support matrix and input limits: reference/support-matrix.md
+      - Patched functions: reference/patched-functions.md
       - Glossary: reference/glossary.md
   - Benchmarks:
       - Hardware and method: benchmarks/index.md
       - Slow networks: benchmarks/slow-networks.md
       - Batch size: benchmarks/batch-size.md
       - Overhead: benchmarks/overhead.md
-      - Counts for GPUs: benchmarks/gpu-counts.md
       - Fault injection: benchmarks/fault-injection.md
-      - Studies of papers: benchmarks/studies.md
+      - Studies of papers: repository/studies/README.md
   - Development:
       - Contributing: repository/CONTRIBUTING.md
       - Architecture: development/architecture.md

@@ -19,9 +19,9 @@ def test_a_figure_is_drawn_from_its_records_and_embedded(name, tmp_path):
     save_figure(name, tmp_path / "figure.svg")
     assert "<svg" in (tmp_path / "figure.svg").read_text()
     assert (ROOT / "docs" / "figures" / f"{name}.svg").exists()
-    pages = [page.read_text() for page in (ROOT / "docs").rglob("*.md")]
-    embedded = rf"!\[[^\]]+\]\([./]*figures/{name}\.svg\)"
-    assert any(re.search(embedded, page) for page in pages)
+    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "studies/README.md"]
+    embedded = rf"!\[[^\]]+\]\([./]*(docs/)?figures/{name}\.svg\)"
+    assert any(re.search(embedded, page.read_text()) for page in pages)
 
 
 @pytest.mark.parametrize("name", FIGURES)

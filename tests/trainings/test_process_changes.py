@@ -8,7 +8,7 @@ from pathlib import Path
 
 from hpctrain.errors import EXIT_STOPPED
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/custom-training-loops.md"
+GUIDE = Path(__file__).parents[2] / "docs/reference/patched-functions.md"
 
 SETUP = """
 import json, multiprocessing, os, signal, sys, threading
@@ -98,7 +98,7 @@ def test_the_manual_lists_what_a_plain_track_changes(run_ranks, tmp_path):
     assert done.returncode == 0, done.stderr
     replaced, others = json.loads(done.stdout.splitlines()[-1])
 
-    table = GUIDE.read_text().partition("## Patched global functions")[2]
+    table = GUIDE.read_text()
     rows = re.findall(
         r"^\| (.*?) \| (?:`import hpctrain`|all entry points|`track`) \|", table, re.M
     )
