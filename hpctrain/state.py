@@ -160,6 +160,8 @@ class Placed:
     """
     is_common: bool = False
     """True if some other ranks should hold the same piece. Equal copies are written once."""
+    is_copy: bool = False
+    """True if training never changes this tensor, so that a checkpoint need not copy it again."""
     is_read_anew: ClassVar[bool] = False
     """True if every access to `tensor` returns new memory, which the caller may keep."""
 

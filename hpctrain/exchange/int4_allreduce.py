@@ -15,7 +15,7 @@ not rounded. With `topology.groups`, a slice is summed inside each group of node
 owner, and its leader there keeps the error of that sum (`transport/multi_leader/`).
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
-part, and three quantized copies of it. A GPU gradient passes through host memory.
+part, and two quantized copies of it. A GPU gradient passes through host memory.
 
 Source: Tang et al. 2019, DoubleSqueeze (arXiv 1905.05957, Algorithm 1): both quantizations keep
 their error. Two differences: every node is the server for its slices, and the owner's error goes
@@ -149,7 +149,8 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         """
         spans = tuple(StridedRange.contiguous(s.start, s.stop) for s, _ in self._regions)
         residual_N = torch.cat([self.snapshot_residual_N[packed] for _, packed in self._regions])
-        placed = Placed(residual_N, "pieces", "sum", FlatVectorLayout(*self._group, spans))
+        layout = FlatVectorLayout(*self._group, spans)
+        placed = Placed(residual_N, "pieces", "sum", layout, is_copy=True)
         bits = self._tuner.chosen_bits if self._tuner else self._bits
         return State({"residual": placed}, {"wire_bits": bits})
 

@@ -114,7 +114,8 @@ class BucketMessages:
         """The quantized sums of all slices, in the order of their owners."""
         self._sums_by_owner = np.split(self.sums, np.cumsum(nbytes)[:-1])
         self._hops = hops
-        self._outgoing = {i: np.empty(nbytes[i], np.uint8) for h in hops for i in h.destinations}
+        # A slice has been sent before its sum returns, so both messages share their memory.
+        self._outgoing = {i: self._sums_by_owner[i] for hop in hops for i in hop.destinations}
         self._received: list[np.ndarray] = []
         """For each slice, the (M, bytes) messages that arrive in all hops."""
         self._incoming: list[dict[int, np.ndarray]] = [{} for _ in hops]

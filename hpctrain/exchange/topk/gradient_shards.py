@@ -437,14 +437,16 @@ class TopkGradientShards:
         all_spans = (*spans, *owner_spans)
         residual_layout = FlatVectorLayout(groups.index, groups.count, all_spans, len(owner_spans))
         all_residuals = _concatenate(residuals + owner_residuals)
-        placed = {"residual": Placed(all_residuals, "pieces", "sum", residual_layout)}
+        placed = {"residual": Placed(all_residuals, "pieces", "sum", residual_layout, is_copy=True)}
 
         layout = FlatVectorLayout(groups.index, groups.count, tuple(spans))
         has_momentum = any(len(velocity) for velocity in velocities)
         if has_momentum:
-            placed["velocity"] = Placed(torch.cat(velocities), "pieces", "sum", layout)
+            velocity_N = torch.cat(velocities)
+            placed["velocity"] = Placed(velocity_N, "pieces", "sum", layout, is_copy=True)
         if self._adam:
-            placed["squares"] = Placed(_concatenate(second_moments), "pieces", "mean", layout)
+            squares_N = _concatenate(second_moments)
+            placed["squares"] = Placed(squares_N, "pieces", "mean", layout, is_copy=True)
             placed["updates"] = Placed(torch.from_numpy(self._step_counts))
         return placed
 

@@ -92,7 +92,8 @@ class CheckpointHostBuffers:
         """
         snapshot = CheckpointSnapshot(step, self.rank, self.size, {}, {}, {}, {}, version)
         gpus = self._copy_states_to_host(snapshot, parts)
-        self._buffers = snapshot.replicated | snapshot.local
+        saved = snapshot.replicated | snapshot.local
+        self._buffers = {key: buffer for key, buffer in self._buffers.items() if key in saved}
         for gpu in gpus:
             torch.cuda.synchronize(gpu)
         return snapshot
@@ -123,12 +124,15 @@ class CheckpointHostBuffers:
                 if placed.owner in (None, self.rank):
                     is_default = is_replicated and placed.owner is None
                     copies = snapshot.replicated if is_default else snapshot.local
-                    copies[key] = self._copy_to_host(key, tensor)
+                    copies[key] = self._copy_to_host(key, placed)
                     if tensor.is_cuda:
                         gpus.add(tensor.device)
         return gpus
 
-    def _copy_to_host(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
+    def _copy_to_host(self, key: str, placed: Placed) -> torch.Tensor:
+        tensor = placed.tensor
+        if placed.is_copy and tensor.is_cpu:
+            return tensor
         buffer = self._buffers.get(key)
         if buffer is None or buffer.shape != tensor.shape or buffer.dtype != tensor.dtype:
             # Pinning memory opens a context on the current GPU, which the script may not have set.
@@ -136,6 +140,7 @@ class CheckpointHostBuffers:
                 buffer = torch.empty(
                     tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda
                 )
+            self._buffers[key] = buffer
         return buffer.copy_(tensor.detach(), non_blocking=tensor.is_cuda)
 
 
