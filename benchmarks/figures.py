@@ -23,6 +23,7 @@ FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
     "selection": "benchmarks.speed.topk_selection:draw",
     "four_methods": "benchmarks.convergence.four_methods:draw",
+    "distilgpt2": "benchmarks.convergence.distilgpt2:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",

@@ -48,7 +48,7 @@ class Job:
     evaluate: bool = True
     """Evaluate at the task's interval; otherwise only at the end."""
     to_target: bool = True
-    """Stop once the task's target, if it has one, is met twice in a row."""
+    """Stop once the task's target is met twice in a row."""
     schedule: str = "constant"
     """Learning rate schedule; see `hpctrain.batch.lr_schedule`."""
 

@@ -30,8 +30,7 @@ def summarise(log: Log) -> Summary:
     lines = current_lines(log.lines())
     record: Summary = {"method": "steps to target x median step", "groups": []}
     for task, defined in TASKS.items():
-        if (target := defined.target) is None:
-            continue
+        target = defined.target
         task_lines = [line for line in lines if line["task"] == task]
         places = {(line["ranks"], line["per_node"]) for line in task_lines if line["ranks"] > 1}
         for ranks, per_node in sorted(places, key=lambda place: (place[1], -place[0])):

@@ -18,8 +18,7 @@ class Task:
     title: str
     tables: Tree
     """An hpctrain configuration without seed, lr.base and [exchange]."""
-    target: Target | None
-    """The target; None if runs go to their end."""
+    target: Target
     lrs: tuple[float, ...]
     """Learning rate grid, the same for every system."""
     evaluate_from: int
@@ -75,28 +74,6 @@ TASKS = {
         lrs=(0.1, 0.2, 0.4),
         evaluate_from=200,
         final_steps=800,
-    ),
-    "distilgpt2": Task(
-        title="distilgpt2 (82M parameters) fine-tuned on novels, batch 4 windows of 64 tokens, "
-        "AdamW, gradients clipped to 1, warm-up over 20 steps, then along a cosine to 0",
-        tables={
-            "data": {
-                "kind": "benchmarks.convergence.peers.distilgpt2:data",
-                "args": {"context": 64},
-                "n_outputs": 50257,
-                "limit_test": 128,
-            },
-            "model": {"kind": "benchmarks.convergence.peers.distilgpt2:model"},
-            "optimiser": {"kind": "adamw", "weight_decay": 0.01, "clip_norm": 1.0},
-            "lr": {"warmup_samples": 20 * 4, "schedule": "cosine"},
-            "batch": {"batch_global": 4},
-            "train": {"steps": 200},
-            "evaluate": {"every_steps": 100, "every_epochs": 0.0, "batch": 8},
-        },
-        target=None,
-        lrs=(5e-5, 1e-4, 2e-4),
-        evaluate_from=0,
-        final_steps=200,
     ),
     "cifar": Task(
         title="CIFAR-10, ResNet-20, batch 128, SGD with Nesterov momentum 0.9",
