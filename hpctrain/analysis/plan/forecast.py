@@ -215,7 +215,8 @@ def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
 
 def _extra_bytes(work: Workload, method: Method) -> int:
     """Return the memory that a method adds on each rank."""
-    return round(work.parameters * method.node_memory / work.ranks_per_node)
+    per_parameter = method.rank_memory + method.node_memory / work.ranks_per_node
+    return round(work.parameters * per_parameter)
 
 
 def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> tuple[float, float]:

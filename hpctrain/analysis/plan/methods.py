@@ -44,6 +44,8 @@ class Method:
     """Each GPU's time for the same, from its memory traffic at an assumed 1.5 TB/s."""
     node_memory: float = 0.0
     """Its memory above dense training, which the ranks of a node share."""
+    rank_memory: float = 0.0
+    """Each rank's further memory: the flat gradient of an exchange, beside the buckets of DDP."""
     uses_groups: bool = False
     """True if it can sum inside groups of nodes first (multi-leader groups)."""
     max_nodes: int | None = None
@@ -62,7 +64,8 @@ class Method:
             return replace(self, node_memory=self.node_memory + 4)
         # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
         host_ns = self.cpu_ns / ranks_per_node
-        return replace(self, gpu_ns=host_ns, node_memory=self.node_memory + 8, uses_groups=False)
+        memory = self.node_memory + 8
+        return replace(self, gpu_ns=host_ns, node_memory=memory, rank_memory=0, uses_groups=False)
 
     def node_bytes(self, nodes: int, ring_members: int) -> float:
         """Return the bytes that a node sends in one exchange, as a mean over the nodes."""
@@ -95,6 +98,7 @@ METHODS = (
         cpu_ns=2.5,
         gpu_ns=0.01,
         node_memory=2.0,
+        rank_memory=4.0,
     ),
     Method(
         "int4",
@@ -106,6 +110,7 @@ METHODS = (
         cpu_ns=3.6,
         gpu_ns=0.11,
         node_memory=8.0,
+        rank_memory=4.0,
         uses_groups=True,
     ),
     Method(
@@ -118,6 +123,7 @@ METHODS = (
         cpu_ns=5.5,
         gpu_ns=0.15,
         node_memory=16.0,
+        rank_memory=4.0,
         uses_groups=True,
     ),
     Method(

@@ -276,3 +276,9 @@ def test_sigterm_ends_the_timing(tmp_path):
     argv = ["plan", "--nodes", "1", "--set", 'model={kind="killer:Net"}']
     done = subprocess.run([sys.executable, "-m", "hpctrain", *argv], cwd=tmp_path, check=False)
     assert done.returncode == -signal.SIGTERM
+
+
+def test_every_rank_of_an_exchange_holds_a_flat_gradient():
+    work = Workload(1000, 0.5, 100, ranks_per_node=4)
+    held = {fc.method: fc.held_bytes for fc in iter_forecasts(work, GIGABIT, [4])}
+    assert (held["dense"], held["int4"]) == (16_000, 16_000 + 4000 + 8000 / 4)
