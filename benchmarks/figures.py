@@ -27,7 +27,6 @@ FIGURES = {
     "two_faults": "benchmarks.faults.two_faults_report:draw",
     "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",
-    "time_to_target": "benchmarks.convergence.time_to_target:draw",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
     "critical_batch": "studies.critical_batch:draw",
     "decentralised": "studies.decentralised:draw",

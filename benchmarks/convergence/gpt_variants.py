@@ -25,8 +25,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.convergence.peers.run_and_log import cluster_options
 from benchmarks.convergence.threaded_run import train_on_threads
+from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import load_config
@@ -99,8 +99,10 @@ def read_run(folder: Path) -> Line:
 
 def train_on_cluster(variant: Line, config: Path, overrides: list[str]) -> Line:
     """Train with mpirun on virtual nodes, and return the results with the bytes of one link."""
-    with cluster_options(variant["ranks"], variant["rate"]) as where:
-        cluster, folder = where["cluster"], where["folder"]
+    # A rate such as "270mbit/27mbit" means two switches, with the second rate between them.
+    link, _, uplink = variant["rate"].partition("/")
+    switches = {"switches": 2, "uplink": uplink} if uplink else {}
+    with start_cluster(variant["ranks"], rate=link, **switches) as (cluster, folder):
         argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", f"{folder}/run"]
         argv += [word for override in overrides for word in ("--set", override)]
         process = cluster.start(

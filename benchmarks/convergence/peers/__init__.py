@@ -1,1 +1,1 @@
-"""The baseline systems (DDP and Horovod) and the harness of `time_to_target.py`."""
+"""Trains a configuration with DDP and its hooks, as the peer of `four_methods.py`."""
