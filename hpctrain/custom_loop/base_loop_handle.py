@@ -461,11 +461,11 @@ class LoopHandle:
     def join(self) -> None:
         """Write the final checkpoint and make the model identical on all ranks. Collective.
 
-        Call `join` when your training loop has ended. If a rank runs out of batches early, it can
-        call `join`, which waits for the other ranks to finish. `join` writes a final checkpoint
-        only if you have called `track`. If you have several handles, the final checkpoint is
-        written after you have called `join` on all of them. Calling `join` again on the same handle
-        has no effect.
+        Call `join` when your training loop has ended. Without `track`, a rank that runs out of
+        batches early can call `join`, which waits for the other ranks to finish. With `track`, all
+        ranks must make the same number of steps, and `join` writes a final checkpoint. If you have
+        several handles, that happens after you have called `join` on all of them. Calling `join`
+        again on the same handle has no effect.
 
         Raises:
             NonFinite: The model or the optimizer state contains inf or NaN. On a GPU, this error is

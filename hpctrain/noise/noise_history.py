@@ -200,8 +200,7 @@ class NoiseHistory:
 
         Measurements in another metric are not restored, so the estimate starts anew.
         """
-        was_scaled = state.counters.get("metric") == "optimizer"
-        if was_scaled != self._scaled:
+        if not self._has_metric_of(state):
             return
         self._average.load_state(state.below("average"))
         self._skew_history.clear()
@@ -211,6 +210,10 @@ class NoiseHistory:
         self._throttle.interval = int(state.counters["every"] or 1)
         self._pending_sums = _grad_stats_from_checkpoint(state.below("arrived"))
         self.latest = _grad_stats_from_checkpoint(state.below("latest"))
+
+    def _has_metric_of(self, state: State) -> bool:
+        was_scaled = state.counters.get("metric") == "optimizer"
+        return was_scaled == self._scaled
 
     def _follow_schedule(self, step: int, shortest: int) -> None:
         """Follow any schedule, for an estimator that is due every `shortest` steps.

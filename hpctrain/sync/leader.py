@@ -301,7 +301,8 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         self.members = context.members
         self._mailbox = context.members.mailbox()
         self._peer_scores = [_PeerElectionScore() for _ in range(context.members.size)]
-        self._last_election_step = 0
+        self._last_election_step: int | None = 0
+        """None after a resume, until the next step."""
         self._pending_leader: int | None = None
         """The replica whose parameters were requested and have not arrived yet."""
         self.pulls = 0
@@ -321,8 +322,10 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         if self.members.size == 1:
             return
         self._handle_peer_messages(self._mailbox.poll(), at)
-        steps_since_election = at.step - self._last_election_step
-        if steps_since_election >= self._config.period(at.epoch):
+        period = self._config.period(at.epoch)
+        if self._last_election_step is None:  # keep the steps of an uninterrupted run
+            self._last_election_step = int((at.step - 1) // period * period)
+        if at.step - self._last_election_step >= period:
             self._last_election_step = at.step
             self._elect_leader(at)
 
@@ -356,6 +359,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
     def load_state(self, state: State) -> None:
         """Restore the recent losses that leader elections use from a checkpoint. Local."""
         self._score.load_state(state)
+        self._last_election_step = None
 
     def _elect_leader(self, at: TrainingStepInfo) -> None:
         """Send this replica's loss to all peers, and request the lowest-loss peer's parameters."""

@@ -188,7 +188,7 @@ class LoopDiversityMonitor(NoiseHistory):
         seed = state.counters["first_of_pair"]
         sketch_M = state.tensors["first_of_pair"].tensor
         self._first_of_pair = None
-        if seed is not None:
+        if seed is not None and self._has_metric_of(state):
             self._first_of_pair = (int(seed), sketch_M.numpy().copy())
 
     def close(self) -> None:

@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
+
 RNG_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _MAX_NESTING = 3
 
@@ -32,7 +34,7 @@ def _walk(wrapper: Any, matches: Callable[[Any], bool], levels: int) -> Iterator
     if not levels or not is_iterable_wrapper(wrapper):
         return
     frame = getattr(wrapper, "gi_frame", None)  # a generator holds its arguments there
-    members = frame.f_locals if frame else getattr(wrapper, "__dict__", {})
+    members = read_variables(frame) if frame else getattr(wrapper, "__dict__", {})
     for name, member in members.items():
         if matches(member):
             yield f".{name}", member

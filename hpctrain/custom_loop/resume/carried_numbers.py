@@ -16,6 +16,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator
+from datetime import datetime, timedelta
 from numbers import Real
 from types import FrameType
 
@@ -87,19 +88,26 @@ class CarriedNumbersCheck:
 
     def _find_lost_numbers(self, loop: Loop, scope: ast.AST, frame: FrameType) -> Iterator[str]:
         """Yield the numbers that one loop carries, other than timers and those that are saved."""
+        source = ast.unparse(loop)
+        methods = [
+            node
+            for node in ast.walk(parse_frame_source(frame))
+            if isinstance(node, ast.FunctionDef) and f"self.{node.name}(" in source
+        ]
         assignments = [
             node
-            for node in ast.walk(scope)
+            for function in (scope, *methods)
+            for node in ast.walk(function)
             if isinstance(node, (ast.Assign, ast.AugAssign, ast.AnnAssign))
         ]
         # A copy of saved state is as good as the state: step = state["step"].
         restored: set[str] = set()
-        for node in assignments:
+        for node in set(assignments).intersection(ast.walk(scope)):
             if node.lineno < loop.lineno and self._reads_saved_state(node, frame):
                 restored |= read_and_assigned_names(node)[1]
-        harmless = restored | _find_timers(assignments)
+        harmless = restored | _find_timers(assignments, frame)
 
-        for name in find_carried_variables(loop):
+        for name in find_carried_variables(loop, methods):
             variable = ast.parse(name, mode="eval").body
             parts = {ast.unparse(part) for part in ast.walk(variable)}
             if parts & harmless or self._reads_saved_state(variable, frame):
@@ -151,7 +159,7 @@ def _find_running_loops(frame: FrameType) -> tuple[ast.AST, list[Loop]]:
     return scope, loops
 
 
-def _find_timers(assignments: Collection[ast.stmt]) -> set[str]:
+def _find_timers(assignments: Collection[ast.stmt], frame: FrameType) -> set[str]:
     """Return the variables that are computed from a clock, directly or through other variables."""
     timers: set[str] = set()
     for node in sorted(assignments, key=lambda node: node.lineno):
@@ -160,13 +168,23 @@ def _find_timers(assignments: Collection[ast.stmt]) -> set[str]:
         match node:
             case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):  # total, start = 0, time()
                 pairs = [
-                    ({ast.unparse(target)}, read_and_assigned_names(value)[0], ast.unparse(value))
+                    (
+                        read_and_assigned_names(target)[1],
+                        read_and_assigned_names(value)[0],
+                        ast.unparse(value),
+                    )
                     for target, value in zip(targets, values, strict=False)
                 ]
         for names, inputs, source in pairs:
             if inputs & timers or _CLOCK_CALL.search(source):
-                timers |= names
+                timers.update(name for name in names if _may_be_time(name, frame))
     return timers
+
+
+def _may_be_time(name: str, frame: FrameType) -> bool:
+    """Return False for what is only named after the time, such as a dated log folder."""
+    value = look_up_variable(ast.parse(name, mode="eval").body, frame, None)
+    return isinstance(value, Real | Tensor | datetime | timedelta | None)
 
 
 def _only_numbers_passes(name: str, loop: Loop) -> bool:

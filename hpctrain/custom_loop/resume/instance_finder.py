@@ -8,6 +8,8 @@ import traceback
 from typing import Any
 from weakref import WeakValueDictionary
 
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
+
 
 class InstanceFinder:
     """Reports each instance of some classes, or of their subclasses, once. Local."""
@@ -30,7 +32,7 @@ class InstanceFinder:
         candidates = gc.get_referrers(*kinds)
         if gc.get_freeze_count():  # gc.freeze() hides objects from that search
             for frame, _ in traceback.walk_stack(sys._getframe(1)):
-                candidates += frame.f_locals.values()
+                candidates += read_variables(frame).values()
         instances = (obj for obj in candidates if issubclass(type(obj), self._bases))
         new = {id(obj): obj for obj in instances if id(obj) not in self._found}
         self._found.update(new)

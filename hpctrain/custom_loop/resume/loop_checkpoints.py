@@ -123,6 +123,14 @@ class LoopCheckpoints:
         if self._restored["loop"].counters.get("at_join") and self._position.step:
             self._joined = self._restored, self._checksum()
 
+    def declare_steps(self, end: int) -> None:
+        """Record the end of a loop over `steps`, and adapt its index to the world size. Local."""
+        position = self._position
+        is_saved = self._saved_point == position.resume_point
+        position.loops.declare_steps(end, self._state.rescaler.convert_loop_index)
+        if is_saved:  # other units are no progress, and must not cause a checkpoint
+            self._saved_point = position.resume_point
+
     def begin_join(self) -> bool:
         """Undo the changes that a complete run has repeated after its last loop. Collective.
 
@@ -216,7 +224,11 @@ class LoopCheckpoints:
         checkpoint = self._run_manager.resume_checkpoint
         assert checkpoint is not None
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
-        self._state.rescale_schedules(checkpoint.size, parts)
+        if not at_batch:
+            loop = parts["loop"].counters
+            n_epochs = 0 if "ends" in loop else int(loop.get("done") or 0)
+            self._state.rescaler.compare_sizes(checkpoint.size, n_epochs)
+        self._state.rescale_schedules(parts)
         for name, component in self._components.items():
             if name in parts or name != MEASUREMENT:
                 component.load_state(parts.get(name, State()))

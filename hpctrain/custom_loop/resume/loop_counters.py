@@ -6,7 +6,8 @@ nothing, and training continues in the one that was interrupted.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import json
+from collections.abc import Callable, Collection, Iterator
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.state import State
@@ -26,6 +27,8 @@ class ResumableLoopCounters:
         self._loaders = loaders
         self._indices: list[int] = []
         """The current iteration index of each loop."""
+        self.step_ends: dict[str, int] = {}
+        """The end with which the script has declared each loop over `steps`, by its number."""
         self._next_loop = 0
         """The number of the loop that starts next."""
         self._resume_loop = -1
@@ -69,6 +72,14 @@ class ResumableLoopCounters:
         """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
         return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start
 
+    def declare_steps(self, end: int, convert: Callable[[int, int, int], int]) -> None:
+        """Record the next loop's end, and give it the index `convert(index, old_end, end)`."""
+        loop = self._next_loop
+        if loop <= self._resume_loop:
+            old_end = self.step_ends.get(str(loop), 0)
+            self._indices[loop] = convert(self._indices[loop], old_end, end)
+        self.step_ends[str(loop)] = end
+
     def resumable_range(self, start: int, end: int) -> Iterator[int]:
         """Like `range(start, end)`, but begin where a checkpoint has left this loop."""
         loop = self._next_loop
@@ -98,6 +109,8 @@ class ResumableLoopCounters:
         """Return the current index of each epoch or step loop, for a checkpoint."""
         numbers = " ".join(map(str, self._indices))
         state = State(counters={"numbers": numbers, "done": self.n_iterations})
+        if self.step_ends:
+            state.counters["ends"] = json.dumps(self.step_ends)
         if self.outer_loop:
             state.counters["outer"] = self.outer_loop
         if self.n_idle_epochs:
@@ -107,6 +120,7 @@ class ResumableLoopCounters:
     def load_state(self, state: State) -> None:
         """Restore the loop counters from a checkpoint; the loaders must be restored first."""
         counters = state.counters
+        self.step_ends = json.loads(str(counters.get("ends", "{}")))
         self.outer_loop = int(counters.get("outer") or 0)
         self.n_idle_epochs = int(counters.get("idle") or 0)
         self.last_epoch_was_idle = bool(counters.get("was_idle"))

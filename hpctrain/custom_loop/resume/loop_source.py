@@ -9,10 +9,13 @@ import ast
 import inspect
 import linecache
 import sysconfig
+from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from types import FrameType
 from typing import Any
+
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 Loop = ast.For | ast.While
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
@@ -45,7 +48,7 @@ def _parse(source: str) -> ast.Module:
 def look_up_variable(node: ast.expr, frame: FrameType, default: object) -> object:
     """Return a variable's value in a frame, or `default`. It runs none of the script's code."""
     if isinstance(node, ast.Name):
-        return frame.f_locals.get(node.id, frame.f_globals.get(node.id, default))
+        return read_variables(frame).get(node.id, frame.f_globals.get(node.id, default))
     if isinstance(node, ast.Attribute):
         owner = look_up_variable(node.value, frame, None)
         return inspect.getattr_static(owner, node.attr, default)
@@ -56,16 +59,24 @@ def look_up_variable(node: ast.expr, frame: FrameType, default: object) -> objec
     return default
 
 
-def find_carried_variables(loop: Loop) -> list[str]:
-    """Return the variables that a loop reads before it assigns them in the same iteration."""
+def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) -> list[str]:
+    """Return the variables that a loop reads before it assigns them in the same iteration.
+
+    The attributes of `self` are also followed through `methods`, which the loop calls.
+    """
     read_by_header, loop_variables = read_and_assigned_names(loop)
     flow = _ReadBeforeWriteAnalysis()
     if isinstance(loop, ast.While):
         flow.read_before_assignment |= read_by_header - loop_variables
-    flow.analyze_statements(loop.body, loop_variables)
+    defined = flow.analyze_statements(loop.body, loop_variables)
     # The items and attributes of an object that the loop creates are new in each iteration.
     new_objects = tuple(name + end for name in flow.assigned | loop_variables for end in ".[")
     carried = flow.read_before_assignment & flow.assigned
+    for method in methods:
+        inner = _ReadBeforeWriteAnalysis()
+        inner.analyze_statements(method.body, defined)
+        names = inner.read_before_assignment & inner.assigned
+        carried.update(name for name in names if name.startswith("self."))
     return sorted(name for name in carried if not name.startswith(new_objects))
 
 

@@ -19,6 +19,7 @@ from hpctrain.custom_loop.resume.loop_source import (
     look_up_variable,
     parse_frame_source,
 )
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 _TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
 """Names of calls that show a training loop, unlike one that computes statistics of the data."""
@@ -295,7 +296,7 @@ def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
                 return ast.unparse(node)
             if not inspect.isgenerator(value) and (paths := find_members(value, is_tracked)):
                 return ast.unparse(node) + next(iter(paths))
-    variables = {**frame.f_globals, **frame.f_locals}
+    variables = {**frame.f_globals, **read_variables(frame)}
     names = [name for name, value in variables.items() if is_tracked(value)]
     return "track" if "track" in names or len(names) != 1 else names[0]
 

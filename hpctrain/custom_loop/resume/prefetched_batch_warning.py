@@ -21,6 +21,7 @@ from torch import Tensor
 
 from hpctrain.custom_loop.resume.loop_source import find_carried_variables, parse_frame_source
 from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 
 def warn_on_prefetched_batches(
@@ -37,7 +38,7 @@ def warn_on_prefetched_batches(
     """
     names = _loop_carried_variables(frame)
     for done, step in enumerate(steps):
-        carried = (name for name in names if _has_nonscalar_tensor(frame.f_locals.get(name)))
+        carried = (name for name in names if _has_nonscalar_tensor(read_variables(frame).get(name)))
         if done == 1 and (data := list(carried)):
             warn(
                 "data",

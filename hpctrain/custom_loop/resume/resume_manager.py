@@ -259,6 +259,8 @@ class ResumeManager:
         self.position.counts_epochs |= not stops and not self.position.loops.depth
         for loader in self.loaders.values():
             loader.loop_thread = threading.get_ident()
+        if stops:
+            self.checkpoints.declare_steps(end)
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None

@@ -1,4 +1,4 @@
-"""Keeps learning rate schedules at the same fraction of the training on another world size.
+"""Keeps schedules and loops over steps at the same fraction of the training on another world size.
 
 A script that computes a schedule's length from `len(loader)` declares another length on another
 number of ranks, but the checkpoint brings back the old length and the old step count.
@@ -79,6 +79,9 @@ class _Schedule:
             group["lr"] = float(initial_lr) * self._start_factor
         torch_compat.mark_optimizer_stepped(optimizer)
         self._write(self._start)
+        for member in self.members:
+            if hasattr(member, "T_i"):  # the first period of warm restarts differs between the jobs
+                member.T_i = member.T_0
         for _ in range(steps):
             self.scheduler.step()
         optimizer.param_groups = groups
@@ -126,29 +129,63 @@ class ScheduleRescaler:
         """The batches, of the new size, by which the loader has gone back."""
         self._epochs = 0.0
         """The number of epochs before the checkpoint."""
+        self._has_unmoved_schedule = False
+        """True if a schedule may count batches, and its new length is unknown."""
 
-    def rescale(self, old_ranks: int, n_iterations: int) -> None:
-        """Move the schedulers to their new steps. Call it after each restore.
+    def compare_sizes(self, old_ranks: int, n_epochs: int) -> None:
+        """Find out how the batches of an epoch have changed. Call it after the first restore.
 
         Args:
             old_ranks: The world size of the checkpoint.
-            n_iterations: The loop's finished iterations, which are its epochs if it has no loader.
+            n_epochs: The finished epochs of a script without a tracked loader; 0 if unknown.
         """
-        if old_ranks == self._comm.size:
-            return
-        if not self._is_prepared:
-            self._is_prepared = True
+        if old_ranks != self._comm.size:
             self._stretch = Fraction(old_ranks, self._comm.size)
-            self._epochs = n_iterations
+            self._epochs = n_epochs
             changes = self._compare_loader(old_ranks)
             self._report(f"the world size was {old_ranks} and is now {self._comm.size}{changes}")
+
+    def move_schedules(self) -> None:
+        """Move the schedulers to their new steps. Call it after each restore of the optimizers."""
+        if self._stretch != 1 and not self._is_prepared:
+            self._is_prepared = True
             nested = [inner for outer in self._schedules.values() for inner in outer.members[1:]]
             for name, schedule in self._schedules.items():
                 counts_epochs = 0 < schedule.step <= self._epochs
-                if self._stretch != 1 and not counts_epochs and schedule.scheduler not in nested:
+                if not counts_epochs and schedule.scheduler not in nested:
                     self._prepare(name, schedule)
         for schedule in self._schedules.values():
             schedule.apply_move()
+
+    def convert_loop_index(self, index: int, old_end: int, end: int) -> int:
+        """Return where a loop over `steps` continues, whose end was `old_end` (0 if unknown)."""
+        if self._stretch == 1 or old_end == end:
+            return index
+        follows = bool(old_end) and self._follows_world_size(old_end, end, old_end)
+        if follows and index >= old_end:
+            moved = end
+        elif follows and not self._has_unmoved_schedule:  # else the two would end apart
+            moved = self._convert_step(index, old_end, end)
+            self._report(f"track.steps was at {index} of {old_end}, and is at {moved} of {end}")
+        else:
+            moved = index
+        if self._has_unmoved_schedule or not follows:
+            self._warnings.warn(
+                "changed",
+                f"track.steps continues at {moved} of {end} on another world size. If its end "
+                "depends on the world size, the training or its schedule ends too early or too "
+                "late. Keep the number of steps: `batch_size = global_batch_size // world_size`",
+            )
+        return moved
+
+    def _follows_world_size(self, old: int, new: int, step: int) -> bool:
+        """Return True if a length has changed by the same factor as an epoch's batches."""
+        # Scripts round the length itself, or with gradient accumulation an epoch's steps.
+        resolution = min(old, self._steps_per_epoch(step), _MAX_RESOLUTION)
+        return abs(new / old - self._stretch) * resolution <= 1 + self._stretch
+
+    def _steps_per_epoch(self, step: int) -> float:
+        return step / self._epochs if step and self._epochs else _MAX_RESOLUTION
 
     def _compare_loader(self, old_ranks: int) -> str:
         """Find out how the most used loader has changed, and return a description."""
@@ -177,15 +214,12 @@ class ScheduleRescaler:
         pairs = zip(saved, schedule.lengths, strict=False)
         changed = [(old, new) for old, new in pairs if old and new and old != new]
         old, new = max(changed, default=(saved[0], saved[0]))
-        steps_per_epoch = step / self._epochs if step and self._epochs else _MAX_RESOLUTION
         if changed:
-            # Scripts round the length itself, or with gradient accumulation an epoch's steps.
-            resolution = min(old, steps_per_epoch, _MAX_RESOLUTION)
-            follows = abs(new / old - self._stretch) * resolution <= 1 + self._stretch
+            follows = self._follows_world_size(old, new, step)
         else:
             # Rounding may hide a small change, and one repeated step would make this class raise.
             follows = is_one_cycle and all(schedule.lengths)
-            follows &= abs(1 - self._stretch) * steps_per_epoch < 1
+            follows &= abs(1 - self._stretch) * self._steps_per_epoch(step) < 1
         if follows:
             new_step = self._convert_step(step, old, new)
             if step == old and not is_one_cycle:  # it has ended, as that of an earlier stage has
@@ -195,6 +229,9 @@ class ScheduleRescaler:
                 f"{name} was at step {step} of {old}, and continues at step {new_step} of {new}"
             )
         if step and ((changed and not follows) or not all(schedule.lengths)):
+            self._has_unmoved_schedule = True
+            if not self._loaders and not self._epochs:
+                return  # only the loop over `steps` shows whether the training has a new length
             self._warnings.warn(
                 "changed",
                 f"{name} ({type(schedule.scheduler).__name__}) steps more than once per epoch, and "

@@ -104,7 +104,7 @@ class ScriptCheckpointState:
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
-        self._rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
+        self.rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
 
     def _unwrap_loaders(self) -> None:
         """Replace each wrapper among the objects with its loader and its random generators."""
@@ -332,10 +332,10 @@ class ScriptCheckpointState:
         optimizers = self._optimizer_adapters.items()
         return any(name in parts and o.lacks_param_groups(parts[name]) for name, o in optimizers)
 
-    def rescale_schedules(self, old_ranks: int, parts: Mapping[str, State]) -> None:
+    def rescale_schedules(self, parts: Mapping[str, State]) -> None:
         """Adapt the schedulers that `restore_objects` has loaded to this world size. Local."""
         if not self._lacks_param_groups(parts):
-            self._rescaler.rescale(old_ranks, int(parts["loop"].counters.get("done") or 0))
+            self.rescaler.move_schedules()
 
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""

@@ -58,16 +58,22 @@ def get_all_thread_stacks() -> dict[int, list[FrameType]]:
         return {thread: _walk_stack(frame) for thread, frame in frames.items()}
 
 
-def hash_variables(frame: FrameType) -> int:
-    """Return a number that changes when a frame assigns its variables. Local."""
+def read_variables(frame: FrameType) -> dict[str, object]:
+    """Return a frame's local variables, without keeping them alive as `f_locals` does. Local."""
     with _pause_garbage_collection():
         variables = frame.f_locals
-        values = list(variables.values())
+        by_name = dict(variables)
         # Before Python 3.13, a function's frame keeps this copy, and with it old tensors. A fourth
         # reference means that the script uses it too, as the result of `locals()`.
         is_copy = frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(variables, dict)
         if is_copy and sys.getrefcount(variables) <= 3 and frame.f_trace is None:
             variables.clear()
+    return by_name
+
+
+def hash_variables(frame: FrameType) -> int:
+    """Return a number that changes when a frame assigns its variables. Local."""
+    values = read_variables(frame).values()
     # A new number often gets the address of the last one.
     return hash(tuple(value if type(value) in (int, float) else id(value) for value in values))
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import time
+import weakref
+from datetime import datetime
 from types import SimpleNamespace
 
 import pytest
@@ -107,6 +110,29 @@ def stages_and_accumulation(track, loader, state):
         rate /= 3
 
 
+def with_a_dated_log_folder(track, loader, state):
+    folder, best = f"logs/{datetime.now():%Y%m%d}", 99.0
+    for _ in track.epochs(2):
+        loss = len(folder) + sum(loader).sum()
+        best = min(best, loss)
+
+
+class Trainer:
+    global_step = seconds = loss = 0
+
+    def train_step(self, batch):
+        start = time.time()
+        self.global_step += 1
+        self.loss = batch.sum()
+        self.loss += 1
+        self.seconds += time.time() - start
+
+    def fit(self, track, loader, state):
+        for _ in track.epochs(2):
+            for batch in loader:
+                self.train_step(batch)
+
+
 @pytest.mark.parametrize(
     ("loop", "names"),
     [
@@ -115,6 +141,8 @@ def stages_and_accumulation(track, loader, state):
         (in_a_second_stage, ["weight"]),
         (without_a_resumable_range, ["step"]),
         (passes_that_decide_more_than_the_order, ["epoch"]),
+        (with_a_dated_log_folder, ["best"]),
+        (Trainer().fit, ["self.global_step"]),
         (held_by_track, []),
         (timers_and_fresh_values, []),
         (stages_and_accumulation, []),
@@ -131,3 +159,23 @@ def test_one_warning_names_the_numbers_that_a_resume_would_reset(loop, names, tm
     run_threads(1, script)
     text = "\n".join(text for _, text in read_resume_warnings(tmp_path))
     assert re.findall(r"the loop carries (.*) from one iteration.*state=state", text) == names
+
+
+@pytest.mark.parametrize("loop", ["epochs", "steps"])
+def test_a_local_variable_that_the_checks_have_read_can_be_freed(loop, tmp_path):
+    def script(comm):
+        teacher, model = torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader, total = DataLoader(torch.ones(8, 2), 2), 0
+        with hpctrain.track(model, optimizer, loader=loader, out=tmp_path, comm=comm) as track:
+            for _ in getattr(track, loop)(2):
+                for index, batch in enumerate(loader):
+                    (index * model(batch) - teacher(batch).detach()).sum().backward()
+                    optimizer.step()
+                    total += 1
+        reference = weakref.ref(teacher)
+        del teacher
+        gc.collect()
+        return reference()
+
+    assert run_threads(1, script) == [None]

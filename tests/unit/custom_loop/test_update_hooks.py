@@ -381,3 +381,20 @@ def test_a_refused_setup_can_be_repeated_and_the_end_leaves_nothing(entry_point,
 
     run_threads(len(scripts), rank_program)
     assert [hooks_and_patches(*script) for script in scripts] == before
+
+
+@pytest.mark.parametrize(("metric", "is_kept"), [("euclidean", True), ("optimizer", False)])
+def test_half_a_measurement_is_resumed_only_in_its_own_metric(tmp_path, metric, is_kept):
+    def train_one_step(comm, diversity):
+        model = torch.nn.Linear(2, 1)
+        optimizer = torch.optim.AdamW(model.parameters())
+        with attach(model, optimizer, comm=comm) as sync:
+            sync.track(out=tmp_path, diversity=diversity)
+            for _ in sync.steps(1):
+                model(torch.ones(4, 2)).mean().backward()
+                optimizer.step()
+            counters = sync._context.resume_manager.measurement.state().counters
+        return [seed is not None for name, seed in counters.items() if "first_of_pair" in name]
+
+    assert run_threads(1, lambda comm: train_one_step(comm, "euclidean")) == [[True]]
+    assert run_threads(1, lambda comm: train_one_step(comm, metric)) == [[is_kept]]

@@ -311,3 +311,18 @@ def test_the_leader_is_restored_until_the_next_election():
         ).leader_replica
 
     assert run_threads(2, body) == [(True, 1)] * 2
+
+
+def test_asynchronous_elections_keep_their_steps_after_a_resume():
+    def body(comm):
+        config = Leader(every=10, asynchronous=True)
+        first, payload = build_rule(comm, nn.Linear(1, 1), config)
+        rule, _ = build_rule(comm, nn.Linear(1, 1), config)
+        restore_from(rule, first, payload)
+        elections = []
+        rule._elect_leader = lambda at: elections.append(at.step)
+        for number in range(23, 45):
+            step(rule, payload, ElapsedStepsAndTime(number, 0.0, number))
+        return elections
+
+    assert run_threads(2, body) == [[30, 40]] * 2
