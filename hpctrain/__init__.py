@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from hpctrain.analysis.predict.trained_model import load
     from hpctrain.analysis.report.export_rows import read
     from hpctrain.custom_loop.attach import attach, share
-    from hpctrain.custom_loop.dist_info import device, local_rank, node_mesh, rank, size
+    from hpctrain.custom_loop.core.dist_info import device, local_rank, node_mesh, rank, size
     from hpctrain.custom_loop.reconcile import reconcile
     from hpctrain.custom_loop.track import track
     from hpctrain.launch.submit_api import submit
@@ -46,16 +46,16 @@ if TYPE_CHECKING:
 
 _LAZY_EXPORTS = {
     "attach": "hpctrain.custom_loop.attach",
-    "device": "hpctrain.custom_loop.dist_info",
+    "device": "hpctrain.custom_loop.core.dist_info",
     "load": "hpctrain.analysis.predict.trained_model",
-    "local_rank": "hpctrain.custom_loop.dist_info",
-    "node_mesh": "hpctrain.custom_loop.dist_info",
+    "local_rank": "hpctrain.custom_loop.core.dist_info",
+    "node_mesh": "hpctrain.custom_loop.core.dist_info",
     "predict": "hpctrain.analysis.predict.predictions",
-    "rank": "hpctrain.custom_loop.dist_info",
+    "rank": "hpctrain.custom_loop.core.dist_info",
     "read": "hpctrain.analysis.report.export_rows",
     "reconcile": "hpctrain.custom_loop.reconcile",
     "share": "hpctrain.custom_loop.attach",
-    "size": "hpctrain.custom_loop.dist_info",
+    "size": "hpctrain.custom_loop.core.dist_info",
     "submit": "hpctrain.launch.submit_api",
     "track": "hpctrain.custom_loop.track",
     "train": "hpctrain.trainer.entrypoint",
@@ -79,5 +79,5 @@ sys.meta_path.insert(0, MovedNameFinder())
 # A scheduler may send SIGUSR1 while the script is still importing.
 importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_import()
 # Records the working directory, which a script may change before it calls `track`.
-importlib.import_module("hpctrain.custom_loop.env_vars")
-importlib.import_module("hpctrain.custom_loop.exit_code_tracking").patch_exit_to_record_code()
+importlib.import_module("hpctrain.custom_loop.core.env_vars")
+importlib.import_module("hpctrain.custom_loop.core.exit_code_tracking").patch_exit_to_record_code()

@@ -13,12 +13,16 @@ import torch
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
-from hpctrain.custom_loop.base_loop_handle import communicator_or_world, get_training_services
-from hpctrain.custom_loop.checkpointed_model import (
+from hpctrain.custom_loop.checks.script_checks import ScriptChecks
+from hpctrain.custom_loop.core.method_arguments import DdpMethods
+from hpctrain.custom_loop.handles.base_loop_handle import (
+    communicator_or_world,
+    get_training_services,
+)
+from hpctrain.custom_loop.model.checkpointed_model import (
     find_ddp_wrapper,
     find_grad_scaler,
 )
-from hpctrain.custom_loop.method_arguments import DdpMethods
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.params.state_serialization import deserialize
@@ -124,13 +128,14 @@ class FrameworkCheckpointer:
         self._manager = manager
         manager.position.has_known_end = True
         # The library or a callback holds these; `AttributeCheckpointer` saves or names the others.
-        manager.untracked_check.ignored_categories |= {"scheduler", "scaler", "average"}
+        assert isinstance(manager.listener, ScriptChecks)
+        manager.listener.untracked.ignored_categories |= {"scheduler", "scaler", "average"}
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""
         self.warn = manager.warnings.warn
-        for loader in self.loaders:
+        for name, loader in manager.loaders.items():
             loader.passes_to_skip = 0  # the framework skips finished epochs itself
-            if loader not in manager.wrapped_loaders.values():
+            if name not in manager.state.loader_wrappers:
                 loader.lookahead.rng = None  # the callback knows how the framework fetches
 
     def note_open_end(self) -> None:

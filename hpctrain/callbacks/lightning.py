@@ -23,8 +23,8 @@ from hpctrain.callbacks.framework_base import (
 )
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import COMPONENT_NAME, LightningTrainerState
-from hpctrain.custom_loop.base_loop_handle import communicator_or_world
-from hpctrain.custom_loop.method_arguments import RankGroups
+from hpctrain.custom_loop.core.method_arguments import RankGroups
+from hpctrain.custom_loop.handles.base_loop_handle import communicator_or_world
 from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, ConfigError, UsageError

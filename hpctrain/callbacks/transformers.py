@@ -28,9 +28,9 @@ from hpctrain.callbacks.framework_base import (
     replace_method,
 )
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
-from hpctrain.custom_loop.base_loop_handle import communicator_or_world
+from hpctrain.custom_loop.core.method_arguments import DdpMethods, RankGroups
+from hpctrain.custom_loop.handles.base_loop_handle import communicator_or_world
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
-from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.exchange import ExchangeConfig

@@ -63,7 +63,7 @@ def run(
     Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """
     from hpctrain.control.stop_request import block_sigusr1_until_import
-    from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
+    from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
     from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
     from hpctrain.runs.frozen.import_hooks import add_startup_hook
     from hpctrain.transport.compile_caches import use_private_compile_caches

@@ -17,21 +17,24 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.base_loop_handle import (
+from hpctrain.custom_loop.core.dist_info import warn_about_idle_cores
+from hpctrain.custom_loop.core.multi_optimizer import as_single_optimizer
+from hpctrain.custom_loop.core.watchdog import SyncPoint
+from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
+from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
+from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
+from hpctrain.custom_loop.handles.attach_handle import GradSyncHandle
+from hpctrain.custom_loop.handles.base_loop_handle import (
     communicator_or_world,
     finish_previous_training,
     get_training_services,
 )
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.dist_info import warn_about_idle_cores
-from hpctrain.custom_loop.grad_sync.attach_handle import GradSyncHandle
-from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
-from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.grad_sync.optimizer_step_checks import check_model_and_optimizer
-from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
-from hpctrain.custom_loop.multi_optimizer import as_single_optimizer
-from hpctrain.custom_loop.rng import SameRngInOptimizerStep
-from hpctrain.custom_loop.watchdog import SyncPoint
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.loop_exchange import (
+    choose_exchange_config,
+    warn_if_gradients_are_widened,
+)
+from hpctrain.custom_loop.model.rng import SameRngInOptimizerStep
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm, warn_if_batch_norm_stays_local

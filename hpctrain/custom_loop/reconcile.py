@@ -14,21 +14,21 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.base_loop_handle import finish_previous_training
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.collectives import allreduce_tensor
-from hpctrain.custom_loop.dist_info import warn_about_idle_cores
-from hpctrain.custom_loop.grad_sync import optimizer_step_checks
-from hpctrain.custom_loop.method_arguments import (
+from hpctrain.custom_loop.core import multi_optimizer
+from hpctrain.custom_loop.core.collectives import allreduce_tensor
+from hpctrain.custom_loop.core.dist_info import warn_about_idle_cores
+from hpctrain.custom_loop.core.method_arguments import (
     RankGroups,
     check_groups,
     check_rules,
 )
-from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
-from hpctrain.custom_loop.replicas.handle import ReplicaHandle
-from hpctrain.custom_loop.replicas.setup import add_rules_without_ddp
-from hpctrain.custom_loop.rng import seed_per_rank
+from hpctrain.custom_loop.grad_sync import optimizer_step_checks
+from hpctrain.custom_loop.grad_sync.reject_ddp_wrapper import forbid_ddp_wrapping
+from hpctrain.custom_loop.handles.base_loop_handle import finish_previous_training
+from hpctrain.custom_loop.handles.replica_handle import ReplicaHandle
+from hpctrain.custom_loop.handles.replica_setup import add_rules_without_ddp
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.rng import seed_per_rank
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.errors import UsageError
 from hpctrain.params import dtensor

@@ -21,17 +21,21 @@ from torch.optim import Optimizer
 
 from hpctrain.compat import torch_compat
 from hpctrain.config_base import Table
-from hpctrain.custom_loop import checkpointed_model as model_registration
-from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.base_loop_handle import (
+from hpctrain.custom_loop.core import multi_optimizer
+from hpctrain.custom_loop.core.dist_info import format_launch_command, warn_about_idle_cores
+from hpctrain.custom_loop.core.env_vars import NO_PROCESS_GROUP_TEXT
+from hpctrain.custom_loop.core.method_arguments import (
+    DdpMethods,
+    RankGroups,
+    separate_saved_objects,
+)
+from hpctrain.custom_loop.handles.base_loop_handle import (
     LoopHandle,
     finish_previous_training,
     get_training_services,
 )
-from hpctrain.custom_loop.checkpointed_model import find_grad_scaler
-from hpctrain.custom_loop.dist_info import format_launch_command, warn_about_idle_cores
-from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT
-from hpctrain.custom_loop.method_arguments import DdpMethods, RankGroups, separate_saved_objects
+from hpctrain.custom_loop.model import checkpointed_model as model_registration
+from hpctrain.custom_loop.model.checkpointed_model import find_grad_scaler
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.params.dtensor import reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
@@ -246,16 +250,16 @@ def open_loop_handle(
         record.watch_unapplied_gradients()
         kind = LoopHandle
         if methods and has_sharded_replicas:
-            from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
-            from hpctrain.custom_loop.replicas.setup import add_rules_without_ddp
+            from hpctrain.custom_loop.handles.ddp_handle import DdpReplicaHandle
+            from hpctrain.custom_loop.handles.replica_setup import add_rules_without_ddp
             from hpctrain.params.fsdp_shards import FsdpShards
 
             methods.check_scaler(scaler)
             add_rules_without_ddp(record, FsdpShards(inner), methods.rules, methods.groups, ranks)
             kind = DdpReplicaHandle
         elif methods and _can_use_methods(inner, ddp, ranks):
-            from hpctrain.custom_loop.ddp.handle import DdpReplicaHandle
             from hpctrain.custom_loop.ddp.setup import add_ddp_methods
+            from hpctrain.custom_loop.handles.ddp_handle import DdpReplicaHandle
 
             add_ddp_methods(record, methods, ranks)
             kind = DdpReplicaHandle if methods.rules else LoopHandle

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
+from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.verify import training_trace

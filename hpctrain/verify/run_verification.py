@@ -16,7 +16,7 @@ from subprocess import DEVNULL
 from typing import Any
 
 import hpctrain
-from hpctrain.custom_loop.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VAR, WALLTIME_VAR
+from hpctrain.custom_loop.core.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VAR, WALLTIME_VAR
 from hpctrain.doctor.check_result import Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.local_launch import local_mpirun_command

@@ -13,7 +13,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from hpctrain.custom_loop.env_vars import RUN_DIR_VAR
+from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
 from hpctrain.launch import torch_distributed_env
 from hpctrain.transport.launcher_env import LauncherInfo

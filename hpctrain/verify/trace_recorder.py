@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.data import IterableDataset, Subset
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.grad_sync.loss_reduction_checks import is_sum_over_batch
+from hpctrain.custom_loop.checks.loss_reduction_checks import is_sum_over_batch
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.verify import tensor_fingerprint, training_trace

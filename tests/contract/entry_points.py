@@ -16,7 +16,7 @@ import torch
 
 import hpctrain
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.custom_loop.method_arguments import check_rules
+from hpctrain.custom_loop.core.method_arguments import check_rules
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeTable
 from hpctrain.sync import RuleTable

@@ -171,7 +171,7 @@ def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks):
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_run_sees_a_raised_exit_in_a_fresh_interpreter(is_frozen):
     Path("train.py").write_text("""import atexit
-from hpctrain.custom_loop.exit_code_tracking import recorded_exit_code
+from hpctrain.custom_loop.core.exit_code_tracking import recorded_exit_code
 atexit.register(lambda: print(recorded_exit_code()))
 raise SystemExit(3)
 """)

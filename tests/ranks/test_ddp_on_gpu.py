@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
 from hpctrain.batch import NormTest
-from hpctrain.custom_loop import loop_exchange
+from hpctrain.custom_loop.model import loop_exchange
 from hpctrain.exchange import (
     Auto,
     Dense,

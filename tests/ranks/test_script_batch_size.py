@@ -310,7 +310,7 @@ def test_wrong_arguments_are_refused(world, folder, given, message):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(UsageError, match=message):
         hpctrain.track(model, optimizer, out=folder, **{"loader": DataLoader(dataset(), 4)} | given)
-    assert not hpctrain.custom_loop.base_loop_handle.get_training_services(world).handles
+    assert not hpctrain.custom_loop.handles.base_loop_handle.get_training_services(world).handles
 
 
 @pytest.mark.ranks(2)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.custom_loop import env_vars
+from hpctrain.custom_loop.core import env_vars
 
 SCHEDULER_COMMANDS = frozenset(
     {"sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"}

@@ -26,7 +26,7 @@ def _installed_hooks() -> dict[object, str]:
         for name, hooks in vars(module).items() if module else ():
             if name.startswith("_global_") and name.endswith("_hooks"):
                 found |= {key: f"{hook!r} in {name}" for key, hook in hooks.items()}
-    if module := sys.modules.get("hpctrain.custom_loop.method_patches"):
+    if module := sys.modules.get("hpctrain.custom_loop.core.method_patches"):
         for (cls, name), (_, observers) in module._PATCHES.items():
             found |= dict.fromkeys(observers, f"a patch of {cls.__name__}.{name}")
     return found
@@ -56,7 +56,7 @@ def forbidden(grace_s: float = 20.0) -> Iterator[None]:
 
 
 def _open_handles() -> list:
-    module = sys.modules.get("hpctrain.custom_loop.base_loop_handle")
+    module = sys.modules.get("hpctrain.custom_loop.handles.base_loop_handle")
     contexts = list(module._CONTEXTS.items()) if module else []
     return [handle for comm, context in contexts if comm.is_simulated for handle in context.handles]
 

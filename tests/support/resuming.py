@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.custom_loop.base_loop_handle import get_training_services
+from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED
 
 

@@ -32,7 +32,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import hpctrain
-from hpctrain.custom_loop.base_loop_handle import get_training_services
+from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
 from hpctrain.exchange import Dense, NoExchange, PowerSgd, Quantise, Topk
 from hpctrain.sync import Average, Gossip, Nesterov, Qsparse, SlowMo

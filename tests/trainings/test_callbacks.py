@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from hpctrain.callbacks.framework_base import import_framework
-from hpctrain.custom_loop.base_loop_handle import get_training_services
+from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError, run_threads

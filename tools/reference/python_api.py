@@ -43,8 +43,8 @@ FUNCTIONS = (
 )
 """The functions of `hpctrain.__all__`, in the order of the page."""
 RETURNED_CLASSES = {
-    "LoopHandle": "hpctrain.custom_loop.base_loop_handle",
-    "GradSyncHandle": "hpctrain.custom_loop.grad_sync.attach_handle",
+    "LoopHandle": "hpctrain.custom_loop.handles.base_loop_handle",
+    "GradSyncHandle": "hpctrain.custom_loop.handles.attach_handle",
     "LocalSgdHandle": "hpctrain.custom_loop.reconcile",
     "TrainingResult": "hpctrain.trainer.entrypoint",
     "SubmittedJob": "hpctrain.launch.submit_api",

@@ -12,8 +12,8 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError

@@ -9,9 +9,9 @@ import torch
 from torch.optim import Optimizer
 
 from hpctrain.batch import AdaBatch, AdaptiveTable, BatchTable, Diversity
+from hpctrain.custom_loop.core.method_arguments import check_argument_type
+from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
-from hpctrain.custom_loop.method_arguments import check_argument_type
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.errors import UsageError
 
 LrScaling = Literal["none", "linear", "sqrt", "adascale"]

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.checkpointed_model import fsdp2_modules
+from hpctrain.custom_loop.model.checkpointed_model import fsdp2_modules
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection

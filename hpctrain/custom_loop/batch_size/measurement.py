@@ -18,9 +18,9 @@ from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.control.control_plane import REDUCE_EVERY_STEPS
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.diversity import LoopDiversityMonitor
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
-from hpctrain.custom_loop.step_observer import StepObserver
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.state import State

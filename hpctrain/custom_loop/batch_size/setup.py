@@ -9,7 +9,7 @@ from typing import Any
 from hpctrain.custom_loop.batch_size.adaptation import AdaptiveBatchSize
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement, ScriptLoop
-from hpctrain.custom_loop.checkpointed_model import fsdp2_modules, is_sharded
+from hpctrain.custom_loop.model.checkpointed_model import fsdp2_modules, is_sharded
 from hpctrain.errors import UsageError
 
 __all__ = ["ScriptLoop", "plan_measurement"]

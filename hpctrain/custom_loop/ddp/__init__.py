@@ -5,5 +5,4 @@ comm_hook.py    DDP's communication hook, which hands its buckets to an exchange
 flat_model.py   the flat vectors, whose gradients come from those buckets
 lone_rank.py    skips the buckets if each rank is a replica
 setup.py        puts exchange, replicas and rules together
-handle.py       the handle that `track(..., exchange=..., sync=...)` returns
 """

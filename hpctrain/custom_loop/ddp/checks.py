@@ -11,8 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.compat import torch_compat
 from hpctrain.config import topology_warnings
+from hpctrain.custom_loop.core.method_arguments import DdpMethods, list_ineffective_rules
 from hpctrain.custom_loop.ddp.comm_hook import has_foreign_comm_hook
-from hpctrain.custom_loop.method_arguments import DdpMethods, list_ineffective_rules
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.transport.topology import Topology

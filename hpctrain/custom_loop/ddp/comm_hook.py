@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
-from hpctrain.custom_loop.loop_exchange import LoopExchange
+from hpctrain.custom_loop.model.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.bucket_sizing import BucketSizing

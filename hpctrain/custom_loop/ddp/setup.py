@@ -11,12 +11,15 @@ from torch.optim import Optimizer
 
 from hpctrain.compat import torch_compat
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.custom_loop.ddp import checks, lone_rank
 from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
-from hpctrain.custom_loop.loop_exchange import choose_exchange_config, warn_if_gradients_are_widened
-from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.loop_exchange import (
+    choose_exchange_config,
+    warn_if_gradients_are_widened,
+)
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import warn_user
 from hpctrain.exchange import ExchangeConfig, NoExchange

@@ -6,5 +6,5 @@ One backward pass goes through these modules:
    gradient to the gradient exchange.
 2. `backward_hooks.py` queues a callback at the end of the pass, in which all ranks check that they
    are at the same point and finish the reduction.
-3. `attach_handle.py` runs the checks of `optimizer_step_checks.py` before the update.
+3. `handles/attach_handle.py` runs the checks of `optimizer_step_checks.py` before the update.
 """

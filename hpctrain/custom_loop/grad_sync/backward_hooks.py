@@ -18,12 +18,12 @@ import torch
 from torch import nn
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.collectives import hash_tensors
+from hpctrain.custom_loop.checks.loss_reduction_checks import detect_unsplittable_loss
+from hpctrain.custom_loop.core.collectives import hash_tensors
+from hpctrain.custom_loop.core.watchdog import SyncPoint
 from hpctrain.custom_loop.grad_sync import second_order_gradients
 from hpctrain.custom_loop.grad_sync.gradient_reducer import Counts, GradientReducer
-from hpctrain.custom_loop.grad_sync.loss_reduction_checks import detect_unsplittable_loss
-from hpctrain.custom_loop.rng import seed_per_rank
-from hpctrain.custom_loop.watchdog import SyncPoint
+from hpctrain.custom_loop.model.rng import seed_per_rank
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator

@@ -19,12 +19,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.backward_hooks import (
     BackwardCoordinator,
 )
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError

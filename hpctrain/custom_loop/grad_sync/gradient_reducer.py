@@ -12,15 +12,15 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.compat.torch_compat import tensor_version
-from hpctrain.custom_loop.collectives import broadcast_optimizer_state, grad_as_dense_real
+from hpctrain.custom_loop.core.collectives import broadcast_optimizer_state, grad_as_dense_real
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
 from hpctrain.custom_loop.grad_sync.residual_transfer import (
     error_feedback_by_parameter,
     load_error_feedback,
 )
 from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
-from hpctrain.custom_loop.loop_exchange import LoopExchange
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.model.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError

@@ -6,10 +6,10 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.custom_loop.reject_ddp_wrapper import check_no_ddp_wrapper
+from hpctrain.custom_loop.grad_sync.reject_ddp_wrapper import check_no_ddp_wrapper
 from hpctrain.custom_loop.updates.hooks import OptimizerStep
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.transport.pinned_memory import AsyncHostCopy

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.collectives import allreduce_tensor, equal_on_all_ranks
+from hpctrain.custom_loop.core.collectives import allreduce_tensor, equal_on_all_ranks
 from hpctrain.errors import UsageError
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator

@@ -9,6 +9,7 @@ import weakref
 from abc import ABC, abstractmethod
 from bisect import bisect
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import islice
 from types import FrameType
@@ -19,7 +20,6 @@ import torch
 from hpctrain.custom_loop.loader.fingerprint import LoaderChangeDetector
 from hpctrain.custom_loop.loader.lookahead import Lookahead
 from hpctrain.custom_loop.loader.set_epoch_tracking import SamplerEpochTracker
-from hpctrain.custom_loop.resume.non_resumable_loop_check import NonResumableLoopChecker
 
 
 class PositionTrackingLoader(ABC):
@@ -90,9 +90,12 @@ class PositionTrackingLoader(ABC):
         self._endless = False
         """True if an endless iterator, which outlives the loop's iterations, reads the passes."""
         # A reference cycle would keep the loader's worker processes alive.
-        self._warn = partial(PositionTrackingLoader._warn_about_loader, weakref.proxy(self))
-        self.lookahead.warn = self._warn
-        self._loop_source = NonResumableLoopChecker(self._warn)
+        self.warn_by_name = partial(PositionTrackingLoader._warn_about_loader, weakref.proxy(self))
+        self.lookahead.warn = self.warn_by_name
+        self.on_iter: Callable[[FrameType, object], None] = lambda frame, loader: None
+        self.on_first_batch: Callable[[FrameType], None] = lambda frame: None
+        self.watch_pass: Callable[[Any], AbstractContextManager[Any]] = nullcontext
+        """These three let `checks/` see who reads the loader, and what a pass changes."""
 
     def _init_resume_checks(self, loader: Any, ranks: int) -> None:
         """Set up the checks that the loader's sizes, order and epoch are unchanged on resume.
@@ -100,8 +103,8 @@ class PositionTrackingLoader(ABC):
         Subclasses call it in `__init__`.
         """
         length = self._wrapped_loader_length()
-        self._fingerprint = LoaderChangeDetector(loader, length, ranks, self._warn)
-        self._epochs = SamplerEpochTracker(loader, self._warn)
+        self._fingerprint = LoaderChangeDetector(loader, length, ranks, self.warn_by_name)
+        self._epochs = SamplerEpochTracker(loader, self.warn_by_name)
 
     @property
     def global_batch_size(self) -> int | None:
@@ -183,7 +186,7 @@ class PositionTrackingLoader(ABC):
         """
         if self.on_batch_boundary is None or not torch.is_grad_enabled():
             return
-        self._loop_source.warn_on_itertools_cycle(sys._getframe(2), loader)
+        self.on_iter(sys._getframe(2), loader)
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
             self._endless = True
@@ -206,7 +209,7 @@ class PositionTrackingLoader(ABC):
         is_progress_bar = caller.f_globals.get("__package__") == "tqdm"
         is_retry = sys.exc_info()[0] is not None
         continues = (is_lazy and not is_progress_bar) or is_retry
-        self._warn(
+        self.warn_by_name(
             "data",
             "had an open iterator when the last loop ended. hpctrain assumes that the next loop "
             f"{'continues that pass' if continues else 'begins a new pass'}. For an exact resume, "
@@ -297,7 +300,7 @@ class PositionTrackingLoader(ABC):
             if self.on_batch_boundary is not None and not is_repeated and self._is_loop_thread():
                 self.on_batch_boundary()
                 if is_first:
-                    self._loop_source.warn_on_restarting_counter(sys._getframe())
+                    self.on_first_batch(sys._getframe())
             is_first = False
             is_repeated = lookahead.before_fetch()
             item = next(batches, None)
@@ -322,7 +325,7 @@ class PositionTrackingLoader(ABC):
         if threading.get_ident() == self.loop_thread:
             return True
         self.lookahead.close()
-        self._warn(
+        self.warn_by_name(
             "data",
             "is read by a background thread, so hpctrain cannot tell which batches were trained "
             "on. A loop over track.epochs saves and stops only between epochs, and one over "

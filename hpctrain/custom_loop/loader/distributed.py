@@ -28,7 +28,7 @@ from torch import nn
 from torch.optim.swa_utils import update_bn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
 
-from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.loader import per_rank_loader
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
@@ -163,7 +163,7 @@ class DistributedLoader(PositionTrackingLoader):
         The weight is stored, and passed to the `set_weight` callback.
         """
         if weight != self._loss_weight and self.lookahead.depth and not self.lookahead.is_filling:
-            self._warn(
+            self.warn_by_name(
                 "data",
                 "is read ahead of the loop, so the weights of batches that the ranks share "
                 "unevenly reach the wrong step. Give it drop_last=True, and a batch size that is "

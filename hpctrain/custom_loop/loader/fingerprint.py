@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from hpctrain.custom_loop.collectives import hash_tensors
+from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.data.nested_batch import iter_leaves
 
 FINGERPRINT_INDICES = 8

@@ -18,7 +18,7 @@ from hpctrain.params.stateful_objects import get_object_state, restore_object_st
 from hpctrain.state import Placed, State
 
 if TYPE_CHECKING:
-    from hpctrain.custom_loop.rng import LoopRngState
+    from hpctrain.custom_loop.model.rng import LoopRngState
 
 _MAX_MEASURED_BATCHES = 256
 """A loop that has not trained after this many batches of a pass is taken not to fetch ahead."""

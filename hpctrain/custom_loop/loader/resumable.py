@@ -22,8 +22,7 @@ from hpctrain.custom_loop.loader.sampler_state import (
     ResumableSamplerIterator,
     SamplerAttributeState,
 )
-from hpctrain.custom_loop.loader.stream_state_check import warn_of_unsaved_stream_state
-from hpctrain.custom_loop.rng import LoopRngState
+from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.data.worker_signals import start_shielded_workers
 from hpctrain.errors import warn_user
@@ -132,7 +131,7 @@ class ResumableLoader(PositionTrackingLoader):
         self._attributes.restore_attributes(before)
 
     def _iter_batches(self, start: int) -> Iterator[tuple[Any, int]]:
-        with warn_of_unsaved_stream_state(self._source, self._warn):
+        with self.watch_pass(self._source):
             yield from self._read_pass(start)
 
     def _read_pass(self, start: int) -> Iterator[tuple[Any, int]]:
@@ -263,7 +262,7 @@ class ResumableLoader(PositionTrackingLoader):
         self._attributes.restore_attributes(began["numbers"])
         # A data set's own state lies after the batches that a wrapper had fetched ahead.
         if _has_dataset_state(state["left"]) and "ahead" in state:
-            self._warn(
+            self.warn_by_name(
                 "data",
                 f"has a data set with its own state, so the {len(state['ahead'])} batch(es) that "
                 "its wrapper had fetched ahead are left out. Read it without the wrapper",

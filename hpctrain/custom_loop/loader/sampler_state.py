@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Sampler
 
-from hpctrain.custom_loop.collectives import hash_tensors
+from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.data.per_sample_seeding import WorkerSeedingIndex, temporary_seed
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds

@@ -17,11 +17,11 @@ from torch.optim import Optimizer
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.topology_warnings import sync_scaling_warnings
 from hpctrain.control.build_exchange_and_sync import build_sync_rules
-from hpctrain.custom_loop import multi_optimizer
-from hpctrain.custom_loop.collectives import allreduce_tensor
-from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNormTracker
-from hpctrain.custom_loop.method_arguments import NORM_WITH_SCALER
+from hpctrain.custom_loop.core import multi_optimizer
+from hpctrain.custom_loop.core.collectives import allreduce_tensor
+from hpctrain.custom_loop.core.method_arguments import NORM_WITH_SCALER
 from hpctrain.custom_loop.replicas.average import ModelAverager, find_unequal
+from hpctrain.custom_loop.replicas.gradient_norm import GradientNormTracker
 from hpctrain.custom_loop.replicas.learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.optimiser.base import NoOpOptimizer

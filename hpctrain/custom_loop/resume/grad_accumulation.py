@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from hpctrain.control import stop_request
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.unapplied_check import evenly_spaced_parameters
 from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.params.dtensor import local_shard

@@ -9,11 +9,11 @@ from functools import partial
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
+from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
-from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import warn_user
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.runs.checkpoint import restore

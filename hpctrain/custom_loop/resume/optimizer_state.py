@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.collectives import load_received_state_dict
-from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, unwrap_optimizers
+from hpctrain.custom_loop.core.collectives import load_received_state_dict
+from hpctrain.custom_loop.core.multi_optimizer import MultiOptimizer, unwrap_optimizers
 from hpctrain.custom_loop.resume.optimizer_order import match_by_name, reorder_state_dict
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError

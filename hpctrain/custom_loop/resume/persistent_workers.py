@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.method_patches import observe_method
+from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.data.worker_signals import IgnoreStopSignals, start_shielded_workers
 from hpctrain.state import Counter, State
 

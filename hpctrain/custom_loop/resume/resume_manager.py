@@ -20,17 +20,20 @@ import torch
 
 from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
-from hpctrain.custom_loop import exit_code_tracking
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.collectives import broadcast_object
-from hpctrain.custom_loop.env_vars import WALLTIME_VAR
+from hpctrain.custom_loop.core import exit_code_tracking
+from hpctrain.custom_loop.core.collectives import broadcast_object
+from hpctrain.custom_loop.core.env_vars import WALLTIME_VAR
+from hpctrain.custom_loop.core.watchdog import TrainingLoopWatchdog
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import add_first_batch
 from hpctrain.custom_loop.loader.uneven_length_check import UnevenLoaderLengthCheck
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.rng import LoopRngState
+from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.custom_loop.resume import script_completion
-from hpctrain.custom_loop.resume.carried_numbers import CarriedNumbersCheck
 from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck, script_checksum
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
+from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_timer import LoopTimer
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
@@ -38,11 +41,7 @@ from hpctrain.custom_loop.resume.run_reporter import RunReporter
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.resume.stop_coordinator import StopCoordinator
-from hpctrain.custom_loop.resume.untracked_state_check import UnsavedStateChecker
-from hpctrain.custom_loop.rng import LoopRngState
-from hpctrain.custom_loop.step_observer import StepObserver
 from hpctrain.custom_loop.updates.hooks import Event, Stage
-from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
@@ -114,15 +113,14 @@ class ResumeManager:
         limits_s = [parse_duration_arg("track(walltime=...)", limit) for limit in limits]
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         rng = LoopRngState(seed, comm)
-        state = ScriptCheckpointState(comm, models, objects, rng, self.warnings)
+        self.state = state = ScriptCheckpointState(comm, models, objects, rng, self.warnings)
         setup = InitialSettingsSnapshot(state, self.warnings)
         self._comm = comm.duplicate()
         self._rendezvous = rendezvous
         self._watchdog = watchdog
         self._before_end = before_end
         self.loaders = state.loaders
-        self.wrapped_loaders = {name: self.loaders[name] for name in state.loader_wrappers}
-        """The loaders that the script has given inside a wrapper."""
+        self.listener = LoopListener()
         self.position = LoopPosition(state.loaders)
         self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
         self._has_warmed_up = False
@@ -226,10 +224,6 @@ class ResumeManager:
         for synchronizer in filter(None, (model.synchronizer for model in state.models)):
             for optimizer in others:
                 synchronizer.rules.guard.add_optimizer(optimizer)
-        self.untracked_check = UnsavedStateChecker(state, self.warnings)
-        self._exit_stack.callback(self.untracked_check.close)
-        held = [*state.objects.values(), *state.optimizers]
-        self._carried = CarriedNumbersCheck(held, self.loaders.values(), self.warnings.warn)
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}
         for model in state.models:  # all of them, since the script may join one before the others
             self._exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
@@ -264,7 +258,7 @@ class ResumeManager:
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None
-            self._carried.begin_loop(counts_steps=stops)
+            self.listener.on_outer_loop(counts_steps=stops)
         for index in self.position.loops.resumable_range(start, end):
             if stops or not self.loaders or self.position.loops.last_epoch_was_idle:
                 self.on_batch_boundary()
@@ -334,7 +328,7 @@ class ResumeManager:
         An epoch that read none (`idle`) counts as one step, and the first such epoch prints a
         notice.
         """
-        self.untracked_check.check_new_objects()
+        self.listener.on_epoch_end_or_save()
         if idle and not self.position.loops.n_idle_epochs:
             self._print_on_rank_zero(
                 "an epoch has not read the tracked loader, so the script saves and stops only "
@@ -373,8 +367,7 @@ class ResumeManager:
         if self.checkpoints.is_replaying:
             self._restore_again()
             self.checkpoints.end_replay()
-        if loader in self._carried.due:
-            self._carried.check(loader, in_resumable_loop=self.position.loops.depth > 0)
+        self.listener.on_batch(loader)
         if self.measurement:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):
@@ -408,8 +401,7 @@ class ResumeManager:
     def _after_first_update(self) -> None:
         """Reserve the memory for a loop's checkpoints; in the first loop, also warn. Local."""
         if not self._has_warmed_up:
-            self.untracked_check.warn_of_unsaved_lr_and_hooks()
-            self._warn_of_unread_wrappers()
+            self.listener.on_first_update()
         if self._comm.rank == 0 and not (self.position.loops.depth or self.position.has_known_end):
             report_open_end()
         self.checkpoints.preallocate(report_size=not self._has_warmed_up)
@@ -427,19 +419,9 @@ class ResumeManager:
             return
         if self._stops.stop_reason:
             self._checkpoint_and_exit()
-        self.untracked_check.check_new_objects()
+        self.listener.on_epoch_end_or_save()
         self.reporter.flush()  # a resumed run does not record it again
         self.checkpoints.start(self.position)
-
-    def _warn_of_unread_wrappers(self) -> None:
-        """Warn if training has begun on an iterator that a wrapper has opened before `track`."""
-        if self.wrapped_loaders and not any(loader.batches for loader in self.loaders.values()):
-            self.warnings.warn(
-                "data",
-                f"{', '.join(self.wrapped_loaders)} began to read before track was called, so a "
-                "resume starts its data again. Give track the DataLoader, and create the wrapper "
-                "afterwards",
-            )
 
     def is_harmless_rerun_error(self, error: BaseException) -> bool:
         """Return True, and warn, if an exception comes from rerunning a finished training. Local.
@@ -527,7 +509,7 @@ class ResumeManager:
         """
         self._timer.end_update()
         if optimizer not in self._optimizers:
-            self.untracked_check.on_unsaved_optimizer_step(optimizer, self.position.step)
+            self.listener.on_unsaved_optimizer_step(optimizer)
             return
         self.checkpoints.has_unsaved_update = True
         self._run_manager.profiler.note_update()
@@ -570,7 +552,7 @@ class ResumeManager:
         """Complete the logs and the last checkpoint. Collective."""
         self._watchdog.mark_step_phase("checkpoint")
         self._stops.finish_pending()
-        self.untracked_check.check_new_objects()
+        self.listener.on_epoch_end_or_save()
         self.reporter.flush()
         if self.observer:
             self.observer.flush(collective=True)

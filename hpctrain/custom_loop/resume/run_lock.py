@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from hpctrain.custom_loop.env_vars import RUN_DIR_VAR, get_initial_working_dir
+from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors

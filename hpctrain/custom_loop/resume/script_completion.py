@@ -10,7 +10,7 @@ import atexit
 import sys
 from pathlib import Path
 
-from hpctrain.custom_loop.exit_code_tracking import recorded_exit_code
+from hpctrain.custom_loop.core.exit_code_tracking import recorded_exit_code
 from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE, find_current_training
 from hpctrain.runs.run_folder import make_write_error
 from hpctrain.runs.status import read_status

@@ -13,17 +13,17 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel, unwrap_model
+from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.loader import wrappers
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
-from hpctrain.custom_loop.multi_optimizer import unwrap_optimizers
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unwrap_model
+from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.resume.state_fingerprint import fingerprint_states
-from hpctrain.custom_loop.rng import LoopRngState
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.params import stateful_objects
 from hpctrain.params.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates

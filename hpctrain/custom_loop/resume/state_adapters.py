@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.custom_loop.collectives import load_received_state_dict
+from hpctrain.custom_loop.core.collectives import load_received_state_dict
 from hpctrain.params import state_serialization, stateful_objects
 from hpctrain.params.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
 from hpctrain.params.module_state import UNSAVED_KEY, get_module_state, load_module_state

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 
 

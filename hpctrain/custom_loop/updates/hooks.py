@@ -26,8 +26,8 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain.custom_loop.method_patches import observe_method
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.core.method_patches import observe_method
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.updates.pending_gradients import PendingGradients
 from hpctrain.params.memory_format import match_optimizer_state_strides
 

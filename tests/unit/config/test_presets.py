@@ -14,8 +14,8 @@ from hpctrain.config.toml_read import tomllib
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.custom_loop.batch_size.arguments import fit_policy_to_loader
-from hpctrain.custom_loop.loop_exchange import choose_exchange_config
-from hpctrain.custom_loop.method_arguments import check_rules
+from hpctrain.custom_loop.core.method_arguments import check_rules
+from hpctrain.custom_loop.model.loop_exchange import choose_exchange_config
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.sync import Average, DiLoCo, Nesterov, SparseLoCo

@@ -7,8 +7,8 @@ import torch
 from contract.entry_points import gpus_with_nccl
 
 import hpctrain
-from hpctrain.custom_loop.method_arguments import DdpMethods
-from hpctrain.custom_loop.replicas import setup as replica_setup
+from hpctrain.custom_loop.core.method_arguments import DdpMethods
+from hpctrain.custom_loop.handles import replica_setup
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeTable
 from hpctrain.exchange.base import Exchange

@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain import attach, reconcile, track
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.custom_loop.replicas.setup import add_rules_without_ddp
+from hpctrain.custom_loop.handles.replica_setup import add_rules_without_ddp
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo, Elastic, Gossip, Leader, OrthoLoCo, SparseLoCo
 from hpctrain.sync.optimizer_guard import OptimizerGuard

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import reconcile, share
-from hpctrain.custom_loop.watchdog import TrainingLoopWatchdog
+from hpctrain.custom_loop.core.watchdog import TrainingLoopWatchdog
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.sync import Average, Elastic, Leader, Qsparse
 from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus

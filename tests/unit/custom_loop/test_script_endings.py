@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 import hpctrain
 from hpctrain.cli.main import app
-from hpctrain.custom_loop import env_vars
-from hpctrain.custom_loop.base_loop_handle import get_training_services
+from hpctrain.custom_loop.core import env_vars
+from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.model_export import export_model
@@ -275,7 +275,7 @@ def test_a_single_rank_is_watched_where_the_user_sets_a_limit(tmp_path, monkeypa
 
 def test_a_forked_process_starts_in_the_directory_of_the_fork(tmp_path):
     code = (
-        "import os, sys; from hpctrain.custom_loop.env_vars import get_initial_working_dir\n"
+        "import os, sys; from hpctrain.custom_loop.core.env_vars import get_initial_working_dir\n"
         "os.chdir(sys.argv[1])\n"
         "if os.fork(): os.wait()\n"
         "else: os.chdir('/'); print(get_initial_working_dir(interactive=False))"

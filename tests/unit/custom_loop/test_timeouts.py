@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hpctrain.custom_loop import watchdog as loop_watchdog
+from hpctrain.custom_loop.core import watchdog as loop_watchdog
 from hpctrain.transport import group_timeouts, tensor_collectives
 from hpctrain.transport.failure_detection import watchdog
 from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV, read_reports

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop import track
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.errors import UsageError
 from hpctrain.sync.average import Average
 

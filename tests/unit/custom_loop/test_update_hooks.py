@@ -98,7 +98,7 @@ def test_steps_are_combined_into_updates(updates):
     """A step outside the parentheses was not expected, and | ends a batch."""
     model, optimizers = two_weights()
     log = []
-    combined = hpctrain.custom_loop.multi_optimizer.as_single_optimizer(optimizers)
+    combined = hpctrain.custom_loop.core.multi_optimizer.as_single_optimizer(optimizers)
     with closing(UpdateHooks(model, combined, None)) as hooks:
         counter = UpdateCounter(hooks, lambda: log.append("("), lambda: log.append(")"))
         listeners = {

@@ -15,7 +15,7 @@ from contract.topk import TINY, full_density_is_dense
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.example_configs import EXAMPLES_DIR
 from hpctrain.config.loader import load_config
-from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer

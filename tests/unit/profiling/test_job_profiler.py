@@ -15,7 +15,7 @@ import torch
 from hpctrain.cli.profile_run import profile
 from hpctrain.compat.torch_compat import is_profiler_enabled
 from hpctrain.control import stop_request
-from hpctrain.custom_loop import watchdog
+from hpctrain.custom_loop.core import watchdog
 from hpctrain.errors import BackendError, DataError, UsageError
 from hpctrain.profiling import client, job_profiler, recording_limit, request
 from hpctrain.profiling.flops import count_flops

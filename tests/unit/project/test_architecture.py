@@ -56,6 +56,13 @@ LAYERS = [
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 
+LOOP_LAYERS = [
+    *("track", "reconcile", "attach"),
+    *("handles", "ddp", "grad_sync", "checks", "resume", "batch_size", "loader"),
+    *("model", "replicas", "updates", "core"),
+]
+"""The same inside `custom_loop/`: its entry points, and then its subpackages."""
+
 MAX_FUNCTION_LINES = 80
 """The limit for the body of a function, without its docstring."""
 
@@ -117,6 +124,12 @@ def layering_error(statement: Import) -> str | None:
         version = statement.text in ("import hpctrain", "from hpctrain import __version__")
         return None if version else "takes from the package what only its users may"
     importer, imported = layer_of(module_of(statement.file)), layer_of(statement.target)
+    if importer == imported == "custom_loop":
+        upper, lower = (
+            name.split(".")[2] for name in (module_of(statement.file), statement.target)
+        )
+        if LOOP_LAYERS.index(lower) < LOOP_LAYERS.index(upper):
+            return f"{lower} stands above {upper}: imports go down (LOOP_LAYERS)"
     if importer in (imported, "hpctrain") or not statement.target.startswith("hpctrain."):
         return None  # hpctrain/__init__.py hands on what its users ask for
     for layer in (importer, imported):
@@ -150,6 +163,7 @@ def test_imports_go_down():
     [
         ("errors.py", "hpctrain.cli"),
         ("custom_loop/track.py", "hpctrain.trainer.trainer"),
+        ("custom_loop/resume/resume_manager.py", "hpctrain.custom_loop.checks.loop_source"),
         ("data/sources/mnist_idx.py", "hpctrain.models.cnn"),
         ("exchange/dense_allreduce.py", "hpctrain.transport.mpi"),
         ("exchange/dense_allreduce.py", "hpctrain.transport.mpi.communicator"),
@@ -204,6 +218,8 @@ def test_only_the_transport_knows_mpi4py_and_horovod():
 def test_every_top_level_name_has_a_layer():
     names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
     assert names == {*LAYERS, "__init__"}
+    inside = {path.stem for path in (PACKAGE / "custom_loop").glob("[!_]*")}
+    assert inside == set(LOOP_LAYERS)
 
 
 @pytest.mark.slow

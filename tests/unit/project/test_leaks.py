@@ -8,7 +8,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hpctrain.custom_loop.method_patches import observe_method
+from hpctrain.custom_loop.core.method_patches import observe_method
 from tests.support import leaks
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.batch import BatchTable, PolicyInputs
 from hpctrain.config.loader import load_config
-from hpctrain.custom_loop.method_arguments import DdpMethods
+from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.metrics.metrics_file import FIELDS
 

@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
-from hpctrain.custom_loop.loader.wrappers import find_members
-from hpctrain.custom_loop.resume.loop_source import (
+from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.checks.loop_source import (
     is_library_frame,
     look_up_variable,
     parse_frame_source,
 )
+from hpctrain.custom_loop.loader.wrappers import find_members
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 _TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
@@ -58,6 +59,7 @@ class NonResumableLoopChecker:
         self._warn = warn
         self._checked_lines: set[tuple[str, CodeType, int]] = set()
 
+    @never_raises
     def warn_on_itertools_cycle(self, frame: FrameType, loader: object) -> None:
         """Warn if the script wraps the data loader in `itertools.cycle`, which cannot resume."""
         if (tree := self._parse_source_once("iter", frame)) is None:
@@ -77,6 +79,7 @@ class NonResumableLoopChecker:
                     "Use a generator instead: `while True: yield from loader`",
                 )
 
+    @never_raises
     def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
         """Warn if the loop that reads the data has a counter that restarts from 0 after a resume.
 

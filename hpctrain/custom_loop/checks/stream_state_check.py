@@ -15,6 +15,8 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset
 
+from hpctrain.custom_loop.checks.guard import never_raises
+
 _COMPARED_ITEMS = 64
 """The number of a list's leading items that show whether it was reordered."""
 _REMEDY = (
@@ -48,9 +50,9 @@ def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) 
             "earlier ones, as with a shard counter, a resumed run gets other samples. Set "
             f"persistent_workers=False and {_REMEDY}",
         )
-    before = _summarize_attributes(stream)
+    before = _summarize_attributes(stream) or {}
     yield
-    after = _summarize_attributes(stream)
+    after = _summarize_attributes(stream) or before
     if changed := [name for name, value in before.items() if after.get(name) != value]:
         warn(
             "data",
@@ -59,6 +61,7 @@ def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) 
         )
 
 
+@never_raises
 def _summarize_attributes(stream: Any) -> dict[str, object]:
     """Return small, comparable values for a data set's counters, lists and generators, by name."""
     summary: dict[str, object] = {}

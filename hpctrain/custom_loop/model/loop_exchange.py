@@ -17,8 +17,8 @@ from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.compat.renamed_methods import alias_renamed_methods
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.custom_loop.multi_optimizer import optimizer_params, unwrap_optimizers
-from hpctrain.custom_loop.residual_rollback import ResidualRollback
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Dense, ExchangeConfig

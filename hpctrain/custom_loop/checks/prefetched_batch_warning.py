@@ -19,7 +19,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from hpctrain.custom_loop.resume.loop_source import find_carried_variables, parse_frame_source
+from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.checks.loop_source import find_carried_variables, parse_frame_source
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
@@ -38,8 +39,7 @@ def warn_on_prefetched_batches(
     """
     names = _loop_carried_variables(frame)
     for done, step in enumerate(steps):
-        carried = (name for name in names if _has_nonscalar_tensor(read_variables(frame).get(name)))
-        if done == 1 and (data := list(carried)):
+        if done == 1 and names and (data := _select_batches(names, frame)):
             warn(
                 "data",
                 f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "
@@ -49,11 +49,17 @@ def warn_on_prefetched_batches(
         yield step
 
 
+@never_raises
+def _select_batches(names: list[str], frame: FrameType) -> list[str]:
+    return [name for name in names if _has_nonscalar_tensor(read_variables(frame).get(name))]
+
+
 def _has_nonscalar_tensor(value: Any) -> bool:
     """Return True if the value holds a non-scalar tensor or array, such as a batch."""
     return any(isinstance(t, (Tensor, np.ndarray)) and t.ndim > 0 for t in iter_leaves(value))
 
 
+@never_raises
 def _loop_carried_variables(frame: FrameType) -> list[str]:
     """Return the variables whose values a `for` loop carries from one iteration to the next.
 

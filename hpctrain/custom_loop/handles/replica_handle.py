@@ -9,11 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.custom_loop.base_loop_handle import LoopHandle
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.core.watchdog import SYNC_ROUND_PHASE, SyncPoint
+from hpctrain.custom_loop.handles.base_loop_handle import LoopHandle
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.counter import UpdateCounter
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
-from hpctrain.custom_loop.watchdog import SYNC_ROUND_PHASE, SyncPoint
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.state import Placed, State, Stateful
 from hpctrain.transport.communicator import Communicator

@@ -22,8 +22,8 @@ import torch
 from torch import nn
 
 from hpctrain.control.rng_state import RngState
-from hpctrain.custom_loop.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, RankSyncedRng, patch_rng_functions
 from hpctrain.errors import UsageError

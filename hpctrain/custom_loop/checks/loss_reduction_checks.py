@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
@@ -24,6 +25,7 @@ _TRANSPOSE_OR_SCALE_OPS = _TRANSPOSE_OPS | {"MulBackward0", "DivBackward0", "ToC
 _MAX_NODES = 100
 
 
+@never_raises
 def detect_unsplittable_loss(thread: int, ranks: int) -> str | None:
     """Return a warning if the loss would change when the batch is split across ranks. Local.
 

@@ -22,7 +22,8 @@ from types import FrameType
 
 from torch import Tensor
 
-from hpctrain.custom_loop.resume.loop_source import (
+from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.checks.loop_source import (
     Loop,
     find_carried_variables,
     is_library_frame,
@@ -59,12 +60,14 @@ class CarriedNumbersCheck:
         self.due: set[object] = set(loaders)
         """The loaders at whose next batch to call `check`; None stands for the next iteration."""
 
+    @never_raises
     def begin_loop(self, *, counts_steps: bool) -> None:
         """Note that an outermost loop over `epochs` or `steps` begins."""
         self._lines_at_start = {id(frame): frame.f_lineno for frame in _calling_frames()}
         # Loops inside a step accumulate gradients, and a checkpoint waits for their end.
         self.due = {None} if counts_steps else {None, *self._loaders}
 
+    @never_raises
     def check(self, loader: object, *, in_resumable_loop: bool) -> None:
         """Warn if the loops that are running now carry numbers that a resume would lose."""
         self.due.discard(loader)

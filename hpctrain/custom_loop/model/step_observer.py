@@ -19,8 +19,8 @@ from torch import Tensor
 
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.control.stopwatch import Moment, Stopwatch
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import warn_user

@@ -12,18 +12,22 @@ import torch
 from torch.optim import Optimizer
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.base_loop_handle import LoopHandle
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.collectives import allreduce_tensor, broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.core.collectives import (
+    allreduce_tensor,
+    broadcast_object,
+    equal_on_all_ranks,
+)
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
+from hpctrain.custom_loop.core.watchdog import SyncPoint
 from hpctrain.custom_loop.grad_sync import optimizer_step_checks
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
-from hpctrain.custom_loop.multi_optimizer import optimizer_params
-from hpctrain.custom_loop.reject_ddp_wrapper import forbid_ddp_wrapping
-from hpctrain.custom_loop.rng import broadcast_new_parameters
+from hpctrain.custom_loop.grad_sync.reject_ddp_wrapper import forbid_ddp_wrapping
+from hpctrain.custom_loop.handles.base_loop_handle import LoopHandle
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.rng import broadcast_new_parameters
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
-from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.transport.communicator import Communicator
@@ -187,7 +191,7 @@ class GradSyncHandle(LoopHandle):
         Returns:
             A tensor that contains the rows from all ranks. Every rank receives the same tensor.
         """
-        from hpctrain.custom_loop.all_gather import all_gather_rows
+        from hpctrain.custom_loop.grad_sync.all_gather import all_gather_rows
 
         return all_gather_rows(self._comm, rows, self._coordinator)
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from hpctrain.custom_loop.grad_sync.loss_reduction_checks import detect_unsplittable_loss
+from hpctrain.custom_loop.checks.loss_reduction_checks import detect_unsplittable_loss
 
 N = 6
 

@@ -14,18 +14,18 @@ from weakref import WeakKeyDictionary, WeakMethod
 
 from torch import nn
 
-from hpctrain.custom_loop import collectives, exit_code_tracking
-from hpctrain.custom_loop.checkpointed_model import (
+from hpctrain.custom_loop.core import collectives, exit_code_tracking
+from hpctrain.custom_loop.core.dist_info import world_communicator
+from hpctrain.custom_loop.core.watchdog import SyncPoint, TrainingLoopWatchdog
+from hpctrain.custom_loop.handles.methods_line import confirm_methods, describe_rules
+from hpctrain.custom_loop.model.checkpointed_model import (
     CheckpointedModel,
     find_grad_scaler,
     unwrap_model,
 )
-from hpctrain.custom_loop.dist_info import world_communicator
-from hpctrain.custom_loop.methods_line import confirm_methods, describe_rules
-from hpctrain.custom_loop.step_observer import StepObserver
+from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
-from hpctrain.custom_loop.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
 from hpctrain.optimiser.weight_copies import moving_weight_copies
 from hpctrain.transport.communicator import Communicator
@@ -278,7 +278,8 @@ class LoopHandle:
                 script cannot use the `batch` or `diversity` argument.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
-        from hpctrain.custom_loop import method_arguments
+        from hpctrain.custom_loop.checks.script_checks import ScriptChecks
+        from hpctrain.custom_loop.core import method_arguments
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
         from hpctrain.runs.run_folder import RunFolder
 
@@ -315,6 +316,7 @@ class LoopHandle:
             before_end=self._context.equalize_replicas,
             build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
         )
+        manager.listener = ScriptChecks(manager)
         self._context.resume_manager = manager
         if self.rank == 0:
             folder = manager.lock.run.folder  # copied, so that its writer can be freed
@@ -451,7 +453,7 @@ class LoopHandle:
         manager = self._context.resume_manager
         if manager is None:
             return iter(range(start, end))
-        from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_prefetched_batches
+        from hpctrain.custom_loop.checks.prefetched_batch_warning import warn_on_prefetched_batches
 
         numbers = manager.resumable_range(start, end, stops=True)
         if self.rank:

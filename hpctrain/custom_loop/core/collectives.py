@@ -13,7 +13,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hpctrain.custom_loop.multi_optimizer import MultiOptimizer, optimizer_params, unwrap_optimizers
+from hpctrain.custom_loop.core.multi_optimizer import (
+    MultiOptimizer,
+    optimizer_params,
+    unwrap_optimizers,
+)
 from hpctrain.errors import UsageError
 from hpctrain.optimiser import weight_copies
 from hpctrain.params.complex_tensors import view_as_real_if_complex

@@ -19,8 +19,9 @@ from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim import Optimizer, lr_scheduler, swa_utils
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.method_patches import observe_method
-from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
+from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.checks.instance_finder import InstanceFinder
+from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
 from hpctrain.params.dtensor import local_shard
@@ -62,9 +63,10 @@ class UnsavedStateChecker:
 
     def check_new_objects(self) -> None:
         """Look for schedulers and scalers that the script has created since the last call."""
-        for scheduler in filter(_is_scheduler, self._watch_unsaved_objects()):
+        for scheduler in filter(_is_scheduler, self._watch_unsaved_objects() or ()):
             self.on_scheduler_step(scheduler)  # its constructor has made the first step
 
+    @never_raises
     def _watch_unsaved_objects(self) -> list[Any]:
         """Watch the steps of new schedulers and scalers that are not saved, and return these."""
         unsaved = [obj for obj in self._finder.find_new() if not self._is_saved(obj)]
@@ -98,6 +100,7 @@ class UnsavedStateChecker:
 
         self._patches.enter_context(observe_method(cls, "step", observer))
 
+    @never_raises
     def warn_of_unsaved_lr_and_hooks(self) -> None:
         """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
 
@@ -121,6 +124,7 @@ class UnsavedStateChecker:
                 text = f"{subject} is not saved, so it starts afresh after a resume"
                 self._warn_unsaved("hook", text, "hook=state")
 
+    @never_raises
     def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         """Warn if the learning rate scheduler that is about to step is not checkpointed."""
         optimizer = getattr(scheduler, "optimizer", None)
@@ -132,18 +136,21 @@ class UnsavedStateChecker:
         elif self._is_new_unsaved_object(scheduler):
             self._warn_untracked_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
 
+    @never_raises
     def on_grad_scaler_step(self, scaler: GradScaler, optimizer: Any, *_: Any, **__: Any) -> None:
         """Warn if the `GradScaler` that is about to step is not checkpointed."""
         if scaler.is_enabled() and self._is_new_unsaved_object(scaler):
             text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
             self._warn_unsaved("scaler", text, "scaler=scaler")
 
+    @never_raises
     def on_averaged_model_update(self, averaged: Any) -> None:
         """Warn if the `AveragedModel` that is being updated is not checkpointed."""
         if self._is_new_unsaved_object(averaged):
             text = "the AveragedModel is not saved, so the average starts afresh after a resume"
             self._warn_unsaved("average", text, "ema=averaged_model")
 
+    @never_raises
     def on_unsaved_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
         """Warn if an optimizer that is not checkpointed has state that a resume would lose.
 

@@ -20,7 +20,7 @@ from hpctrain.params.dtensor import is_dtensor
 from hpctrain.state import State
 
 if TYPE_CHECKING:
-    from hpctrain.custom_loop.loop_exchange import LoopExchange
+    from hpctrain.custom_loop.model.loop_exchange import LoopExchange
     from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.params.flat import FlatModel

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpctrain.config_base import Table
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.errors import warn_user
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from hpctrain.custom_loop.checkpointed_model import CheckpointedModel
-from hpctrain.custom_loop.replicas.handle import ReplicaHandle
+from hpctrain.custom_loop.handles.replica_handle import ReplicaHandle
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.transport.communicator import Communicator
 
 

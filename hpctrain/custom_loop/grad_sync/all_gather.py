@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpctrain.custom_loop.core.watchdog import SyncPoint
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
-from hpctrain.custom_loop.watchdog import SyncPoint
 from hpctrain.errors import UsageError
 from hpctrain.models.sync_batchnorm import DifferentiableAllreduce
 from hpctrain.transport.communicator import Communicator

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpctrain.custom_loop.resume.prefetched_batch_warning import warn_on_prefetched_batches
+from hpctrain.custom_loop.checks.prefetched_batch_warning import warn_on_prefetched_batches
 from hpctrain.errors import warn_user
 
 

@@ -1,0 +1,55 @@
+"""Runs each check at its moment of a tracked loop."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from torch.optim import Optimizer
+
+from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
+from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
+from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
+from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecker
+from hpctrain.custom_loop.resume.loop_listener import LoopListener
+from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+
+
+class ScriptChecks(LoopListener):
+    """Warns of what a resume of the manager's run would lose, until that run closes. Local."""
+
+    def __init__(self, manager: ResumeManager) -> None:
+        self._state = state = manager.state
+        self._position = manager.position
+        self._warn = manager.warnings.warn
+        self.untracked = UnsavedStateChecker(state, manager.warnings)
+        manager.lock.exit_stack.callback(self.untracked.close)
+        held = [*state.objects.values(), *state.optimizers]
+        self._carried = CarriedNumbersCheck(held, state.loaders.values(), self._warn)
+        for loader in state.loaders.values():
+            source = NonResumableLoopChecker(loader.warn_by_name)
+            loader.on_iter = source.warn_on_itertools_cycle
+            loader.on_first_batch = source.warn_on_restarting_counter
+            loader.watch_pass = partial(warn_of_unsaved_stream_state, warn=loader.warn_by_name)
+
+    def on_outer_loop(self, *, counts_steps: bool) -> None:
+        self._carried.begin_loop(counts_steps=counts_steps)
+
+    def on_batch(self, loader: object) -> None:
+        if loader in self._carried.due:
+            self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
+
+    def on_first_update(self) -> None:
+        self.untracked.warn_of_unsaved_lr_and_hooks()
+        wrappers = self._state.loader_wrappers
+        if wrappers and not any(loader.batches for loader in self._state.loaders.values()):
+            self._warn(
+                "data",
+                f"{', '.join(wrappers)} began to read before track was called, so a resume starts "
+                "its data again. Give track the DataLoader, and create the wrapper afterwards",
+            )
+
+    def on_epoch_end_or_save(self) -> None:
+        self.untracked.check_new_objects()
+
+    def on_unsaved_optimizer_step(self, optimizer: Optimizer) -> None:
+        self.untracked.on_unsaved_optimizer_step(optimizer, self._position.step)

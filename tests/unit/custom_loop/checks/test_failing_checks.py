@@ -1,0 +1,24 @@
+"""An error inside a check is logged once, and the training and its resume go on."""
+
+import pytest
+
+from hpctrain.custom_loop.checks import guard
+from hpctrain.transport.threads import run_threads
+from tests.support.resuming import Script, assert_exact
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        "carried_numbers._find_running_loops",
+        "non_resumable_loop_check._find_restarting_counter",
+        "untracked_state_check.InstanceFinder.find_new",
+    ],
+)
+def test_a_failing_check_does_not_end_the_training(function, tmp_path, monkeypatch):
+    logged = []
+    monkeypatch.setattr(f"hpctrain.custom_loop.checks.{function}", lambda *_: 1 / 0)
+    monkeypatch.setattr(guard, "_failed", set())
+    monkeypatch.setattr(guard.log, "warning", lambda text, exc_info: logged.append(text))
+    run_threads(1, lambda comm: assert_exact(Script, comm, tmp_path))
+    assert len(logged) == 1
