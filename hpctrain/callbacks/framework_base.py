@@ -14,18 +14,16 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.custom_loop.checks.script_checks import ScriptChecks
-from hpctrain.custom_loop.core.method_arguments import DdpMethods
-from hpctrain.custom_loop.handles.base_loop_handle import (
-    communicator_or_world,
-    get_training_services,
-)
+from hpctrain.custom_loop.core.method_arguments import DdpMethods, separate_saved_objects
 from hpctrain.custom_loop.model.checkpointed_model import (
     find_ddp_wrapper,
     find_grad_scaler,
 )
+from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.params.state_serialization import deserialize
+from hpctrain.runs.run_options import RunOptions
 from hpctrain.state import CONTENT, State
 from hpctrain.transport.communicator import Communicator
 
@@ -110,6 +108,9 @@ class FrameworkCheckpointer:
         is_accumulating: Callable[[], bool],
         methods: DdpMethods | None,
         scaler: GradScaler | None,
+        lock: RunDirectoryLock,
+        options: RunOptions,
+        diversity: bool | str | None,
         **objects: Any,
     ) -> None:
         with open_loop_handle(
@@ -120,11 +121,10 @@ class FrameworkCheckpointer:
             methods,
             find_grad_scaler([scaler]),
         ) as handle:
-            handle.track(**objects)
+            arguments = separate_saved_objects(objects, diversity=diversity)
+            manager = handle.start_run(lock, options, arguments, objects)
         self._handle = handle
         handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
-        manager = get_training_services(communicator_or_world(comm)).resume_manager
-        assert manager is not None
         self._manager = manager
         manager.position.has_known_end = True
         # The library or a callback holds these; `AttributeCheckpointer` saves or names the others.

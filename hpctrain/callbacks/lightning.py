@@ -30,6 +30,7 @@ from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.run_options import RunOptions
 from hpctrain.sync import SyncConfig
 from hpctrain.transport.communicator import Communicator
 
@@ -85,9 +86,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         ignore_warnings: Collection[str] | bool = False,
         comm: Communicator | None = None,
     ) -> None:
-        self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
-        self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
-        self._options |= {"diversity": diversity, "compact": compact}
+        self._options = RunOptions(every, keep, compact, walltime, abort_s, ignore_warnings)
+        self._diversity = diversity
         self._methods = check_method_arguments(
             "Lightning", exchange=exchange, sync=sync, groups=groups, batch=batch
         )
@@ -169,9 +169,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             is_accumulating,
             self._methods,
             getattr(trainer.precision_plugin, "scaler", None),
-            out=lock,
+            lock,
+            self._options,
+            self._diversity,
             **objects,
-            **self._options,
         )
         if trainer.max_epochs == -1 and trainer.max_steps == -1:
             tracker.note_open_end()

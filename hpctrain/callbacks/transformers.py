@@ -36,6 +36,7 @@ from hpctrain.errors import BackendError, UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.params.state_serialization import deserialize
 from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.run_options import RunOptions
 from hpctrain.sync import SyncConfig
 from hpctrain.transport.communicator import Communicator
 
@@ -107,17 +108,9 @@ def track(
         "the Trainer", exchange=exchange, sync=sync, groups=groups, batch=batch
     )
     _check_trainer_supported(trainer, methods)
+    options = RunOptions(every, keep, compact, walltime, abort_s, ignore_warnings)
     lock = RunDirectoryLock(communicator_or_world(comm), out)
-    options: dict[str, Any] = {
-        "out": lock,
-        "every": every,
-        "keep": keep,
-        "compact": compact,
-        "walltime": walltime,
-        "abort_s": abort_s,
-    }
-    options |= {"ignore_warnings": ignore_warnings, "diversity": diversity}
-    callback = _ResumeCallback(trainer, comm, methods, options)
+    callback = _ResumeCallback(trainer, comm, methods, lock, options, diversity)
     trainer.add_callback(callback)
     callback.patch("training_step", callback.watch_losses(trainer.training_step))
     callback.patch("get_resumed_dataloader", lambda loader, batches: loader)  # it resumes itself
@@ -177,9 +170,16 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         trainer: Any,
         comm: Communicator | None,
         methods: DdpMethods | None,
-        options: dict[str, Any],
+        lock: RunDirectoryLock,
+        options: RunOptions,
+        diversity: bool | str,
     ) -> None:
-        self._trainer, self._comm, self._methods, self._options = trainer, comm, methods, options
+        self._trainer = trainer
+        self._comm = comm
+        self._methods = methods
+        self._lock = lock
+        self._options = options
+        self._diversity = diversity
         self._tracker: FrameworkCheckpointer | None = None
         self.resume_dir = TemporaryDirectory()
         """Temporary directory with the `trainer_state.json` from which the Trainer resumes."""
@@ -275,10 +275,12 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             is_accumulating,
             self._methods,
             self._trainer.accelerator.scaler,
+            self._lock,
+            self._options,
+            self._diversity,
             loader=loader,
             schedule=schedule,
             trainer=self,
-            **self._options,
         )
         self._tracker.call_on_close(self._leave_trainer)
         self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)

@@ -33,6 +33,19 @@ CATEGORIES = (
 """The names that `track(ignore_warnings=...)` accepts (docs/guides/training-scripts.md)."""
 
 
+def parse_ignored_categories(ignored: Collection[str] | bool) -> set[str]:
+    """Return the categories that `ignore_warnings` names, or raise `UsageError`. Local."""
+    if isinstance(ignored, bool):
+        ignored = CATEGORIES if ignored else ()
+    names = {ignored} if isinstance(ignored, str) else set(ignored)
+    if unknown := names - set(CATEGORIES):
+        raise UsageError(
+            f"track(ignore_warnings=...): {', '.join(sorted(map(repr, unknown)))} is unknown. "
+            f"Give True, or a list with some of {', '.join(CATEGORIES)}"
+        )
+    return names
+
+
 class ResumeWarnings:
     """Warns the user about state of a training script that would be lost on resume.
 
@@ -48,14 +61,7 @@ class ResumeWarnings:
     """
 
     def __init__(self, ignored: Collection[str] | bool, rank: int) -> None:
-        if isinstance(ignored, bool):
-            ignored = CATEGORIES if ignored else ()
-        self._ignored = {ignored} if isinstance(ignored, str) else set(ignored)
-        if unknown := self._ignored - set(CATEGORIES):
-            raise UsageError(
-                f"track(ignore_warnings=...): {', '.join(sorted(map(repr, unknown)))} is unknown. "
-                f"Give True, or a list with some of {', '.join(CATEGORIES)}"
-            )
+        self._ignored = parse_ignored_categories(ignored)
         self._rank = rank
         self._folder: Path | None = None
         self._reported: list[tuple[str, str]] = []

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.launch import torch_distributed_env
@@ -199,7 +200,7 @@ class ResumeJobRecorder:
         loop = manager.position.loops.outer_loop
         if self.trace.history and self.trace.history[-1].loop == loop:
             self.trace.history[-1].ends_loop = True
-        if loop == self._plan.last_loop and not manager.checkpoints.is_replaying:
+        if loop == self._plan.last_loop and manager.checkpoints.phase is Phase.TRAINING:
             self.trace.at_loop_end = ResumeStepRecord()
             self._record_state(self.trace.at_loop_end, manager._optimizers)
             self.trace.at_stop = self.trace.at_loop_end.state

@@ -51,7 +51,7 @@ RETURNED_CLASSES = {
 }
 """The classes whose objects these functions return, with their modules."""
 INTERNAL_METHODS = {
-    *("abandon", "equalize_replicas", "record_training_loss"),
+    *("abandon", "equalize_replicas", "record_training_loss", "start_run"),
     *("checkpoint_states", "load_checkpoint_states", "step_metrics"),
 }
 """Methods of the handles that only hpctrain calls."""

@@ -16,6 +16,7 @@ from torch import nn
 
 from hpctrain.custom_loop.core import collectives, exit_code_tracking
 from hpctrain.custom_loop.core.dist_info import world_communicator
+from hpctrain.custom_loop.core.method_arguments import check_no_ddp_methods, separate_saved_objects
 from hpctrain.custom_loop.core.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.custom_loop.handles.methods_line import confirm_methods, describe_rules
 from hpctrain.custom_loop.model.checkpointed_model import (
@@ -28,11 +29,11 @@ from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
 from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import record_exit_code
-from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from hpctrain.batch import BatchConfig
     from hpctrain.custom_loop.batch_size.arguments import LrScaling
     from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+    from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
     from hpctrain.runs.run_folder import RunFolder
     from hpctrain.state import Stateful
 
@@ -277,9 +279,24 @@ class LoopHandle:
                 the run folder. This error is also raised if you call `track` twice, or if your
                 script cannot use the `batch` or `diversity` argument.
         """
+        check_no_ddp_methods(objects)
+        compact = separate_saved_objects(objects, compact=compact).get("compact", False)
+        arguments = separate_saved_objects(
+            objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
+        )
+        options = RunOptions(every, keep, compact, walltime, abort_s, ignore_warnings)
+        self.start_run(out, options, arguments, objects)
+
+    def start_run(
+        self,
+        out: str | os.PathLike[str] | RunDirectoryLock | None,
+        options: RunOptions,
+        arguments: dict[str, Any],
+        objects: dict[str, Any],
+    ) -> ResumeManager:
+        """Open or resume the run. `arguments` are those that measure the diversity. Collective."""
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop.checks.script_checks import ScriptChecks
-        from hpctrain.custom_loop.core import method_arguments
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
         from hpctrain.runs.run_folder import RunFolder
 
@@ -289,16 +306,8 @@ class LoopHandle:
                 "track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
-        method_arguments.check_no_ddp_methods(objects)
-        compact = method_arguments.separate_saved_objects(objects, compact=compact).get(
-            "compact", False
-        )
-        arguments = method_arguments.separate_saved_objects(
-            objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
-        )
         handles = list(self._context.handles)
-        abort_s = parse_duration_arg("track(abort_s=...)", abort_s)
-        self.watchdog.update_timeouts(abort_s=abort_s)
+        self.watchdog.update_timeouts(abort_s=options.abort_s)
         rules_before_resume = describe_rules(self.model)
         manager = ResumeManager(
             self._comm,
@@ -307,11 +316,7 @@ class LoopHandle:
             self._reach_next_batch,
             self.watchdog,
             out=out,
-            every=every,
-            keep=keep,
-            compact=compact,
-            walltime=walltime,
-            ignore_warnings=ignore_warnings,
+            options=options,
             components={n: c for h in handles for n, c in h._checkpointed_components().items()},
             before_end=self._context.equalize_replicas,
             build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
@@ -332,6 +337,7 @@ class LoopHandle:
             # A weak reference, because the guard lives as long as the process.
             weak_check = WeakMethod(manager.is_harmless_rerun_error)
             guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
+        return manager
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
         """Log metrics of the current training step, such as the loss, to the metrics file.

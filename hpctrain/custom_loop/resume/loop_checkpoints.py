@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from functools import partial
+from typing import cast
 
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
+from hpctrain.custom_loop.resume.phases import TRANSITIONS, Phase, Place
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.errors import warn_user
@@ -19,7 +22,7 @@ from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.runs.checkpoint.tensor_reader import KeptBytes
-from hpctrain.state import State, Stateful
+from hpctrain.state import Counter, State, Stateful
 from hpctrain.transport.communicator import Communicator
 
 log = logging.getLogger(__name__)
@@ -30,6 +33,8 @@ MEASUREMENT = "measurement.0"
 
 class LoopCheckpoints:
     """Writes and restores checkpoints of a script's objects, RNG state and position.
+
+    It owns the phase of the resume (`phases.py`). Others only tell it where the script is.
 
     Args:
         comm: The communicator of the training ranks.
@@ -59,11 +64,11 @@ class LoopCheckpoints:
         self._position = position
         self._components = components
         self.worker_starts = PersistentWorkerStarts()
-        self._restored: dict[str, State] | None = None
-        """The loaded checkpoint, kept until the script is back at the place that wrote it."""
-        self.is_replaying = False
-        """True until then: the script is repeating code whose effects the checkpoint holds."""
-        self._is_joining = False
+        self._phase = Phase.TRAINING
+        self._restored: dict[str, State] = {}
+        """The loaded checkpoint, kept during the replay."""
+        self._record: LoopRecord = {}
+        """Its "loop" part."""
         self._joined: tuple[dict[str, State], bytes] | None = None
         """A restored checkpoint that `join` wrote and its checksum, kept until training goes on."""
         self._methods_size = CheckpointSize(0, 0)
@@ -98,29 +103,55 @@ class LoopCheckpoints:
         template = state.checkpoint_parts_to_load(checkpoint.path, stored, current)
         large = {*state.modules, *state.adapters} - state.loaders.keys()
         self._restored = manager.load_checkpoint(template, lazy=large, kept=kept)
-        self.is_replaying = True
-        self.setup.restore_from_checkpoint(stored["loop"].counters)
+        self._record = record = cast("LoopRecord", stored["loop"].counters)
+        self._phase = Phase.REPLAY_TO_BATCH
+        if record.get("after_loop"):
+            self._phase = Phase.REPLAY_TO_LOOP_END
+        self.setup.restore_from_checkpoint(record)
         self._restore(self._restored, at_batch=False)
-        self.setup.warn_of_changes(stored["loop"].counters)
-        self._position.loops.load_state(self._restored["loop"])
-        self.worker_starts.load_state(self._restored["loop"])
+        self.setup.warn_of_changes(record)
+        self._position.loops.load_record(record)
+        self.worker_starts.load_record(record)
         self._saved_point = self._position.resume_point
         for optimizer in state.optimizers:
             # Otherwise schedulers warn if the resumed epoch has no batch before their step.
             torch_compat.mark_optimizer_stepped(optimizer)
 
     @property
-    def resumes_after_loop(self) -> bool:
-        """True if the second restore is pending, and a loop's end or `join` wrote its state."""
-        return bool(self._restored and self._restored["loop"].counters.get("after_loop"))
+    def phase(self) -> Phase:
+        """The phase of the resume."""
+        return self._phase
 
-    def restore_again(self) -> None:
+    def reach(self, place: Place) -> bool:
+        """Make the transition of a place, and return True if it has restored. Collective then."""
+        if (self._phase, place) not in TRANSITIONS:
+            return False
+        restores, phase = TRANSITIONS[self._phase, place]
+        if restores:
+            self._restore_again()
+        self._phase = phase
+        if phase is Phase.TRAINING:
+            self._restored = {}  # frees its memory and its files
+        return restores
+
+    def note_update(self) -> None:
+        """Note that a saved optimizer has stepped. Local."""
+        self.has_unsaved_update = True
+
+    def note_loop_end(self) -> None:
+        """Note that an outermost loop has run to its end. Local."""
+        if self._phase is Phase.TRAINING:
+            for loader in self._state.loaders.values():
+                loader.note_loop_end()
+        else:  # the checkpoint holds the updates before this loop
+            self.has_unsaved_update = False
+
+    def _restore_again(self) -> None:
         """Undo what the script has changed since `resume`. Collective."""
-        assert self._restored is not None
-        self.setup.restore_requires_grad(self._restored["loop"].counters)
+        self.setup.restore_requires_grad(self._record)
         self._restore(self._restored, at_batch=True)
         self.has_unsaved_update = False
-        if self._restored["loop"].counters.get("at_join") and self._position.step:
+        if self._record.get("at_join") and self._position.step:
             self._joined = self._restored, self._checksum()
 
     def declare_steps(self, end: int) -> None:
@@ -139,7 +170,7 @@ class LoopCheckpoints:
         Returns:
             True if there were any.
         """
-        self._is_joining = True
+        self.reach(Place.JOIN)
         joined, self._joined = self._joined, None
         has_changed = None  # stays None on a rank that has trained in this job
         if joined and self._saved_point == self._position.resume_point:
@@ -158,18 +189,11 @@ class LoopCheckpoints:
         tensors = (placed.tensor.cpu() for part in parts for placed in part.tensors.values())
         return combined_tensor_checksum(tensors)
 
-    def end_replay(self) -> None:
-        """Keep all changes from now on, because the script has passed the checkpoint. Local."""
-        self.is_replaying = False
-        self._restored = None
-
     def preallocate(self, *, report_size: bool = True) -> None:
         """Reserve the host memory for checkpoints, and warn if they will be very large. Local."""
         self._joined = None
-        parts, checkpointer = (
-            self._state.module_and_optimizer_states(),
-            self._run_manager.checkpointer,
-        )
+        parts = self._state.module_and_optimizer_states()
+        checkpointer = self._run_manager.checkpointer
         if checkpointer.phase == "idle":
             self._run_manager.preallocate_host_buffers(parts)
         if not report_size:
@@ -186,10 +210,7 @@ class LoopCheckpoints:
 
     def start(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = self._collect()  # first: it ends epochs that the loop broke out of
-        parts["loop"].counters["after_loop"] = after_loop
-        if self._is_joining:
-            parts["loop"].counters["at_join"] = True
+        parts = self._collect(after_loop)  # first: it ends epochs that the loop broke out of
         self._joined = None
         self._saved_point = self._position.resume_point
         self.has_unsaved_update = False
@@ -209,11 +230,16 @@ class LoopCheckpoints:
         save = partial(self.start, progress, after_loop=after_loop)
         self._run_manager.save_final_checkpoint(progress, save, stopped=True, moved=any(moves))
 
-    def _collect(self) -> dict[str, State]:
+    def _collect(self, after_loop: bool = False) -> dict[str, State]:
         """Collect everything that a checkpoint holds, by name. Collective."""
-        loop = self._position.state()
-        parts = self._state.collect_state() | {"random": self._rng.state(), "loop": loop}
-        loop.counters |= self.setup.checkpoint_entries() | self.worker_starts.checkpoint_entries()
+        record = self._position.record()
+        parts = self._state.collect_state() | {"random": self._rng.state()}
+        record |= self.setup.checkpoint_entries()
+        record |= self.worker_starts.checkpoint_entries()
+        record["after_loop"] = after_loop
+        if self._phase is Phase.JOINING:
+            record["at_join"] = True
+        parts["loop"] = State(counters=cast("dict[str, Counter]", record))
         return parts | {name: part.state() for name, part in self._components.items()}
 
     def _restore(self, parts: dict[str, State], *, at_batch: bool) -> None:
@@ -225,8 +251,8 @@ class LoopCheckpoints:
         assert checkpoint is not None
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
         if not at_batch:
-            loop = parts["loop"].counters
-            n_epochs = 0 if "ends" in loop else int(loop.get("done") or 0)
+            # The iterations are epochs only if the script has no loop over `steps`.
+            n_epochs = 0 if "ends" in self._record else self._record.get("done", 0)
             self._state.rescaler.compare_sizes(checkpoint.size, n_epochs)
         self._state.rescale_schedules(parts)
         for name, component in self._components.items():

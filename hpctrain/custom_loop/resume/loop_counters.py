@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Collection, Iterator
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
-from hpctrain.state import State
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 
 
 class ResumableLoopCounters:
@@ -105,34 +105,34 @@ class ResumableLoopCounters:
             self.depth -= 1
             self.is_last_iteration &= not is_outermost
 
-    def state(self) -> State:
+    def record(self) -> LoopRecord:
         """Return the current index of each epoch or step loop, for a checkpoint."""
-        numbers = " ".join(map(str, self._indices))
-        state = State(counters={"numbers": numbers, "done": self.n_iterations})
+        record = LoopRecord(numbers=" ".join(map(str, self._indices)), done=self.n_iterations)
         if self.step_ends:
-            state.counters["ends"] = json.dumps(self.step_ends)
+            record["ends"] = json.dumps(self.step_ends)
         if self.outer_loop:
-            state.counters["outer"] = self.outer_loop
+            record["outer"] = self.outer_loop
         if self.n_idle_epochs:
-            state.counters |= {"idle": self.n_idle_epochs, "was_idle": self.last_epoch_was_idle}
-        return state
+            record["idle"] = self.n_idle_epochs
+            record["was_idle"] = self.last_epoch_was_idle
+        return record
 
-    def load_state(self, state: State) -> None:
+    def load_record(self, record: LoopRecord) -> None:
         """Restore the loop counters from a checkpoint; the loaders must be restored first."""
-        counters = state.counters
-        self.step_ends = json.loads(str(counters.get("ends", "{}")))
-        self.outer_loop = int(counters.get("outer") or 0)
-        self.n_idle_epochs = int(counters.get("idle") or 0)
-        self.last_epoch_was_idle = bool(counters.get("was_idle"))
-        if "numbers" in counters:
-            indices = [int(text) for text in str(counters["numbers"]).split()]
-            self.n_iterations = int(counters["done"] or 0)
+        self.step_ends = json.loads(record.get("ends", "{}"))
+        self.outer_loop = record.get("outer", 0)
+        self.n_idle_epochs = record.get("idle", 0)
+        self.last_epoch_was_idle = record.get("was_idle", False)
+        if "numbers" in record:
+            indices = [int(text) for text in record["numbers"].split()]
+            self.n_iterations = record["done"]
         else:  # older checkpoints: a single loop, and no count of loader epochs per iteration
-            self.n_iterations = int(counters["position"] or 0)
+            self.n_iterations = record["position"] or 0
             indices = [self.n_iterations] if self.n_iterations else []
             for loader in self._loaders:
                 loader.passes_in_iteration = 0 if indices else loader.num_passes
-        self._indices, self._resume_loop = indices, len(indices) - 1
+        self._indices = indices
+        self._resume_loop = len(indices) - 1
         for loader in self._loaders:
             loader.passes_to_skip = loader.num_passes if indices else loader.passes_in_iteration
 
@@ -143,7 +143,8 @@ class ResumableLoopCounters:
         """
         self._next_loop = loop + 1
         if loop > self._resume_loop or self._indices[loop] != index:
-            self._indices[loop:], self._resume_loop = [index], -1
+            self._indices[loop:] = [index]  # this also forgets the loops inside the last iteration
+            self._resume_loop = -1
             for loader in self._loaders:
                 loader.end_epoch_if_abandoned()
                 loader.passes_in_iteration = loader.passes_to_skip = 0

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
-from hpctrain.state import State
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 
 _MAX_LEAD_LOADER_IDLE_BATCHES = 100
 """Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
@@ -66,7 +66,7 @@ class LoopPosition:
     def resume_point(self) -> object:
         """The epoch, step and data loader counters at which training would resume from here."""
         loaders = [(loader.num_passes, loader.batches) for loader in self.loaders.values()]
-        return self.loops.state(), loaders
+        return self.loops.record(), loaders
 
     def has_read_last_batch(self, loader: PositionTrackingLoader) -> bool:
         """Return True if this is the first loader, and it has ended the last epoch. Local."""
@@ -107,9 +107,9 @@ class LoopPosition:
         self._active_loaders = active
         return active[0] is loader and not loader.is_exhausted
 
-    def state(self) -> State:
+    def record(self) -> LoopRecord:
         """Return the loop counters for a checkpoint, and prepare the loaders for it."""
         for loader in self.loaders.values():
             loader.end_epoch_if_abandoned()
             loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
-        return self.loops.state()
+        return self.loops.record()

@@ -20,10 +20,8 @@ from torch.utils.data import DataLoader
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.core.method_patches import observe_method
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.data.worker_signals import IgnoreStopSignals, start_shielded_workers
-from hpctrain.state import Counter, State
-
-_KEY = "started_loaders"
 
 
 class PersistentWorkerStarts:
@@ -52,13 +50,13 @@ class PersistentWorkerStarts:
         patches.enter_context(observe_method(DataLoader, "__init__", self._create))
         patches.enter_context(observe_method(DataLoader, torch_compat.GET_ITERATOR, self._start))
 
-    def checkpoint_entries(self) -> dict[str, Counter]:
+    def checkpoint_entries(self) -> LoopRecord:
         """Return the started loaders for a checkpoint; nothing if there are none."""
-        return {_KEY: json.dumps(self._started)} if self._started else {}
+        return {"started_loaders": json.dumps(self._started)} if self._started else {}
 
-    def load_state(self, state: State) -> None:
+    def load_record(self, record: LoopRecord) -> None:
         """Read the loaders that earlier jobs have started."""
-        self._started = json.loads(str(state.counters.get(_KEY, "[]")))
+        self._started = json.loads(record.get("started_loaders", "[]"))
         self._started_earlier = list(self._started)
 
     def _create(self, create: Callable[..., None], loader: Any, /, *args: Any, **kw: Any) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -36,18 +36,20 @@ from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckp
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_timer import LoopTimer
+from hpctrain.custom_loop.resume.phases import Phase, Place
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.resume.run_reporter import RunReporter
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.resume.stop_coordinator import StopCoordinator
 from hpctrain.custom_loop.updates.hooks import Event, Stage
-from hpctrain.errors import EXIT_STOPPED, HpctrainError, UsageError, warn_user
+from hpctrain.errors import EXIT_STOPPED, HpctrainError, warn_user
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import ResumeWarnings
+from hpctrain.runs.run_options import RunOptions
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.runs.status import read_status
 from hpctrain.state import Stateful
@@ -55,7 +57,6 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.failure_detection.failure_reports import note_step, report_open_end
 from hpctrain.transport.failure_detection.signs_of_life import is_script_in_loop
-from hpctrain.units import parse_duration_arg
 
 if TYPE_CHECKING:
     from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement
@@ -77,8 +78,8 @@ class ResumeManager:
             anything with a `state_dict`.
         rendezvous: Called before each batch or step; returns only once all ranks have called it.
         watchdog: The script's hang detector.
+        options: How the run is saved and stopped.
         out: The run directory as `track` takes it, or its lock if already acquired.
-        every, keep, compact, walltime, ignore_warnings: See `track`.
         components: Further state of hpctrain's own to checkpoint, by name.
         before_end: Called before the final checkpoint, and after the last batch of `epochs`.
         build_measurement: Given the loaders, builds what `diversity=` or `batch=` asks for.
@@ -93,24 +94,13 @@ class ResumeManager:
         watchdog: TrainingLoopWatchdog,
         *,
         out: str | os.PathLike[str] | RunDirectoryLock | None,
-        every: str | float,
-        keep: int,
-        compact: bool,
-        walltime: str | float | None,
-        ignore_warnings: Collection[str] | bool,
+        options: RunOptions,
         components: Mapping[str, Stateful],
         before_end: Callable[[], None],
         build_measurement: Callable[[list[PositionTrackingLoader]], DiversityMeasurement] | None,
     ) -> None:
-        self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
-        if keep < 1:
-            raise UsageError(f"track(keep={keep}): at least 1 checkpoint must be kept")
-        if not isinstance(compact, bool):
-            raise UsageError(f"track(compact={compact!r}): give True or False")
-        every_s = parse_duration_arg("track(every=...)", every)
-        config = CheckpointConfig(every_s=every_s, keep=keep, compact=compact, on_error="continue")
-        limits = [limit for limit in (walltime, os.environ.get(WALLTIME_VAR)) if limit is not None]
-        limits_s = [parse_duration_arg("track(walltime=...)", limit) for limit in limits]
+        self.warnings = ResumeWarnings(options.ignored_warnings, comm.rank)
+        walltime_s = options.shorter_walltime_s(os.environ.get(WALLTIME_VAR))
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         rng = LoopRngState(seed, comm)
         self.state = state = ScriptCheckpointState(comm, models, objects, rng, self.warnings)
@@ -137,7 +127,7 @@ class ResumeManager:
             keeper = TensorKeeper()
             lock = out if isinstance(out, RunDirectoryLock) else RunDirectoryLock(comm, out, keeper)
             on_error.callback(lock.release_unused)
-            self._open_run(lock, config, min(limits_s, default=None))
+            self._open_run(lock, options.checkpoint, walltime_s)
             self._stops = StopCoordinator(self._comm, self._run_manager, state, self.warnings)
             self.checkpoints = LoopCheckpoints(
                 self._comm, self._run_manager, state, setup, rng, self.position, components
@@ -160,7 +150,7 @@ class ResumeManager:
         if position.step == self._last_step or position.next_batch_is_last(None):
             return None
         # A plain loop and a `break` do not announce the end.
-        has_trained = self._has_warmed_up or self.checkpoints.resumes_after_loop
+        has_trained = self._has_warmed_up or self.checkpoints.phase is Phase.REPLAY_TO_LOOP_END
         return None if has_trained and not is_script_in_loop(thread) else position.step
 
     def _open_run(
@@ -231,7 +221,7 @@ class ResumeManager:
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
-            loader.on_passes_skipped = self._restore_after_skipped_passes
+            loader.on_passes_skipped = partial(self._reach, Place.SKIPPED_LOOP)
             self._exit_stack.callback(setattr, loader, "on_passes_skipped", None)
         for name, wrapper in state.loader_wrappers.items():
             self._exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
@@ -293,31 +283,24 @@ class ResumeManager:
                 f"at {saved}, because track has restored its objects from there. Give track "
                 "everything that the script loads itself, or begin a run in another folder"
             )
-        if loops.is_at_saved_loop and self.checkpoints.resumes_after_loop:
+        if loops.is_at_saved_loop and self.checkpoints.phase is Phase.REPLAY_TO_LOOP_END:
             self._rendezvous()
-            self._restore_again()
             # A checkpoint from `join` may also hold plain loops over a loader that follow this one.
-            if saved < end or not any(each.passes_in_iteration for each in self.loaders.values()):
-                self.checkpoints.end_replay()
+            if saved >= end and any(each.passes_in_iteration for each in self.loaders.values()):
+                self._reach(Place.SKIPPED_LOOP)
+            else:
+                self._reach(Place.SAVED_LOOP)
 
     def _end_outer_loop(self) -> None:
         """Write the checkpoint of an outermost loop that has run to its end. Collective."""
         self._rendezvous()
-        if self.checkpoints.is_replaying:  # the checkpoint holds the updates before this loop
-            self.checkpoints.has_unsaved_update = False
-        else:
-            for loader in self.loaders.values():
-                loader.note_loop_end()
+        self.checkpoints.note_loop_end()
         self.checkpoint_at_loop_end(at_join=False)
 
-    def _restore_after_skipped_passes(self) -> None:
-        """Restore a finished training after its last plain loop over a loader. Collective."""
-        if self.checkpoints.resumes_after_loop:
-            self._restore_again()
-
-    def _restore_again(self) -> None:
-        """Undo the code that the script has repeated since `track`. Collective."""
-        self.checkpoints.restore_again()
+    def _reach(self, place: Place) -> None:
+        """Undo the code that a resumed script has repeated, if this is the place. Collective."""
+        if not self.checkpoints.reach(place):
+            return
         self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
         if self.measurement:
             self.measurement.restart_update()
@@ -336,7 +319,7 @@ class ResumeManager:
                 "track instead of creating a new one"
             )
         if idle:
-            self.checkpoints.end_replay()
+            self._reach(Place.IDLE_EPOCH)
         self.position.loops.n_idle_epochs += idle
         self.position.loops.last_epoch_was_idle = idle
 
@@ -364,9 +347,7 @@ class ResumeManager:
             tracked.lookahead.restore_loop_rng()
         self.checkpoints.worker_starts.is_training = True
         # The script may have changed its objects since `track`, so the first batch restores again.
-        if self.checkpoints.is_replaying:
-            self._restore_again()
-            self.checkpoints.end_replay()
+        self._reach(Place.BATCH)
         self.listener.on_batch(loader)
         if self.measurement:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
@@ -511,7 +492,7 @@ class ResumeManager:
         if optimizer not in self._optimizers:
             self.listener.on_unsaved_optimizer_step(optimizer)
             return
-        self.checkpoints.has_unsaved_update = True
+        self.checkpoints.note_update()
         self._run_manager.profiler.note_update()
         self._watchdog.mark_step_phase("the loop")
         self._stops.accumulation.record_optimizer_step(self.position.step)

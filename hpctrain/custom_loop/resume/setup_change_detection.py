@@ -9,10 +9,10 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.custom_loop.resume import ddp_state
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.runs.resume_warnings import ResumeWarnings
-from hpctrain.state import Counter
 
 _PROGRESS_KEYS = frozenset(
     {"last_epoch", "_step_count", "_last_lr", "params", "param_names"}
@@ -50,7 +50,7 @@ class InitialSettingsSnapshot:
         """The suffix that pruning adds to parameter names, if a framework callback restores masks.
         """
 
-    def checkpoint_entries(self) -> dict[str, Counter]:
+    def checkpoint_entries(self) -> LoopRecord:
         """Return the initial hyperparameters, frozen layers and DDP bucket order for a checkpoint.
 
         Warns if the training loop has added parameters, which a resume would not find.
@@ -71,10 +71,10 @@ class InitialSettingsSnapshot:
             "bucket_orders": self._state.ddp_bucket_orders(),
         }
 
-    def warn_of_changes(self, counters: Mapping[str, Counter]) -> None:
+    def warn_of_changes(self, record: LoopRecord) -> None:
         """Warn if the script's hyperparameters differ from the first job's, after the restore."""
         restored = _collect_hyperparameters(self._state)
-        stored: Hyperparameters = json.loads(str(counters.get("setup", "{}")))
+        stored: Hyperparameters = json.loads(record.get("setup", "{}"))
         for name, now in self._hyperparameters.items():
             before = stored.get(name, {})
             changed = [key for key in before if key in now and str(now[key]) != str(before[key])]
@@ -113,17 +113,17 @@ class InitialSettingsSnapshot:
             return True  # the warning names the default instead
         return bool(now.get(default) == first[key] or now[key] == restored.get(key))
 
-    def restore_from_checkpoint(self, counters: Mapping[str, Counter]) -> None:
+    def restore_from_checkpoint(self, record: LoopRecord) -> None:
         """Restore which layers were frozen, and the order of DDP's gradient buckets. Collective."""
-        unfrozen = self.restore_requires_grad(counters)
+        unfrozen = self.restore_requires_grad(record)
         for wrapper in self._state.ddp_wrappers:
             ddp_state.register_unfrozen_parameters(wrapper, unfrozen)
-        self._state.restore_ddp_buckets(str(counters.get("bucket_orders", "[]")))
+        self._state.restore_ddp_buckets(record.get("bucket_orders", "[]"))
 
-    def restore_requires_grad(self, counters: Mapping[str, Counter]) -> list[Tensor]:
+    def restore_requires_grad(self, record: LoopRecord) -> list[Tensor]:
         """Restore the saved `requires_grad` flags, and return the newly unfrozen parameters."""
         named, unfrozen = self._state.named_parameters(), []
-        for name, flag in json.loads(str(counters.get("requires_grad", "{}"))).items():
+        for name, flag in json.loads(record.get("requires_grad", "{}")).items():
             if name in named and named[name].requires_grad != flag:
                 named[name].requires_grad_(flag)
                 unfrozen += [named[name]] * flag

@@ -1,0 +1,39 @@
+"""The type of the "loop" part of a script's checkpoint."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+
+class LoopRecord(TypedDict, total=False):
+    """Where a script was, and how it had started. The names are keys in checkpoint files.
+
+    An earlier release may have left out any of them.
+    """
+
+    numbers: str
+    """The index of each loop over `epochs` or `steps`, separated by spaces."""
+    position: int
+    """The index of the only loop, in checkpoints without `numbers`."""
+    ends: str
+    """JSON: the declared end of each loop over `steps`, by its number."""
+    done: int
+    """The finished iterations of all innermost loops."""
+    outer: int
+    """The number of the last outermost loop."""
+    idle: int
+    """The epochs that read no tracked loader."""
+    was_idle: bool
+    """True if the last epoch was one of them."""
+    after_loop: bool
+    """True if a loop's end or `join` wrote the checkpoint."""
+    at_join: bool
+    """True if `join` wrote it."""
+    setup: str
+    """JSON: the settings of the optimizers and schedulers in the run's first job."""
+    requires_grad: str
+    """JSON: the flags that the script has changed since `track`, by parameter."""
+    bucket_orders: str
+    """JSON: the order of the parameters in each DDP wrapper's buckets."""
+    started_loaders: str
+    """JSON: the loaders that have started persistent workers."""
