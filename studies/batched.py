@@ -24,7 +24,7 @@ from hpctrain.control.rng_state import RngState
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise import Sam
+from hpctrain.regularize import Sam
 from hpctrain.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.transport.threads import run_threads
 

@@ -45,11 +45,11 @@ from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.noise.gradient_diversity import effective_rank, from_sums
 from hpctrain.noise.per_sample_gradients import PerSample
-from hpctrain.optimiser import AdamW, Sgd
-from hpctrain.optimiser.base import Optimiser
+from hpctrain.optimizer import AdamW, Sgd
+from hpctrain.optimizer.base import Optimizer
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise import Spectral, Wasserstein
-from hpctrain.regularise.regularisers import RegularizerChain
+from hpctrain.regularize import Spectral, Wasserstein
+from hpctrain.regularize.regularizers import RegularizerChain
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:
@@ -107,11 +107,11 @@ class Choice:
 
 
 class Penalised:
-    """Optimiser and regularisers of a choice, on one model."""
+    """Optimizer and regularisers of a choice, on one model."""
 
     def __init__(self, choice: Choice, flat: FlatModel) -> None:
         decay = choice.strength * DECAY[choice.optimiser] if choice.method == "l2" else 0.0
-        self.optimiser: Optimiser
+        self.optimiser: Optimizer
         if choice.optimiser == "sgd":
             self.optimiser = Sgd(momentum=0.9, weight_decay=decay).build(flat)
         else:

@@ -40,7 +40,7 @@ from benchmarks.faults.harness.results_file import append_result
 from benchmarks.faults.harness.runner import describe_checkout
 from benchmarks.speed.ddp_gpt import RESULTS, ROOT, GptTask, GptTraining, ddp_command, run_on_nodes
 from hpctrain.exchange import Dense
-from hpctrain.optimiser.muon import apply_muon_update
+from hpctrain.optimizer.muon import apply_muon_update
 from hpctrain.sync import Average, DiLoCo, Nesterov, OrthoLoCo, SlowMo
 from hpctrain.sync.rule import PeriodicRule
 from hpctrain.sync.rule_chain import NamedSyncRule

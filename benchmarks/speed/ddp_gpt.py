@@ -31,7 +31,7 @@ from benchmarks.speed.harness import python_module
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.sampler import GlobalBatchSampler
-from hpctrain.optimiser import AdamW
+from hpctrain.optimizer import AdamW
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

@@ -68,7 +68,7 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
 
     from hpctrain.exchange import ExchangeConfig
     from hpctrain.exchange.build_context import ExchangeContext
-    from hpctrain.optimiser.base import NoOpOptimizer
+    from hpctrain.optimizer.base import NoOpOptimizer
     from hpctrain.params.flat import FlatModel
     from hpctrain.transport.dense_reducer import make_dense_reducer
 

@@ -29,7 +29,7 @@ from benchmarks.figures import ROOT
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import build_exchange, make_parser, write_results
 from hpctrain.config.loader import load_config
-from hpctrain.optimiser import Sgd
+from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, Qsparse, SlowMo
 from hpctrain.sync.parameter_payload import FlatParameterPacker

@@ -61,7 +61,7 @@ def rank_main(system: str, n: int) -> None:
     import torch
     from torch import nn
 
-    from hpctrain.optimiser import Sgd
+    from hpctrain.optimizer import Sgd
     from hpctrain.transport import mpi
 
     torch.set_num_threads(1)

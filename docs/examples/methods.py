@@ -6,8 +6,8 @@ See docs/development/add-a-method.md.
 from pydantic import Field
 
 from hpctrain.batch import AdaptiveTable, Decision
-from hpctrain.regularise import RegulariserTable
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize import RegularizerTable
+from hpctrain.regularize.regularizers import Regularizer
 from hpctrain.state import State
 from hpctrain.sync import RuleTable
 from hpctrain.sync.rule import PeriodicRule
@@ -59,7 +59,7 @@ class DoublingPolicy:
         """Do nothing, because this policy has no state to restore."""
 
 
-class Lasso(RegulariserTable):
+class Lasso(RegularizerTable):
     """L1 regularization: push every parameter toward zero with the same strength."""
 
     strength: float = Field(default=1e-4, gt=0)
@@ -68,7 +68,7 @@ class Lasso(RegulariserTable):
         return Shrinking(self.strength, flat)
 
 
-class Shrinking(Regulariser):
+class Shrinking(Regularizer):
     def __init__(self, strength, flat):
         self._strength, self._flat = strength, flat
 

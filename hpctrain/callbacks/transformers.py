@@ -241,7 +241,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             self._begin_run(args, state, control, kwargs)
         except BaseException:
             if self._tracker is None:
-                self._options["out"].release_unused()
+                self._lock.release_unused()
                 self._leave_trainer()
             raise
 

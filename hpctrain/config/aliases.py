@@ -70,7 +70,7 @@ def add_aliases_to_schema(schema: dict[str, Any]) -> None:
     """Make a configuration's JSON schema accept the aliases and renamed keys, in place. Local."""
     properties, definitions = schema["properties"], schema["$defs"]
     schema["patternProperties"] = {f"^{a}$": properties[n] for a, n in SECTION_ALIASES.items()}
-    quantize = definitions["Quantise"]
+    quantize = definitions["Quantize"]
     keys = quantize["properties"] | {"kind": {"const": "quantize"}}
     properties["exchange"]["oneOf"].append(quantize | {"properties": keys, "required": ["kind"]})
     for (name, old), (new, values) in RENAMED_KEYS.items():

@@ -7,7 +7,7 @@ from functools import partial
 
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.optimiser.config import Sgd
+from hpctrain.optimizer.config import Sgd
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
 from hpctrain.sync.config import SavedVectors
 from hpctrain.sync.replica_layout import assign_ranks_to_sync_groups

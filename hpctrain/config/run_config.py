@@ -13,8 +13,8 @@ from hpctrain.data import DataConfig
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, ExchangeConfig
 from hpctrain.models import ModelConfig
-from hpctrain.optimiser import OptimiserConfig, Sgd
-from hpctrain.regularise import RegulariserConfig, require_fit
+from hpctrain.optimizer import OptimizerConfig, Sgd
+from hpctrain.regularize import RegularizerConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.sync import Average, SyncConfig
@@ -46,14 +46,14 @@ class Run(Table):
     """Seed of the initial parameters, sample order, augmentation and dropout."""
     data: DataConfig
     model: ModelConfig
-    optimiser: OptimiserConfig = Sgd()
+    optimiser: OptimizerConfig = Sgd()
     lr: LrConfig
     batch: BatchConfig = Fixed(batch_global=128)
     exchange: ExchangeConfig = Dense()
     sync: list[SyncConfig] = []
     """Methods that synchronize the parameters of model replicas, innermost scope first."""
     topology: TopologyConfig = TopologyConfig()
-    regulariser: list[RegulariserConfig] = []
+    regulariser: list[RegularizerConfig] = []
     """Regularizers that are added to the loss or the gradient; each kind at most once."""
     train: Train
     evaluate: Evaluate = Evaluate()

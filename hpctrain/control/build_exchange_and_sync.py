@@ -22,7 +22,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.optimiser.base import NoOpOptimizer, Optimiser
+from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -51,7 +51,7 @@ def build_exchange_and_optimizer(
     scopes: RankGroupResolver,
     sizing: BucketSizing,
     connections: ExitStack,
-) -> tuple[ReplicaLayout, Exchange, Optimiser | NoOpOptimizer]:
+) -> tuple[ReplicaLayout, Exchange, Optimizer | NoOpOptimizer]:
     """Build the optimizer and the object that reduces gradients across ranks.
 
     The ranks are first divided into replicas, which are groups that reduce their gradients together
@@ -102,7 +102,7 @@ def build_exchange_and_optimizer(
         # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
         exchange = alias_renamed_methods(run.exchange.build(context))
 
-    optimizer: Optimiser | NoOpOptimizer
+    optimizer: Optimizer | NoOpOptimizer
     if exchange.gives == "update":  # the exchange updates the parameters itself
         optimizer = NoOpOptimizer()
     else:
@@ -120,7 +120,7 @@ def build_sync_rules(
     comm: Communicator,
     pool: CollectivesPool,
     flat: FlatModel | FsdpShards,
-    optimizer: Optimiser | NoOpOptimizer,
+    optimizer: Optimizer | NoOpOptimizer,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
     shard_comm: Communicator | None = None,

@@ -4,7 +4,7 @@
     int4_allreduce.py       the same in 4 bits per element, with error feedback
     topk/                   top-k sparsification; it selects in hpctrain/compress/topk/select.py
     powersgd.py             low-rank compression
-    quantise.py             sign and QSGD quantization
+    quantize.py             sign and QSGD quantization
     delayed_allreduce.py    all-reduce whose result is applied some steps later
 
 To add an exchange, subclass `Exchange` (base.py) in a new file here; delayed_allreduce.py is a
@@ -22,7 +22,7 @@ from hpctrain.exchange.config import (
     ExchangeTable,
     NoExchange,
     PowerSgd,
-    Quantise,
+    Quantize,
     Topk,
 )
 
@@ -34,6 +34,7 @@ __all__ = [
     "ExchangeTable",
     "NoExchange",
     "PowerSgd",
-    "Quantise",
+    "Quantize",
     "Topk",
 ]
+__all__ += ["Quantise"]  # released spellings, which compat/ resolves

@@ -10,7 +10,7 @@ from typing import Literal
 
 from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
+from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
@@ -32,7 +32,7 @@ class ExchangeContext:
     """Factory of the reducer that all-reduces buckets: (dense_backend, wire_dtype, bucket names,
     scatter=..., comm=...). Collective; see `make_dense_reducer` in `transport/dense_reducer.py`.
     """
-    optimiser: OptimiserConfig | None = None
+    optimiser: OptimizerConfig | None = None
     """Configuration of the optimizer that runs after the exchange, or that the exchange applies
     itself. None in a custom training loop, which checks for inf and NaN just before its update.
     """

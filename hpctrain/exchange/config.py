@@ -17,7 +17,7 @@ from pydantic_core import PydanticKnownError
 
 from hpctrain.config_base import KindConfig, Table, TaggedConfigUnion, Train
 from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO, check_dtype_is_float32
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Sequence
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
     from hpctrain.exchange.topk.density_cost_model import MessageCostModel, StepTimeCostModel
-    from hpctrain.optimiser import OptimiserConfig
+    from hpctrain.optimizer import OptimizerConfig
     from hpctrain.transport.communicator import Communicator
 
     _Labels = Sequence[Hashable]
@@ -131,7 +131,7 @@ class ExchangeSettings(KindConfig):
         return self
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return the job's number of model-sized residuals, to estimate a checkpoint. Local.
 
@@ -139,11 +139,11 @@ class ExchangeSettings(KindConfig):
         """
         return 0
 
-    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+    def keeps_moments(self, optimizer: OptimizerConfig) -> bool:
         """Return True if each residual has its own copy of the optimizer's moments. Local."""
         return False
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Check that this gradient communication method suits the training and optimizer settings.
 
         Those are the [train] and [optimizer] sections of the configuration. Local.
@@ -240,7 +240,7 @@ class Dense(ExchangeTable):
         return self.wire_dtype == "native"
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return one per quantizing node, or one per rank if no replica spans nodes. Local."""
         if not self.wire_bits:
@@ -285,7 +285,7 @@ class Dense(ExchangeTable):
             )
         return self
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Check that the all-reduce backend and dtype suit the training and optimizer settings.
 
         Those are the [train] and [optimizer] sections of the configuration. Local.
@@ -460,12 +460,12 @@ class TopkSettings(Scoped):
         return find_summing_groups(self.for_device(on_cpu=False), comm)
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return one for each node or rank that selects elements. Local."""
         return n_nodes if self.hierarchy else n_ranks
 
-    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+    def keeps_moments(self, optimizer: OptimizerConfig) -> bool:
         """Return True if the optimizer runs before the selection. Local."""
         return self.gives == "update"
 
@@ -501,7 +501,7 @@ class TopkSettings(Scoped):
         """
         return len(shape) < 2 or shape.numel() < self.dense_below
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Check that top-k supports the dtype, the device and the optimizer. Local.
 
         Raises:
@@ -613,7 +613,7 @@ class Auto(TopkSettings):
     retry_share: float = Field(default=0.01, gt=0.0, lt=1.0)
     """Maximum fraction of the training time spent on timing the slower mode again."""
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Check that automatic gradient compression suits the training and optimizer settings.
 
         It raises ValueError if [train] or [optimizer] is incompatible with it. Local.
@@ -669,18 +669,18 @@ class Auto(TopkSettings):
         return self.gives == "update"
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return the residuals of the method that this optimizer gets. Local."""
         if self.uses_dense_allreduce(optimizer):
             return Dense(wire_dtype="auto").count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
         return super().count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
 
-    def keeps_moments(self, optimizer: OptimiserConfig) -> bool:
+    def keeps_moments(self, optimizer: OptimizerConfig) -> bool:
         """Return True if this optimizer gets top-k, and runs before the selection. Local."""
         return super().keeps_moments(optimizer) and not self.uses_dense_allreduce(optimizer)
 
-    def uses_dense_allreduce(self, optimizer: OptimiserConfig) -> bool:
+    def uses_dense_allreduce(self, optimizer: OptimizerConfig) -> bool:
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimizer, Sgd)
 
@@ -716,12 +716,12 @@ class PowerSgd(ExchangeTable):
     than this ratio.
     """
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
         check_dtype_is_float32(self.kind, train.dtype)
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return one per rank. Local."""
         return n_ranks
@@ -736,7 +736,7 @@ class PowerSgd(ExchangeTable):
         return PowerSgdExchange(self, context.flat, context.comm)
 
 
-class Quantise(ExchangeTable):
+class Quantize(ExchangeTable):
     """Configuration of sign or QSGD gradient quantization: [exchange] kind = "quantize"."""
 
     kind: Literal["quantise"] = "quantise"
@@ -755,18 +755,18 @@ class Quantise(ExchangeTable):
     """
 
     @model_validator(mode="after")
-    def _check_bits_match_scheme(self) -> Quantise:
+    def _check_bits_match_scheme(self) -> Quantize:
         if (self.scheme == "sign") != (self.bits == 1):
             allowed = "bits = 1" if self.scheme == "sign" else "bits = 2, 4 or 8"
             raise ValueError(f'scheme = "{self.scheme}" takes {allowed}; got bits = {self.bits}')
         return self
 
-    def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
+    def require_fit(self, train: Train, optimiser: OptimizerConfig) -> None:
         """Raise ValueError unless `train.dtype` is float32. Local."""
         check_dtype_is_float32(self.kind, train.dtype)
 
     def count_residuals(
-        self, optimizer: OptimiserConfig, n_replicas: int, n_nodes: int, n_ranks: int
+        self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
         """Return one per rank. Local."""
         return n_ranks
@@ -776,7 +776,7 @@ class Quantise(ExchangeTable):
 
         It raises ConfigError unless the model is float32.
         """
-        from hpctrain.exchange.quantise import QuantizeExchange
+        from hpctrain.exchange.quantize import QuantizeExchange
 
         return QuantizeExchange(self, context.flat, context.comm, context.seed)
 
@@ -823,7 +823,7 @@ class NoExchange(ExchangeSettings):
 
 
 ExchangeConfig = Annotated[
-    Dense | Topk | Auto | PowerSgd | Quantise | Delayed | NoExchange | ExchangeTable,
+    Dense | Topk | Auto | PowerSgd | Quantize | Delayed | NoExchange | ExchangeTable,
     TaggedConfigUnion("exchange", default="dense"),
 ]
 """The [exchange] section: the union of all configuration classes, selected by `kind`."""

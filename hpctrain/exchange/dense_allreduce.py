@@ -35,7 +35,7 @@ from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.bucket_sizing import BucketSizing, Method
 from hpctrain.exchange.buckets import GradientBucket, make_buckets, split_large_buckets
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import Communicator, DenseReducer

@@ -5,7 +5,7 @@ which synchronizes a group of replicas every few steps (a synchronization round)
 
 The methods, one file per `kind`:
 
-    average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
+    average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimizer.py
     orthogonal.py          4-bit rounds with an orthogonalized outer step; matrix_owners.py brings
                            each matrix to the rank that owner_assignment.py chooses
     leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
@@ -48,7 +48,7 @@ from hpctrain.sync.config import (
     SparseLoCo,
     SyncConfig,
 )
-from hpctrain.sync.outer_optimiser import Nesterov, Orthogonal, SlowMo
+from hpctrain.sync.outer_optimizer import Nesterov, Orthogonal, SlowMo
 
 __all__ = [
     "Average",

@@ -47,7 +47,7 @@ from hpctrain.errors import NonFinite
 from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State
 from hpctrain.sync.config import Average
-from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
+from hpctrain.sync.outer_optimizer import Nesterov, SlowMo
 from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator

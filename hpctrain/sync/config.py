@@ -13,7 +13,7 @@ from pydantic import Field, field_validator, model_validator
 
 from hpctrain.config_base import KindConfig, TaggedConfigUnion
 from hpctrain.errors import ConfigError
-from hpctrain.sync.outer_optimiser import (
+from hpctrain.sync.outer_optimizer import (
     Nesterov,
     Orthogonal,
     OuterConfig,

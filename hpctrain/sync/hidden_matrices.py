@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser.muon import embedding_weights
+from hpctrain.optimizer.muon import embedding_weights
 from hpctrain.params.dtensor import is_dtensor, shard_for_checkpoint
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards

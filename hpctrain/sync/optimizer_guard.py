@@ -1,6 +1,6 @@
 """Makes what a round writes to the parameters survive the optimizer's next step.
 
-The copies of the weights that `optimiser/weight_copies.py` finds move with the parameters. For any
+The copies of the weights that `optimizer/weight_copies.py` finds move with the parameters. For any
 other copy there is a check. If a round follows H steps, an ordinary step undoes at most about 1/H
 of it, however different the replicas' data are. A step that starts from a stale copy undoes all of
 it. With H = 1 the two cannot be told apart.
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import UsageError
-from hpctrain.optimiser.weight_copies import is_torch_optimizer, moving_weight_copies
+from hpctrain.optimizer.weight_copies import is_torch_optimizer, moving_weight_copies
 from hpctrain.params.dtensor import local_shard
 
 _SAMPLED_PARAMETERS = 8

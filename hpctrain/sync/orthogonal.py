@@ -33,13 +33,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.optimiser.muon import apply_muon_update
+from hpctrain.optimizer.muon import apply_muon_update
 from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State, shard_bounds
 from hpctrain.sync import outer_schedule
 from hpctrain.sync.average import LocalSgdRule
 from hpctrain.sync.matrix_owners import MatrixOwners
-from hpctrain.sync.outer_optimiser import Orthogonal
+from hpctrain.sync.outer_optimizer import Orthogonal
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 
 if TYPE_CHECKING:

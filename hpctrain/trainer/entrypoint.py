@@ -16,8 +16,8 @@ from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_c
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
+from hpctrain.trainer.run_start import find_changed_data_files
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
-from hpctrain.trainer.startup_banner import find_changed_data_files
 from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.trainer_builder import (

@@ -49,7 +49,7 @@ from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
-from hpctrain.trainer.startup_banner import log_run_start
+from hpctrain.trainer.run_start import log_run_start
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator

@@ -46,7 +46,7 @@ from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.params.ema import EmaWeights
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise.regularisers import RegularizerChain
+from hpctrain.regularize.regularizers import RegularizerChain
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter

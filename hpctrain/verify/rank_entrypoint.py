@@ -17,7 +17,7 @@ from hpctrain.verify import run_user_script, training_trace
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.trace_recorder import ScriptRecorder
 
-_LOSSY_MODULES = "delayed_allreduce", "int4_allreduce", "powersgd", "quantise", "topk.topk_exchange"
+_LOSSY_MODULES = "delayed_allreduce", "int4_allreduce", "powersgd", "quantize", "topk.topk_exchange"
 """Modules of the gradient exchanges that compress or delay the gradient."""
 _TRACKING_MODULES = (
     "hpctrain.custom_loop.resume.resume_manager",

@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from contract import entry_points, exchanges, policies, regularisers, rules
+from contract import entry_points, exchanges, policies, regularizers, rules
 from contract.rig import ExchangeCase, ExchangeRig
 from hpctrain.batch import AdaptiveTable, BatchTable
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.exchange import ExchangeTable
-from hpctrain.regularise import RegulariserTable
+from hpctrain.regularize import RegularizerTable
 from hpctrain.sync import RuleTable
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -35,7 +35,7 @@ SECTIONS = {
     ExchangeTable: "exchange",
     RuleTable: "sync",
     BatchTable: "batch",
-    RegulariserTable: "regulariser",
+    RegularizerTable: "regulariser",
 }
 RUN: dict[str, Any] = {
     "data": {"kind": "digits"},

@@ -38,7 +38,7 @@ from hpctrain.exchange import (
     ExchangeConfig,
     NoExchange,
     PowerSgd,
-    Quantise,
+    Quantize,
     Topk,
 )
 from hpctrain.state import Placed, State
@@ -51,8 +51,8 @@ ROWS = [
     topk.ADAMW[-2],
     ExchangeCase("auto", Auto(**topk.TINY)),
     ExchangeCase("powersgd", PowerSgd(start_step=2, min_compression_rate=1.0)),
-    ExchangeCase("quantise-sign", Quantise(chunk=32)),
-    ExchangeCase("quantise-qsgd4", Quantise(scheme="qsgd", bits=4, chunk=32)),
+    ExchangeCase("quantise-sign", Quantize(chunk=32)),
+    ExchangeCase("quantise-qsgd4", Quantize(scheme="qsgd", bits=4, chunk=32)),
     ExchangeCase("delayed", Delayed()),
     ExchangeCase("none", NoExchange()),
 ]
@@ -60,9 +60,9 @@ VARIANTS = [
     *topk.ADAMW[:3],
     ExchangeCase("powersgd-1", PowerSgd(start_step=0, matrix_rank=1)),
     ExchangeCase("powersgd-5", PowerSgd(start_step=0, matrix_rank=5, min_compression_rate=0.5)),
-    ExchangeCase("quantise-qsgd2", Quantise(scheme="qsgd", bits=2, chunk=32)),
-    ExchangeCase("quantise-qsgd8", Quantise(scheme="qsgd", bits=8, chunk=64)),
-    ExchangeCase("quantise-no-feedback", Quantise(chunk=32, feedback=False), conserves=False),
+    ExchangeCase("quantise-qsgd2", Quantize(scheme="qsgd", bits=2, chunk=32)),
+    ExchangeCase("quantise-qsgd8", Quantize(scheme="qsgd", bits=8, chunk=64)),
+    ExchangeCase("quantise-no-feedback", Quantize(chunk=32, feedback=False), conserves=False),
     ExchangeCase("dense-auto", Dense(wire_dtype="auto", bucket_mib=4e-4)),
     ExchangeCase("delayed-3", Delayed(delay=3)),
 ]

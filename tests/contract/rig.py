@@ -16,7 +16,7 @@ from torch import nn
 
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.optimiser import OptimiserConfig, Sgd
+from hpctrain.optimizer import OptimizerConfig, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, StridedRange
 from hpctrain.transport.communicator import Communicator
@@ -38,7 +38,7 @@ class ExchangeCase:
     """True if unsent elements are kept in a residual."""
     sums: bool = True
     """True if the output plus the residuals equals the input sum; False for an estimate."""
-    optimiser: OptimiserConfig = Sgd()
+    optimiser: OptimizerConfig = Sgd()
     groups: str | list[list[int]] | None = None
     """A value of `topology.groups`."""
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from hpctrain.compress.int4.codec import Int4Codec
-from hpctrain.optimiser import Sgd
+from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo

@@ -21,7 +21,7 @@ from contract.rig import (
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
 

@@ -225,8 +225,8 @@ def main(entry_point):
     import_frameworks(entry_point)
     if FAULT == "late":
         change_directory()
-        if importlib.util.find_spec("hpctrain.custom_loop.core.watchdog"):
-            from hpctrain.custom_loop.core import watchdog
+        if importlib.util.find_spec("hpctrain.custom_loop.watchdog"):
+            from hpctrain.custom_loop import watchdog
 
             watchdog._WARN_S, watchdog._HEARTBEAT_S = 2.0, 0.5
     torch.manual_seed(0)

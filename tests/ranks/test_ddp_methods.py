@@ -23,7 +23,7 @@ from hpctrain.custom_loop.ddp import setup
 from hpctrain.custom_loop.ddp.setup import list_nccl_groups
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.errors import HpctrainError, UsageError
-from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Leader, Nesterov, OrthoLoCo, Qsparse
 from hpctrain.transport.nccl_reducer import NcclReducer
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
@@ -93,7 +93,7 @@ def test_compression_gives_the_bits_of_attach(world, folder, exchange):
         ),
         ({"exchange": Topk(gives="gradient", dense_below=100)}, {}),
         ({"exchange": PowerSgd(start_step=2)}, {"ddp": SMALL_BUCKETS}),
-        ({"exchange": Quantise(chunk=32)}, {}),
+        ({"exchange": Quantize(chunk=32)}, {}),
         (alone(SPARSE), {"rare": True, "overflows": (4, 8, 13)}),
         (alone(*LEADERS, groups="size:2"), {"norm": True}),
         ({"exchange": PAIRS, "sync": Average(every=5, outer=Nesterov())}, {"norm": True}),

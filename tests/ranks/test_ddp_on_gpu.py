@@ -19,7 +19,7 @@ from hpctrain.exchange import (
     Dense,
     NoExchange,
     PowerSgd,
-    Quantise,
+    Quantize,
     Topk,
     bucket_pipeline,
     residual_clipping,
@@ -41,7 +41,7 @@ EXCHANGES = {
     "int4 by mpi": Dense(wire_dtype="int4", dense_backend="mpi", bucket_mib=0.005),
     "topk": Topk(density=0.1, dense_below=100, hierarchy=False, bucket_mib=0.005),
     "powersgd": PowerSgd(start_step=2),
-    "sign": Quantise(chunk=32),
+    "sign": Quantize(chunk=32),
 }
 METHODS = {name: {"exchange": exchange} for name, exchange in EXCHANGES.items()} | {
     "sparseloco": {"exchange": NoExchange(), "sync": SparseLoCo(every=3, chunk=256)},

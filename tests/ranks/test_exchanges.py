@@ -15,7 +15,7 @@ from torch import nn
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange as running
-from hpctrain.optimiser import Sgd
+from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import AsyncHostCopy

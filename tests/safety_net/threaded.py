@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Leader, Nesterov
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -124,7 +124,7 @@ CUSTOM_LOOPS = {
     "int4": Dense(wire_dtype="int4"),
     "topk": Topk(gives="gradient", **SPARSE),
     "powersgd": PowerSgd(start_step=2),
-    "quantise": Quantise(),
+    "quantise": Quantize(),
     "delayed": Delayed(),
     "diloco": Average(every=2, outer=Nesterov()),
     "leader": Leader(every=2),

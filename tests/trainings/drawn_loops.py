@@ -34,7 +34,7 @@ from torch.utils.data import DataLoader
 import hpctrain
 from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, ConfigError, UsageError
-from hpctrain.exchange import Dense, NoExchange, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Dense, NoExchange, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Gossip, Nesterov, Qsparse, SlowMo
 from hpctrain.transport import mpi
 
@@ -50,7 +50,7 @@ LOSSY = {
         *(Topk(density=0.1, kernel="numpy", algorithm=a, **TOPK) for a in ("gather", "owner")),
         Dense(wire_dtype="int4", bucket_mib=BUCKET_MIB),
         PowerSgd(start_step=1, matrix_rank=1),
-        Quantise(chunk=32),
+        Quantize(chunk=32),
     ],
     "sync": [
         Qsparse(every=3, density=0.1),

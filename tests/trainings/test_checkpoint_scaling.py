@@ -16,7 +16,7 @@ from hpctrain.launch.job_validation import find_job_warnings
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states
 from hpctrain.sync import SparseLoCo
-from hpctrain.trainer import startup_banner
+from hpctrain.trainer import run_start
 from hpctrain.transport.threads import run_threads
 
 FOUR_BITS = """
@@ -53,9 +53,9 @@ def test_the_busiest_rank_reads_no_more_in_a_larger_job(tmp_path, case):
 )
 def test_the_expected_sizes_are_close_to_the_real_one(tmp_path, monkeypatch, case, compact):
     loaded = scaling.configure((scaling.CASES | OTHER_METHODS)[case], compact=compact)
-    announced, real = [], startup_banner.extrapolate_size
+    announced, real = [], run_start.extrapolate_size
     monkeypatch.setattr(
-        startup_banner, "extrapolate_size", lambda *a: announced.append(real(*a)) or announced[0]
+        run_start, "extrapolate_size", lambda *a: announced.append(real(*a)) or announced[0]
     )
     scaling.start(loaded, 8, tmp_path / "run", train=True)
     written = scaling.checkpoint_bytes(tmp_path / "run")

@@ -23,8 +23,8 @@ from hpctrain.data.config import Source
 from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
-from hpctrain.optimiser import muon
-from hpctrain.optimiser.sgd import SgdOptimizer
+from hpctrain.optimizer import muon
+from hpctrain.optimizer.sgd import SgdOptimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo
 from hpctrain.trainer import trainer_builder

@@ -19,7 +19,7 @@ from reference.source import Definition, Docstring, format_call
 INTRODUCTION = """# Python API reference
 
 The **public names** are those in `__all__` of `hpctrain`, `hpctrain.exchange`, `hpctrain.sync`,
-`hpctrain.batch`, `hpctrain.optimiser` and `hpctrain.regularise`, the exceptions in
+`hpctrain.batch`, `hpctrain.optimizer` and `hpctrain.regularize`, the exceptions in
 `hpctrain.errors`, the two callbacks, the handles and results that the functions return, and the
 classes named in [Adding a method](../development/add-a-method.md). A public name stays importable
 under every module path that it had in a release. All other names are internal and may change.
@@ -168,7 +168,7 @@ def _method_package(name: str) -> list[str]:
     others = []
     for member in package.__all__:
         cls = getattr(package, member)
-        if not inspect.isclass(cls):
+        if not inspect.isclass(cls) or member not in vars(package):  # or an earlier spelling
             continue
         definition = Definition.find(cls.__module__, cls.__name__)
         if issubclass(cls, Table) and (heading := configuration_keys.heading_of(cls)):

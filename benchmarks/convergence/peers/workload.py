@@ -25,7 +25,7 @@ from hpctrain.control.rng_state import RngState
 from hpctrain.data.loader import PrefetchingLoader
 from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.transport.threads import run_threads
 
 

@@ -19,7 +19,7 @@ from hpctrain.custom_loop.core.multi_optimizer import (
     unwrap_optimizers,
 )
 from hpctrain.errors import UsageError
-from hpctrain.optimiser import weight_copies
+from hpctrain.optimizer import weight_copies
 from hpctrain.params.complex_tensors import view_as_real_if_complex
 from hpctrain.params.memory_format import match_optimizer_state_strides
 from hpctrain.params.state_serialization import deserialize, serialize

@@ -29,7 +29,7 @@ from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.data.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params import dtensor
 from hpctrain.params.state_serialization import serialize
 from hpctrain.state import State

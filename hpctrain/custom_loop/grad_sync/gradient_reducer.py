@@ -25,7 +25,7 @@ from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State

@@ -28,7 +28,7 @@ from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
-from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard

@@ -11,7 +11,7 @@ from hpctrain.custom_loop.grad_sync.fsdp import build_fsdp_communicators
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import warn_user
-from hpctrain.optimiser.weight_copies import moving_weight_copies
+from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync import RuleTable

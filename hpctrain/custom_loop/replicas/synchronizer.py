@@ -24,7 +24,7 @@ from hpctrain.custom_loop.replicas.average import ModelAverager, find_unequal
 from hpctrain.custom_loop.replicas.gradient_norm import GradientNormTracker
 from hpctrain.custom_loop.replicas.learning_rates import ReplicaLearningRates
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.optimiser.base import NoOpOptimizer
+from hpctrain.optimizer.base import NoOpOptimizer
 from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.params.dtensor import is_dtensor, local_shard
 from hpctrain.params.flat import FlatModel

@@ -14,7 +14,7 @@ from hpctrain.custom_loop.core.multi_optimizer import MultiOptimizer, unwrap_opt
 from hpctrain.custom_loop.resume.optimizer_order import match_by_name, reorder_state_dict
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser.weight_copies import find_copies_outside_state, load_copies
+from hpctrain.optimizer.weight_copies import find_copies_outside_state, load_copies
 from hpctrain.params.dtensor import is_dtensor
 from hpctrain.state import EXTRA, Placed, State
 

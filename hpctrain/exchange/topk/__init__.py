@@ -22,7 +22,8 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     topk_exchange.py              `TopkExchange`, which runs a step; start here
     gradient_shards.py            which rank compresses which shard, in which memory
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
-    sparse_allgather.py           the base class of the sparse collectives, and "gather"
+    sparse_collective.py          the base class of the sparse collectives
+    sparse_allgather.py           algorithm = "gather"
     sparse_reduce_scatter.py      the collective "owner"
     disjoint_partition_topk.py    the collective "exclusive"
     sparse_collectives_gpu.py     the same three, with their arithmetic on a GPU

@@ -20,7 +20,7 @@ import torch
 from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange.topk.gradient_shards import GradientShard
-from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 

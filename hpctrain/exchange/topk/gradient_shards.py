@@ -35,14 +35,11 @@ from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective, SliceLeaders
-from hpctrain.exchange.topk.sparse_allgather import (
-    CombinedHeader,
-    SparseAllgather,
-    SparseCollective,
-)
+from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
 from hpctrain.exchange.topk.sparse_collectives_gpu import GPU_COLLECTIVES, GpuSparseCollective
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
-from hpctrain.optimiser import AdamW
+from hpctrain.optimizer import AdamW
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, SharedMemoryWindow
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes

@@ -29,7 +29,7 @@ from hpctrain.compress.topk.select import SparseEntries, TopkSelector, trim_to_t
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_in_rows
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
-from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_gpu import (
     GpuSparseReduceScatter,
     MessageRounds,

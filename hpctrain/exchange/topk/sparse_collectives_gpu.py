@@ -38,11 +38,8 @@ from hpctrain.compress.topk.sparse_codec import (
 )
 from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
-from hpctrain.exchange.topk.sparse_allgather import (
-    CombinedHeader,
-    SparseAllgather,
-    SparseCollective,
-)
+from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
 from hpctrain.exchange.topk.sparse_reduce_scatter import (
     BlockCyclicPartition,
     SparseReduceScatter,

@@ -29,7 +29,7 @@ from hpctrain.compress.topk.sparse_codec import (
     SparseMessageHeader,
     split_into_slots,
 )
-from hpctrain.exchange.topk.sparse_allgather import CombinedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 

@@ -31,11 +31,11 @@ from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_erro
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gradient_shards import GradientShard, TopkGradientShards
 from hpctrain.exchange.topk.group_routing import GroupRouting
-from hpctrain.exchange.topk.sparse_allgather import CombinedHeader
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
-from hpctrain.optimiser import AdamW
+from hpctrain.optimizer import AdamW
 from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import DenseReducer
 from hpctrain.transport.dense_reducer import horovod_step_metrics

@@ -11,7 +11,7 @@ from torch import nn
 
 from hpctrain.exchange import Exchange
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise.regularisers import Regulariser, RegularizerChain
+from hpctrain.regularize.regularizers import Regularizer, RegularizerChain
 from hpctrain.state import State
 from hpctrain.sync import Average
 from hpctrain.sync.average import LocalSgdRule
@@ -151,7 +151,7 @@ def test_an_exchange_reports_its_metrics_and_state():
 
 
 def test_a_regularizer_reports_its_metrics():
-    class Custom(Regulariser):
+    class Custom(Regularizer):
         def tally(self):
             return super().tally() | {"own": 1.0}
 

@@ -13,7 +13,7 @@ from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 

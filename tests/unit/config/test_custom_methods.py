@@ -132,7 +132,7 @@ class Named(Vote):
 @pytest.mark.slow
 def test_an_editor_takes_the_keys_of_any_class():
     schema = config_json_schema()
-    for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegulariserTable"):
+    for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegularizerTable"):
         assert schema["$defs"][name]["additionalProperties"] is True
     assert schema["$defs"]["Dense"]["additionalProperties"] is False
 

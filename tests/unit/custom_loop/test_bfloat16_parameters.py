@@ -10,7 +10,7 @@ from torch import nn
 
 from hpctrain import attach
 from hpctrain.errors import ConfigError, NonFinite
-from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 
@@ -60,7 +60,7 @@ def test_the_mean_is_computed_in_float32_and_rounded_once():
         Dense(wire_dtype="int4"),
         Topk(density=0.5, dense_below=20, hierarchy=False),
         PowerSgd(start_step=2),
-        Quantise(chunk=32),
+        Quantize(chunk=32),
         Delayed(),
     ],
     ids=lambda exchange: exchange.kind,

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, reconcile, share
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.exchange import Dense, Quantise, Topk
+from hpctrain.exchange import Dense, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -314,7 +314,7 @@ def test_misuse_that_makes_ranks_diverge_is_rejected(program, message):
     "exchange",
     [
         Topk(gives="gradient", density=0.2, dense_below=0, hierarchy=False),
-        Quantise(),
+        Quantize(),
         Dense(wire_dtype="int4"),
     ],
 )
@@ -399,7 +399,7 @@ def test_error_feedback_needs_the_grad_scaler():
         model = nn.Linear(40, 40)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         scaler = torch.amp.GradScaler("cpu")
-        with attach(model, optimizer, Quantise(), comm):
+        with attach(model, optimizer, Quantize(), comm):
             scaler.scale(model(torch.ones(2, 40)).mean()).backward()
             scaler.step(optimizer)
 

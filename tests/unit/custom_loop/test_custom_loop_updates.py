@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hpctrain import attach, share
 from hpctrain.custom_loop.grad_sync.fsdp import FsdpGradientReducer
 from hpctrain.errors import UsageError
-from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -92,7 +92,7 @@ def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
         (Dense(), [3]),
         (Delayed(delay=2), [5]),
         (Topk(gives="gradient", density=0.5, dense_below=0, hierarchy=False), [3]),
-        (Quantise(), [3]),
+        (Quantize(), [3]),
         (PowerSgd(), [3]),
     ],
     ids=lambda value: getattr(value, "kind", ""),
@@ -122,7 +122,7 @@ def test_a_layer_without_a_gradient_is_not_updated(exchange, moves):
 
 
 @pytest.mark.parametrize(
-    "exchange", [Dense(), Delayed(), Quantise(), PowerSgd()], ids=lambda exchange: exchange.kind
+    "exchange", [Dense(), Delayed(), Quantize(), PowerSgd()], ids=lambda exchange: exchange.kind
 )
 def test_the_default_device_does_not_affect_internal_tensors(exchange):
     """ "meta" stands in for torch.set_default_device("cuda"): using its values would fail."""

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hpctrain import attach, reconcile, sync
-from hpctrain.exchange import Auto, Delayed, Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Auto, Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.transport.threads import run_threads
 
 METHODS = [
@@ -16,7 +16,7 @@ METHODS = [
     Topk(dense_below=20),
     Auto(dense_below=20),
     PowerSgd(start_step=2),
-    Quantise(),
+    Quantize(),
     Delayed(),
     sync.Average(every=2, weights="inverse_gradient_norm"),
     sync.DiLoCo(every=2),

@@ -19,7 +19,7 @@ from hpctrain.batch import Fixed
 from hpctrain.custom_loop.updates.counter import UpdateCounter
 from hpctrain.custom_loop.updates.hooks import Event, Stage, UpdateHooks
 from hpctrain.errors import ConfigError, HpctrainError, NonFinite, UsageError
-from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Leader, Nesterov
 from hpctrain.transport.threads import run_threads
 
@@ -148,7 +148,7 @@ def test_the_period_holds_while_an_optimizer_has_not_started(late, n_given):
         ),
         Dense(wire_dtype="int4"),
         PowerSgd(start_step=0, matrix_rank=1),
-        Quantise(chunk=96),
+        Quantize(chunk=96),
     ],
     ids=lambda exchange: getattr(exchange, "algorithm", exchange.kind),
 )

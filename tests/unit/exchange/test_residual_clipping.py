@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from hpctrain import attach
-from hpctrain.exchange import Dense, PowerSgd, Quantise, Topk
+from hpctrain.exchange import Dense, PowerSgd, Quantize, Topk
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.residual_clipping import ResidualClipping, _sampled_gradient_norm
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
@@ -21,7 +21,7 @@ EXCHANGES = {
         gives="gradient", density=0.1, dense_below=30, hierarchy=False, algorithm="owner"
     ),
     "powersgd": PowerSgd(start_step=0),
-    "quantise": Quantise(),
+    "quantise": Quantize(),
 }
 
 

@@ -17,7 +17,7 @@ from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.exchange.topk.gradient_shards import KINDS
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver

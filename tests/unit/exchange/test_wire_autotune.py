@@ -11,7 +11,7 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import Auto
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
-from hpctrain.optimiser import AdamW
+from hpctrain.optimizer import AdamW
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

@@ -17,7 +17,7 @@ from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.optimizer_metric import OptimizerMetric
-from hpctrain.optimiser import OptimiserConfig
+from hpctrain.optimizer import OptimizerConfig
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
@@ -54,7 +54,7 @@ def past_gradients(flat: FlatModel, seed: int) -> list[torch.Tensor]:
 
 
 def make_metric(flat: FlatModel, name: str, seed: int = 0) -> OptimizerMetric:
-    optimizer = TypeAdapter(OptimiserConfig).validate_python(OPTIMISERS[name]).build(flat)
+    optimizer = TypeAdapter(OptimizerConfig).validate_python(OPTIMISERS[name]).build(flat)
     for grad, batch in zip(past_gradients(flat, seed), BATCHES, strict=True):
         flat.grads_P.copy_(grad)
         optimizer.step(0.0, batch)
@@ -147,7 +147,7 @@ def test_the_first_five_steps_are_not_measured(step, measured):
 def mean_squares_after_noise(module, table, prepare):
     """Update with noise that `prepare` alters; return each tensor's mean scaled square of more."""
     flat, generator = FlatModel(module), torch.Generator().manual_seed(0)
-    optimizer = TypeAdapter(OptimiserConfig).validate_python(table).build(flat)
+    optimizer = TypeAdapter(OptimizerConfig).validate_python(table).build(flat)
     for step in range(60):
         flat.grads_P.normal_(generator=generator)
         prepare(step)

@@ -15,7 +15,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Gpt, Resnet20
 from hpctrain.models.compile_and_recompute import compile_layers
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params import flat as flat_model
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import RankError, run_threads

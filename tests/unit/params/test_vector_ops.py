@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.optimiser import Sgd
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer import Sgd
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params import vector_ops
 from hpctrain.params.flat import FlatModel
 

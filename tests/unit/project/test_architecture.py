@@ -36,10 +36,10 @@ LAYERS = [
     "profiling",
     "config",
     "runs",
-    "regularise",
+    "regularize",
     "sync",
     "exchange",
-    "optimiser",
+    "optimizer",
     "batch",
     "noise",
     "models",
@@ -310,7 +310,7 @@ def test_implementations_import_their_config_only_for_types():
         "hpctrain.sync.average",  # documented as the place from which to import Average
         "hpctrain.sync.leader",  # likewise for Leader
         "hpctrain.data.required_files",  # dispatches on the config's class
-        "hpctrain.optimiser.param_groups",  # likewise
+        "hpctrain.optimizer.param_groups",  # likewise
     }
 
 

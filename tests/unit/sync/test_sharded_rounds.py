@@ -13,7 +13,7 @@ from torch import nn
 
 from hpctrain.custom_loop.replicas import backup as replica_backup
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
-from hpctrain.optimiser import muon
+from hpctrain.optimizer import muon
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import (
     Average,

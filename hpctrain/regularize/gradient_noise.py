@@ -15,7 +15,7 @@ average out. With per = "step", n is 1 and the noise does not depend on the batc
 
 z is determined by the seed, the replica and the step, so it is identical on the ranks of a replica
 and needs no communication or state. It is added after the gradient has been measured and
-all-reduced (`regularisers.py`). B_S in metrics.jsonl is therefore that of the data, and no batch
+all-reduced (`regularizers.py`). B_S in metrics.jsonl is therefore that of the data, and no batch
 size policy reacts to the added noise. Each update generates P normal numbers.
 
 Source: Yin et al. 2018, arXiv 1706.05699, on diversity-inducing mechanisms (per = "sample"; they
@@ -33,16 +33,16 @@ import numpy as np
 import torch
 
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize.regularizers import Regularizer
 
 if TYPE_CHECKING:
-    from hpctrain.regularise.config import Noise
+    from hpctrain.regularize.config import Noise
 
 _RNG_STREAM = 0x6E6F697365
 """RNG stream id that separates this noise from other random numbers with the same seed and step."""
 
 
-class GradientNoise(Regulariser):
+class GradientNoise(Regularizer):
     """Regularizer that adds Gaussian noise to the all-reduced gradient. Local.
 
     Args:

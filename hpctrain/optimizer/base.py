@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from hpctrain.noise.optimizer_metric import SecondMoment
 
 
-class Optimiser(ABC):
+class Optimizer(ABC):
     """Base class of optimizers that update all model parameters as one flat vector.
 
     Each is built from the [optimizer] section of the configuration.

@@ -11,8 +11,8 @@ from torch import nn
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import (
+from hpctrain.optimizer import CustomOptimizer, OptimizerConfig
+from hpctrain.optimizer.muon import (
     _DAMPED_COEFFICIENTS,
     MuonOptimizer,
     _newton_schulz,
@@ -77,7 +77,7 @@ def test_a_setting_that_is_changed_for_a_resume_holds():
     def build(**table):
         torch.manual_seed(0)
         flat = FlatModel(nn.Linear(2, 1))
-        return flat, CustomOptimiser(kind=f"{__name__}:Slowing", **table).build(flat)
+        return flat, CustomOptimizer(kind=f"{__name__}:Slowing", **table).build(flat)
 
     def step(flat, optimiser):
         flat.grads_P.fill_(1.0)
@@ -96,7 +96,7 @@ def test_the_state_of_another_optimiser_is_refused():
     def build(name):
         flat = FlatModel(nn.Linear(2, 1))
         flat.grads_P.fill_(1.0)
-        return CustomOptimiser(kind=f"torch.optim:{name}").build(flat)
+        return CustomOptimizer(kind=f"torch.optim:{name}").build(flat)
 
     before, after = build("Adam"), build("RMSprop")
     before.step(0.1)
@@ -108,7 +108,7 @@ def test_the_state_of_another_optimiser_is_refused():
 def test_after_a_reset_it_counts_from_the_start():
     torch.manual_seed(0)
     flat = FlatModel(nn.Linear(2, 1))
-    optimiser = CustomOptimiser(kind=f"{__name__}:Slowing").build(flat)
+    optimiser = CustomOptimizer(kind=f"{__name__}:Slowing").build(flat)
     moved = []
     for _ in range(2):
         before = flat.params_P.clone()
@@ -130,7 +130,7 @@ def test_muon_and_adamw_groups_match_torch(table, atol, torchs_muon):
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 3))
 
     flat, reference = FlatModel(model()), model()
-    config = TypeAdapter(OptimiserConfig).validate_python(table | {"group": [MUON]})
+    config = TypeAdapter(OptimizerConfig).validate_python(table | {"group": [MUON]})
     optimiser = config.build(flat)
     muon = torchs_muon([reference[0].weight, reference[2].weight], momentum=0.9)
     adamw = torch.optim.AdamW(
@@ -185,7 +185,7 @@ def test_an_orthogonal_update_keeps_singular_vectors_and_has_values_near_1(m, n,
 @pytest.mark.parametrize("smallest", [1.0, 0.1, 0.003])
 def test_the_bfloat16_iteration_gives_the_same_result(smallest, monkeypatch):
     """The GPU path matches a damped CPU path, also for a matrix with one large singular value."""
-    monkeypatch.setattr("hpctrain.optimiser.muon._COEFFICIENTS", _DAMPED_COEFFICIENTS)
+    monkeypatch.setattr("hpctrain.optimizer.muon._COEFFICIENTS", _DAMPED_COEFFICIENTS)
     random = torch.Generator().manual_seed(0)
     left, _ = torch.linalg.qr(torch.randn(64, 64, generator=random))
     right, _ = torch.linalg.qr(torch.randn(96, 64, generator=random))
@@ -256,6 +256,6 @@ def test_muon_and_adamw_resume(tmp_path, kind, muon):
 def test_muon_takes_hidden_matrices_only(match, named):
     skip_without_torch_muon()
     flat = FlatModel(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 4), nn.LayerNorm(4)))
-    table = CustomOptimiser(kind="torch.optim:AdamW", group=[MUON | {"match": [match]}])
+    table = CustomOptimizer(kind="torch.optim:AdamW", group=[MUON | {"match": [match]}])
     with pytest.raises(ConfigError, match=rf"matrices of hidden layers.* {named}"):
         table.build(flat)

@@ -3,7 +3,7 @@
 With g_r the gradient of rank r, already divided by the global batch size, each step computes:
 
     a_r  <- g_r + e_r                      e_r: this rank's residual
-    sent <- decode(encode(a_r))            signs or levels, see compress/quantiser.py
+    sent <- decode(encode(a_r))            signs or levels, see compress/quantizer.py
     e_r  <- a_r - sent
     g    <- sum over ranks of sent         added in rank order: bitwise identical on all ranks
 
@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compress.quantiser import Quantizer
+from hpctrain.compress.quantizer import Quantizer
 from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
 from hpctrain.params import vector_ops
 from hpctrain.params.flat import FlatModel, all_finite
@@ -46,7 +46,7 @@ from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 if TYPE_CHECKING:
-    from hpctrain.exchange.config import Quantise
+    from hpctrain.exchange.config import Quantize
 
 
 class QuantizeExchange(CompressedExchange):
@@ -56,7 +56,7 @@ class QuantizeExchange(CompressedExchange):
     """
 
     def __init__(
-        self, config: Quantise, flat: FlatModel, comm: Communicator, seed: int = 0
+        self, config: Quantize, flat: FlatModel, comm: Communicator, seed: int = 0
     ) -> None:
         self._seed = seed if config.scheme == "qsgd" else 0
         self.bucket_names = ["dense parameters", "quantized parameters"]

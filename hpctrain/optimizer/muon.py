@@ -28,13 +28,13 @@ from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment, second_moment_from_momentum
-from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 
-class MuonOptimizer(Optimiser):
+class MuonOptimizer(Optimizer):
     """Muon for one parameter group; the keyword arguments are keys of [[optimizer.group]].
 
     Args:

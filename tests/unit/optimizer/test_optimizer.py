@@ -9,11 +9,11 @@ from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser import AdamW, OptimiserConfig, Sgd
+from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 
-TABLES = TypeAdapter(OptimiserConfig)
+TABLES = TypeAdapter(OptimizerConfig)
 X = torch.randn(16, 5, generator=torch.Generator().manual_seed(2))
 RATES = [0.0, 0.1, 0.02, 0.3, 0.1, 0.05]
 
@@ -340,7 +340,7 @@ def test_torchs_compiler_is_not_imported():
 import sys
 import torch
 from hpctrain.params.flat import FlatModel
-from hpctrain.optimiser import AdamW, Sgd
+from hpctrain.optimizer import AdamW, Sgd
 for table in (Sgd(momentum=0.9), AdamW()):
     table.build(FlatModel(torch.nn.Linear(3, 2))).step(0.1)
 sys.exit("torch._dynamo" in sys.modules)

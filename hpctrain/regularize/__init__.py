@@ -10,7 +10,7 @@ One file per `kind`:
 Shared by all:
 
     config.py         the `[[regularizer]]` configuration sections
-    regularisers.py   the `Regulariser` base class; start here to add a regularizer
+    regularizers.py   the `Regularizer` base class; start here to add a regularizer
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from hpctrain.regularise.config import (
+from hpctrain.regularize.config import (
     Noise,
-    RegulariserConfig,
-    RegulariserTable,
+    RegularizerConfig,
+    RegularizerTable,
     Sam,
     Spectral,
     Wasserstein,
@@ -29,16 +29,17 @@ from hpctrain.regularise.config import (
 
 __all__ = [
     "Noise",
-    "RegulariserConfig",
-    "RegulariserTable",
+    "RegularizerConfig",
+    "RegularizerTable",
     "Sam",
     "Spectral",
     "Wasserstein",
     "require_fit",
 ]
+__all__ += ["RegulariserConfig", "RegulariserTable"]  # released spellings, which compat/ resolves
 
 
-def require_fit(regularisers: Sequence[RegulariserConfig], gives: str) -> None:
+def require_fit(regularisers: Sequence[RegularizerConfig], gives: str) -> None:
     """Check that no regularizer appears twice, and that each suits the gradient reduction method.
 
     One that adds to the reduced gradient cannot be used if the reduction yields a finished

@@ -15,7 +15,7 @@ are its first dimension. Each element of a norm layer's scale is a 1 x 1 matrix.
 one-dimensional parameter, including a norm layer's shift, is a bias. While a matrix is zero u is
 left unchanged, so that the iteration can continue later.
 
-The gradient of R is added once after the gradient exchange (`regularisers.py`), so it affects
+The gradient of R is added once after the gradient exchange (`regularizers.py`), so it affects
 neither the logged loss nor the measured noise. Each update costs three passes over the parameters,
 for any batch size; the state is one vector u per matrix.
 
@@ -36,14 +36,14 @@ from torch import Tensor, nn
 from hpctrain.errors import ConfigError
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.memory_format import view_weight_as_matrix
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize.regularizers import Regularizer
 from hpctrain.state import Placed, State
 
 if TYPE_CHECKING:
-    from hpctrain.regularise.config import Spectral
+    from hpctrain.regularize.config import Spectral
 
 
-class SpectralPenalty(Regulariser):
+class SpectralPenalty(Regularizer):
     """Regularizer that pulls each weight matrix's largest singular value towards one. Local.
 
     Args:

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from hpctrain.noise.optimizer_metric import SecondMoment
-from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 
@@ -20,7 +20,7 @@ _GroupKey = tuple[float, float, float]
 """The values that a kernel group shares: weight decay, missed updates and missed samples."""
 
 
-class AdamWOptimizer(Optimiser):
+class AdamWOptimizer(Optimizer):
     """Fused AdamW on the flat parameter vector; the keyword arguments are keys of [optimizer]."""
 
     def __init__(

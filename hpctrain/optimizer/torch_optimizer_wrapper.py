@@ -13,9 +13,9 @@ from torch import Tensor
 from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment, read_torch_second_moment
-from hpctrain.optimiser import weight_copies
-from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.muon import check_params_suit_muon
+from hpctrain.optimizer import weight_copies
+from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.muon import check_params_suit_muon
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.memory_format import match_optimizer_state_strides
 from hpctrain.state import Counter, Placed, State
@@ -67,8 +67,8 @@ def build_torch_optimizer(
     return TorchOptimizerWrapper(flat, optimizer, clip_norm)
 
 
-class TorchOptimizerWrapper(Optimiser):
-    """Wraps a `torch.optim.Optimizer` in the `Optimiser` interface.
+class TorchOptimizerWrapper(Optimizer):
+    """Wraps a `torch.optim.Optimizer` in the `Optimizer` interface.
 
     Its state is not in flat vectors, so [[sync]] methods change only its copies of the weights.
 

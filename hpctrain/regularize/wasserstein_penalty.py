@@ -11,7 +11,7 @@ a pull towards the initial weights. A parameter that starts constant, such as a 
 is pulled towards that constant. Because of the 1/d, a strength of d pulls as hard as an L2 term of
 weight one.
 
-The gradient of R is added once after the gradient exchange (`regularisers.py`), so it affects
+The gradient of R is added once after the gradient exchange (`regularizers.py`), so it affects
 neither the logged loss nor the measured noise. Each update sorts every parameter, O(P log P) for
 any batch size. The state is one copy of the parameters, which checkpoints include.
 
@@ -30,14 +30,14 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize.regularizers import Regularizer
 from hpctrain.state import Placed, State
 
 if TYPE_CHECKING:
-    from hpctrain.regularise.config import Wasserstein
+    from hpctrain.regularize.config import Wasserstein
 
 
-class WassersteinPenalty(Regulariser):
+class WassersteinPenalty(Regularizer):
     """Regularizer that penalizes each parameter's drift from its initial distribution. Local.
 
     Args:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from torch.optim.sgd import sgd
 
-from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.param_shard import ParameterShard
+from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 
 
-class SgdOptimizer(Optimiser):
+class SgdOptimizer(Optimizer):
     """Fused SGD on the flat parameter vector; the keyword arguments are keys of [optimizer]."""
 
     def __init__(

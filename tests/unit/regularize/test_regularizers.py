@@ -17,10 +17,10 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
-from hpctrain.regularise.regularisers import Regulariser, RegularizerChain
-from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation
-from hpctrain.regularise.spectral_penalty import power_iteration_step
+from hpctrain.regularize import Noise, Sam, Spectral, Wasserstein
+from hpctrain.regularize.regularizers import Regularizer, RegularizerChain
+from hpctrain.regularize.sharpness_aware import SharpnessAwarePerturbation
+from hpctrain.regularize.spectral_penalty import power_iteration_step
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
@@ -73,7 +73,7 @@ def make_flat() -> FlatModel:
     return flat
 
 
-def added_by(regulariser: Regulariser, flat: FlatModel, step: int = 0, samples: int = 1) -> Tensor:
+def added_by(regulariser: Regularizer, flat: FlatModel, step: int = 0, samples: int = 1) -> Tensor:
     flat.zero_grad()
     regulariser.adjust_gradient(step, samples)
     return flat.grads_P.clone()

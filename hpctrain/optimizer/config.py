@@ -14,8 +14,8 @@ from pydantic import Field, field_validator, model_validator
 from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 
 if TYPE_CHECKING:
-    from hpctrain.optimiser.base import Optimiser
-    from hpctrain.optimiser.param_shard import ParameterShard
+    from hpctrain.optimizer.base import Optimizer
+    from hpctrain.optimizer.param_shard import ParameterShard
     from hpctrain.params.flat import FlatModel
 
 _ADAM_CLASSES = tuple(f"torch.optim:{name}" for name in ("Adam", "AdamW", "NAdam", "RAdam"))
@@ -29,7 +29,7 @@ def _reject_lr_in_args(args: dict[str, Any]) -> dict[str, Any]:
     return args
 
 
-class OptimiserTable(Table):
+class OptimizerTable(Table):
     """Base class of the [optimizer] configurations, with the keys that all of them share."""
 
     clip_norm: float | None = Field(default=None, gt=0.0)
@@ -71,11 +71,11 @@ class OptimiserTable(Table):
             )
 
     @abstractmethod
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
+    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
         """Create the optimizer for a model's parameters, or for this rank's shard. Local."""
 
 
-class Sgd(OptimiserTable):
+class Sgd(OptimizerTable):
     """Configuration of stochastic gradient descent: [optimizer] kind = "sgd".
 
         g <- grad + weight_decay * w
@@ -106,9 +106,9 @@ class Sgd(OptimiserTable):
             raise ValueError("half_life_batch has no effect without momentum; drop it")
         return self
 
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
+    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
         """Create the SGD optimizer for a model's parameters, or for this rank's shard. Local."""
-        from hpctrain.optimiser.sgd import SgdOptimizer
+        from hpctrain.optimizer.sgd import SgdOptimizer
 
         return SgdOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
 
@@ -137,13 +137,13 @@ class MuonGroup(Group):
     weight_decay: float = Field(default=0.1, ge=0.0)
     """Decoupled weight decay."""
 
-    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimiser:
+    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
         """Create the Muon optimizer for the parameters with these indices. Local.
 
         Raises:
             ConfigError: not all of them are matrices of hidden layers.
         """
-        from hpctrain.optimiser.muon import MuonOptimizer
+        from hpctrain.optimizer.muon import MuonOptimizer
 
         return MuonOptimizer(flat, positions, **self.model_dump(exclude={"kind", "match"}))
 
@@ -158,13 +158,13 @@ class ClassGroup(Group):
 
     _check_args = field_validator("args")(_reject_lr_in_args)
 
-    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimiser:
+    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
         """Create the group's torch optimizer for the parameters with these indices. Local.
 
         Raises:
             ConfigError: the class cannot be imported or used.
         """
-        from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimizer
+        from hpctrain.optimizer.torch_optimizer_wrapper import build_torch_optimizer
 
         group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
         return build_torch_optimizer("optimizer.group.kind", self.kind, self.args, [group], flat)
@@ -185,7 +185,7 @@ _AnyGroup = SameGroup | MuonGroup | ClassGroup
 _Beta = Annotated[float, Field(ge=0.0, lt=1.0)]
 
 
-class AdamW(OptimiserTable):
+class AdamW(OptimizerTable):
     """Configuration of Adam with decoupled weight decay: [optimizer] kind = "adamw".
 
         w <- w - lr * weight_decay * w         (parameters of two or more dimensions only)
@@ -227,21 +227,21 @@ class AdamW(OptimiserTable):
         """
         return not self.group
 
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
+    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
         """Create the AdamW optimizer for a model's parameters, or for this rank's shard. Local.
 
         Parameter groups that are configured with another optimizer get their own.
         """
         if self.group:
-            from hpctrain.optimiser.param_groups import build_grouped_optimizer
+            from hpctrain.optimizer.param_groups import build_grouped_optimizer
 
             return build_grouped_optimizer(self, flat)
-        from hpctrain.optimiser.adamw import AdamWOptimizer
+        from hpctrain.optimizer.adamw import AdamWOptimizer
 
         return AdamWOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded", "group"}))
 
 
-class CustomOptimiser(OptimiserTable):
+class CustomOptimizer(OptimizerTable):
     """Configuration of any `torch.optim.Optimizer`: [optimizer] kind = "package.module:Class".
 
     Every rank creates its own instance as `Class(groups, lr=..., **args)`, which updates the
@@ -258,7 +258,7 @@ class CustomOptimiser(OptimiserTable):
     _check_args = field_validator("args")(_reject_lr_in_args)
 
     @model_validator(mode="after")
-    def _check_not_sharded(self) -> CustomOptimiser:
+    def _check_not_sharded(self) -> CustomOptimizer:
         if self.sharded:
             raise ValueError('sharded = true is for kind = "sgd" and "adamw"')
         return self
@@ -268,7 +268,7 @@ class CustomOptimiser(OptimiserTable):
         """False, because a torch optimizer keeps its state per parameter, not in flat vectors."""
         return False
 
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
+    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
         """Create the configured `torch.optim` optimizer for a model's parameters. Local.
 
         Parameter groups that are configured with another optimizer get their own.
@@ -276,12 +276,12 @@ class CustomOptimiser(OptimiserTable):
         Raises:
             ConfigError: a class cannot be imported or used, or a group matches no parameter.
         """
-        from hpctrain.optimiser.param_groups import build_grouped_optimizer
+        from hpctrain.optimizer.param_groups import build_grouped_optimizer
 
         return build_grouped_optimizer(self, flat)
 
 
-OptimiserConfig = Annotated[
-    Sgd | AdamW | CustomOptimiser, TaggedConfigUnion("optimizer", default="sgd")
+OptimizerConfig = Annotated[
+    Sgd | AdamW | CustomOptimizer, TaggedConfigUnion("optimizer", default="sgd")
 ]
 """The [optimizer] section: the union of all configuration classes, selected by `kind`."""

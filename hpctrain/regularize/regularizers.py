@@ -1,4 +1,4 @@
-"""The `Regulariser` base class with its three hooks, and the chain of a run's regularizers.
+"""The `Regularizer` base class with its three hooks, and the chain of a run's regularizers.
 
     perturb           moves the parameters before this rank's gradient is computed
     restore           moves them back afterwards
@@ -19,7 +19,7 @@ from hpctrain.compat.renamed_methods import AcceptsReleasedNames, alias_renamed_
 from hpctrain.state import State
 
 
-class Regulariser(AcceptsReleasedNames):
+class Regularizer(AcceptsReleasedNames):
     """Base class of regularizers: no-op hooks that a subclass overrides as needed. Local."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
@@ -63,7 +63,7 @@ class RegularizerChain:
         regularizers: Pairs of (kind, regularizer); each kind at most once.
     """
 
-    def __init__(self, regularizers: Sequence[tuple[str, Regulariser]]) -> None:
+    def __init__(self, regularizers: Sequence[tuple[str, Regularizer]]) -> None:
         self._by_kind = {kind: alias_renamed_methods(method) for kind, method in regularizers}
 
     def perturb_parameters(self, step: int, gradient: Callable[[], None]) -> None:

@@ -7,9 +7,9 @@ import pytest
 from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, train
 from pydantic import ValidationError
 
-from hpctrain.compress.quantiser import Quantizer
+from hpctrain.compress.quantizer import Quantizer
 from hpctrain.errors import ConfigError
-from hpctrain.exchange import Quantise
+from hpctrain.exchange import Quantize
 from hpctrain.transport.threads import run_threads
 
 SIZES = [1, 2, 3, 4, 8]
@@ -21,7 +21,7 @@ N_COARSE, N_DENSE = int(COARSE.sum()), int((~COARSE).sum())
 
 
 def row(coding, **keys) -> ExchangeCase:
-    return ExchangeCase("quantise", Quantise(scheme=coding[0], bits=coding[1], chunk=CHUNK, **keys))
+    return ExchangeCase("quantise", Quantize(scheme=coding[0], bits=coding[1], chunk=CHUNK, **keys))
 
 
 def quantised(x, coding, draws):
@@ -136,7 +136,7 @@ def test_bytes_are_those_of_the_formula(size, coding):
 def test_incompatible_settings_are_refused():
     for keys in ({"bits": 4}, {"scheme": "qsgd"}, {"chunk": 33}, {"bits": 3}):
         with pytest.raises(ValidationError):
-            Quantise(**keys)
+            Quantize(**keys)
 
     def rank_program(comm):
         state = ExchangeRig(comm, row(("sign", 1), feedback=False), SHAPES).exchange.state()

@@ -15,6 +15,7 @@ batch size, are ours.
 
 from __future__ import annotations
 
-from hpctrain.optimiser.config import AdamW, CustomOptimiser, OptimiserConfig, Sgd
+from hpctrain.optimizer.config import AdamW, CustomOptimizer, OptimizerConfig, Sgd
 
-__all__ = ["AdamW", "CustomOptimiser", "OptimiserConfig", "Sgd"]
+__all__ = ["AdamW", "CustomOptimizer", "OptimizerConfig", "Sgd"]
+__all__ += ["CustomOptimiser", "OptimiserConfig"]  # released spellings, which compat/ resolves

@@ -15,10 +15,10 @@ from hpctrain.config_base import KindConfig, TaggedConfigUnion
 
 if TYPE_CHECKING:
     from hpctrain.params.flat import FlatModel
-    from hpctrain.regularise.regularisers import Regulariser
+    from hpctrain.regularize.regularizers import Regularizer
 
 
-class RegulariserTable(KindConfig):
+class RegularizerTable(KindConfig):
     """Base class of the `[[regularizer]]` configuration sections."""
 
     adjusts_gradient: ClassVar[bool] = True
@@ -35,7 +35,7 @@ class RegulariserTable(KindConfig):
         return False
 
     @abstractmethod
-    def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
+    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the regularizer that this section configures, for one model. Local.
 
         Args:
@@ -44,7 +44,7 @@ class RegulariserTable(KindConfig):
         """
 
 
-class Sam(RegulariserTable):
+class Sam(RegularizerTable):
     """Configuration of sharpness-aware minimization (SAM): [[regularizer]] kind = "sam"."""
 
     kind: Literal["sam"] = "sam"
@@ -64,14 +64,14 @@ class Sam(RegulariserTable):
         """
         return self.form == "average"
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
+    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the sharpness-aware minimization regularizer for one model. Local."""
-        from hpctrain.regularise.sharpness_aware import SharpnessAwarePerturbation
+        from hpctrain.regularize.sharpness_aware import SharpnessAwarePerturbation
 
         return SharpnessAwarePerturbation(self, flat, replica_seed)
 
 
-class Spectral(RegulariserTable):
+class Spectral(RegularizerTable):
     """Configuration of spectral regularization: [[regularizer]] kind = "spectral"."""
 
     kind: Literal["spectral"] = "spectral"
@@ -85,17 +85,17 @@ class Spectral(RegulariserTable):
     above 1 and flatter near 0.
     """
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
+    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the regularizer that penalizes each layer's largest singular value. Local.
 
         `replica_seed` is not used.
         """
-        from hpctrain.regularise.spectral_penalty import SpectralPenalty
+        from hpctrain.regularize.spectral_penalty import SpectralPenalty
 
         return SpectralPenalty(self, flat)
 
 
-class Wasserstein(RegulariserTable):
+class Wasserstein(RegularizerTable):
     """Configuration of Wasserstein regularization: [[regularizer]] kind = "wasserstein"."""
 
     kind: Literal["wasserstein"] = "wasserstein"
@@ -103,17 +103,17 @@ class Wasserstein(RegulariserTable):
     strength: float = Field(default=1.0, gt=0.0)
     """Weight of the Wasserstein penalty in the loss."""
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
+    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the regularizer that keeps weights near their initial distribution. Local.
 
         The model's current parameters are the reference of this Wasserstein penalty.
         """
-        from hpctrain.regularise.wasserstein_penalty import WassersteinPenalty
+        from hpctrain.regularize.wasserstein_penalty import WassersteinPenalty
 
         return WassersteinPenalty(self, flat)
 
 
-class Noise(RegulariserTable):
+class Noise(RegularizerTable):
     """Configuration of Gaussian gradient noise: [[regularizer]] kind = "noise"."""
 
     kind: Literal["noise"] = "noise"
@@ -133,14 +133,14 @@ class Noise(RegulariserTable):
         """Always True: all ranks of a replica must generate the same noise on their devices."""
         return True
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
+    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the gradient noise regularizer for one model. Local."""
-        from hpctrain.regularise.gradient_noise import GradientNoise
+        from hpctrain.regularize.gradient_noise import GradientNoise
 
         return GradientNoise(self, flat, replica_seed)
 
 
-RegulariserConfig = Annotated[
-    Sam | Spectral | Wasserstein | Noise | RegulariserTable, TaggedConfigUnion("regularizer")
+RegularizerConfig = Annotated[
+    Sam | Spectral | Wasserstein | Noise | RegularizerTable, TaggedConfigUnion("regularizer")
 ]
 """Type of one `[[regularizer]]` configuration section: the union of all kinds."""

@@ -10,16 +10,16 @@ import torch
 
 from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment
-from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.config import AdamW, CustomOptimiser, Group, SameGroup
-from hpctrain.optimiser.param_shard import ParameterShard
-from hpctrain.optimiser.torch_optimizer_wrapper import build_torch_optimizer
+from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.config import AdamW, CustomOptimizer, Group, SameGroup
+from hpctrain.optimizer.param_shard import ParameterShard
+from hpctrain.optimizer.torch_optimizer_wrapper import build_torch_optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
 
-def build_grouped_optimizer(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
+def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) -> Optimizer:
     """Create the optimizer for a model whose parameters are divided into groups. Local.
 
     Each group that names a `kind` gets its own optimizer; the main one updates the rest.
@@ -29,7 +29,7 @@ def build_grouped_optimizer(config: AdamW | CustomOptimiser, flat: FlatModel) ->
     """
     rest = {name: position for position, name in enumerate(flat.names)}
     groups: list[dict[str, Any]] = []
-    others: dict[str, Optimiser] = {}
+    others: dict[str, Optimizer] = {}
     for number, group in enumerate(config.group):
         positions = [rest.pop(name) for name in _match_parameter_names(group, list(rest))]
         if isinstance(group, SameGroup):
@@ -70,7 +70,7 @@ def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     return matches
 
 
-class GroupedOptimizer(Optimiser):
+class GroupedOptimizer(Optimizer):
     """Steps several optimizers, each of which updates a subset of the parameters.
 
     Args:
@@ -85,7 +85,7 @@ class GroupedOptimizer(Optimiser):
     def __init__(
         self,
         flat: FlatModel,
-        parts: Mapping[str, Optimiser],
+        parts: Mapping[str, Optimizer],
         clip_norm: float | None,
         half_life_batch: int | None,
     ) -> None:

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise import RegulariserTable
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize import RegularizerTable
+from hpctrain.regularize.regularizers import Regularizer
 from hpctrain.state import State
 
 STEPS = 6
@@ -38,7 +38,7 @@ def add_gradient(flat: FlatModel, step: int) -> None:
     flat.grads_P.add_(flat.params_P + 0.1 * noise_P)
 
 
-def run_step(regulariser: Regulariser, flat: FlatModel, number: int) -> bytes:
+def run_step(regulariser: Regularizer, flat: FlatModel, number: int) -> bytes:
     """Run one step as the training loop does, and return the parameters' bytes."""
     flat.zero_grad()
     before_P = flat.params_P.clone()
@@ -52,7 +52,7 @@ def run_step(regulariser: Regulariser, flat: FlatModel, number: int) -> bytes:
     return flat.params_P.numpy().tobytes()
 
 
-def ranks_of_a_replica_do_the_same(config: RegulariserTable) -> None:
+def ranks_of_a_replica_do_the_same(config: RegularizerTable) -> None:
     flats = make_flat(), make_flat()
     ranks = [(config.build(flat, 7), flat) for flat in flats]
     for number in range(STEPS):
@@ -60,7 +60,7 @@ def ranks_of_a_replica_do_the_same(config: RegulariserTable) -> None:
         assert first == second, "ranks with equal parameters, seed and step must add the same"
 
 
-def restored_state_continues_bitwise(config: RegulariserTable) -> None:
+def restored_state_continues_bitwise(config: RegularizerTable) -> None:
     flat, later = make_flat(), make_flat()
     regulariser, other = config.build(flat, 7), config.build(later, 7)
     for number in range(STEPS):

@@ -22,13 +22,13 @@ import torch
 from torch import Tensor
 
 from hpctrain.params.flat import FlatModel
-from hpctrain.regularise.regularisers import Regulariser
+from hpctrain.regularize.regularizers import Regularizer
 
 if TYPE_CHECKING:
-    from hpctrain.regularise.config import Sam
+    from hpctrain.regularize.config import Sam
 
 
-class SharpnessAwarePerturbation(Regulariser):
+class SharpnessAwarePerturbation(Regularizer):
     """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
 
     Args:

@@ -1,0 +1,178 @@
+"""The base class of top-k's sparse collectives, and the summary of their headers."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.sparse_codec import (
+    SparseEncoding,
+    SparseMessageHeader,
+)
+from hpctrain.state import StridedRange
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+
+
+@dataclass(frozen=True)
+class CombinedHeader:
+    """A summary of the headers of all nodes' top-k messages, such as whether all were finite.
+
+    It covers one gradient shard, and is identical on all nodes.
+    """
+
+    finite: bool = True
+    residual_sq: float = 0.0
+    """Sum over groups of their residuals' squared norms."""
+    proposed_k: float = 0.0
+    """Mean over groups of the k that they propose for the next step; 0 without tuning."""
+
+    @classmethod
+    def combine(cls, headers: Sequence[SparseMessageHeader]) -> CombinedHeader:
+        """Combine the headers of all nodes' top-k messages into one summary. Local.
+
+        It holds whether all were finite, their total squared residual norm, and their mean k.
+        """
+        return cls(
+            finite=all(header.finite for header in headers),
+            residual_sq=sum(header.residual_sq for header in headers),
+            proposed_k=sum(header.proposed_k for header in headers) / len(headers),
+        )
+
+
+class SparseCollective(ABC):
+    """Base class of the algorithms that sum top-k sparsified gradients across nodes or ranks.
+
+    An instance handles one shard, a contiguous part of a gradient bucket.
+
+    A group is a node or a rank that selects its own elements; one rank of each takes part.
+
+    The methods from `pending` on serve collectives such as "owner", which select again from a
+    partial sum and so have a residual of their own. The all-gather needs none of them.
+
+    Args:
+        n: Number of elements in the shard.
+        size: Number of groups.
+        coding: The wire format of indices and values.
+        inbox: uint8 receive buffer in the group's shared memory, of `inbox_bytes(...)` for the
+            largest k that `set_count` will get.
+        me: This group's index; None on a rank that only reads the results.
+    """
+
+    def __init__(
+        self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
+    ) -> None:
+        self._n = n
+        self._size = size
+        self._coding = coding
+        self._inbox = inbox
+        self._rank = me
+        self._partition_among_groups()
+        self.set_count(0)
+
+    def _partition_among_groups(self) -> None:  # noqa: B027 - optional
+        """Divide the gradient's index range among the participating nodes or ranks. Local.
+
+        The default does nothing, for algorithms that need no such partition.
+        """
+
+    @staticmethod
+    @abstractmethod
+    def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
+        """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
+
+    @staticmethod
+    @abstractmethod
+    def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
+        """Return the bytes that each node or rank sends per step for k top-k elements.
+
+        Message headers and unused buffer capacity are not counted.
+        """
+
+    @abstractmethod
+    def set_count(self, k: int) -> None:
+        """Set k, the number of gradient elements sent per step; it must be equal on all nodes."""
+
+    @abstractmethod
+    def exchange(
+        self,
+        step: int,
+        bucket: int,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
+        wanted: int,
+        phases: Sequence[Communicator],
+    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
+        """Select the k largest gradient elements, and sum them across the nodes. Collective.
+
+        What was sent is subtracted from the error-feedback residual.
+
+        It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
+        this group proposes for the next step, and `phases` has one communicator per round.
+        """
+
+    @abstractmethod
+    def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yield this step's received top-k gradient elements as (indices, values) pairs. Local.
+
+        The indices are int64, and count from the start of the shard.
+
+        The values are to be subtracted at those indices. No index repeats within one pair.
+        """
+
+    def pending(self, start: int) -> tuple[np.ndarray | Tensor, tuple[StridedRange, ...]]:
+        """Return gradient values that this rank has received but not yet forwarded. Local.
+
+        They are the collective's own residual, and come with their ranges in the flat vector, for a
+        checkpoint. By default there are none.
+
+        This is any residual outside the error feedback, as `undo` would leave it.
+
+        Args:
+            start: Offset of the shard in the flat vector.
+        """
+        return np.empty(0, np.float32), ()
+
+    def load_pending(self, saved_N: Tensor) -> int:
+        """Restore the values of `pending` from the start of a vector; return their count. Local."""
+        held_N, _ = self.pending(0)
+        if isinstance(held_N, np.ndarray):
+            held_N = torch.from_numpy(held_N)
+        held_N.copy_(saved_N[: len(held_N)])
+        return len(held_N)
+
+    def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
+        """Move gradient values that were received but not yet forwarded into `total_N`. Local.
+
+        It is called before a dense all-reduce, so that they are sent with it. By default there are
+        none.
+        """
+
+    def refuse(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
+        """Undo this step's changes to the gradient values held for later forwarding. Local.
+
+        It is called for a skipped step, and for parameters that received no gradient.
+
+        Only the slices `parts` are reverted, or the entire shard if that is None.
+        """
+
+    def remember(self) -> None:  # noqa: B027 - optional
+        """Snapshot the gradient values held for later forwarding, so `undo` can restore them.
+
+        The default does nothing, for algorithms that hold no such values. Local.
+        """
+
+    def undo(self) -> None:  # noqa: B027 - optional
+        """Roll the gradient values held for later forwarding back to their snapshot. Local.
+
+        The snapshot is the one that `remember` took. By default there are no such values.
+        """
+
+    def forget(self) -> None:  # noqa: B027 - optional
+        """Drop the rollback snapshot of the gradient values held for later forwarding. Local."""

@@ -1,0 +1,130 @@
+"""Compares a starting run with its checkpoint, and writes its configuration and environment."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from hpctrain.config.diff import diff_configs
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import check_completed_run_settings, load_checkpoint_config
+from hpctrain.config.run_config import Run
+from hpctrain.control.cpu_affinity import CpuAffinity
+from hpctrain.data.file_io import describe_changed_files, stat_data_files
+from hpctrain.data.fingerprint import find_changed_data
+from hpctrain.errors import DataError, warn_user
+from hpctrain.runs import environment_info
+from hpctrain.runs.checkpoint.size_estimate import extrapolate_size
+from hpctrain.runs.data_description import write_data_description
+from hpctrain.runs.file_formats import add_version_header
+from hpctrain.runs.progress_display import ProgressDisplay
+from hpctrain.runs.resume_warnings import add_resume_warning
+from hpctrain.runs.status import read_status
+from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
+from hpctrain.trainer.startup_banner import format_startup_summary
+from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.launcher_env import detect_launcher_from_env
+
+
+def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
+    """Create the progress bar or plain-text display of the run. Local, on rank 0."""
+    record = ctx.config.record
+    launched = detect_launcher_from_env().family != "none"
+    terminal = find_terminal(launched)
+    display = choose_progress_display(record.progress, terminal, os.environ)
+    return ProgressDisplay(
+        make_console(display, terminal, os.environ),
+        display,
+        fraction=ctx.clock.progress,
+        total_steps=ctx.clock.total_steps,
+        plain_every_s=record.plain_every_s,
+    )
+
+
+def log_run_start(
+    trainer: Trainer, loaded: LoadedConfig, facts: dict[str, str], cores: CpuAffinity
+) -> None:
+    """Start logging, print the startup summary, and save the configuration and environment.
+
+    Local, on rank 0.
+
+    A resumed run writes its settings once it has made a step with them. A complete run that has
+    nothing left to train changes no file.
+
+    Args:
+        trainer: The trainer, already resumed from its checkpoint.
+        loaded: The configuration and its source.
+        facts: The transport's versions and settings, for env.json.
+        cores: The CPU cores of this node.
+
+    Raises:
+        UsageError: Nothing is left to train, and the run was trained with other settings.
+        WriteError: The run folder cannot be written.
+    """
+    ctx = trainer.ctx
+    run_manager, resolved, clock = ctx.run_manager, ctx.resolved_config, ctx.clock
+    claimed_run, checkpoint = run_manager.claimed_run, run_manager.resume_checkpoint
+    changed = []
+    finished = False
+    if claimed_run and checkpoint:
+        before = load_checkpoint_config(claimed_run.folder.path, trainer.checkpoint_config_toml)
+        changed = diff_configs(before, resolved) if before else []
+        if clock.done or trainer.evaluator.early_stopping.should_stop:
+            check_completed_run_settings(claimed_run.folder.path, changed)
+            status = read_status(claimed_run.folder.path)
+            finished = status is not None and status.state == "complete"
+    run_manager.start_metrics_logger(
+        resolved.record, open_progress_display(ctx), clock.step, writes=not finished
+    )
+    logger = run_manager.logger
+    size = extrapolate_size(trainer.state_dict(), ctx.comm.size)
+    logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
+    if finished:
+        logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])
+        for text in _describe_changed_data(trainer):
+            warn_user(f"warning: {text}")
+    elif claimed_run:
+        config = add_version_header(ctx.config_toml)
+        setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
+        all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
+        description = environment_info.collect_environment_info(ctx.comm.topology, all_facts)
+        claimed_run.folder.write_startup_files(None if checkpoint else config, description)
+        write_data_description(claimed_run.folder.path, ctx.data)
+        if checkpoint:
+            logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
+            for text in _describe_changed_data(trainer):
+                logger.warn(clock, text)
+                add_resume_warning(claimed_run.folder.path, "changed", text)
+    if finished:
+        return
+    for text in ctx.data.warnings:
+        if claimed_run:
+            logger.warn(clock, text)
+        else:  # a dry run has no metrics file
+            warn_user(f"warning: {text}")
+
+
+def _describe_changed_data(trainer: Trainer) -> list[str]:
+    """Return a warning for each data file that differs from the resumed checkpoint's."""
+    ctx = trainer.ctx
+    saved, current = trainer.checkpoint_data_fingerprint, ctx.data_fingerprint
+    return [
+        f"data.{key}: {path} has changed since the checkpoint of step {ctx.clock.step:,}. If that "
+        "is not intended, restore the earlier data, or start a new run"
+        for key, path in find_changed_data(ctx.config.data, saved, current).items()
+    ]
+
+
+def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
+    """Return a message for each data file that was written to while this job trained. Local.
+
+    `env_file` is the env.json that the job wrote at its start.
+    """
+    try:
+        files = run.data.find_data_files()
+    except DataError:  # the files were removed after they were read, which does no harm
+        return []
+    return describe_changed_files(
+        environment_info.read_dataset_description(env_file), stat_data_files(files)
+    )
