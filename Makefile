@@ -30,7 +30,7 @@ export CXX
 endif
 
 .PHONY: help setup demo test test-slow unit ranks test-runs trainings faults test-frameworks \
-  test-oldest test-studies cluster-smoke test-cluster gpu check docs format horovod clean
+  test-checks test-oldest test-studies cluster-smoke test-cluster gpu check docs format horovod clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -70,6 +70,9 @@ test-frameworks: ## Add Lightning, Transformers, Accelerate, peft, torchdata and
 	@tools/setup frameworks
 	@HPCTRAIN_REQUIRE_FRAMEWORKS=1 $(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
 	  $(JOB_OPTIONS) $(ARGS)
+
+test-checks: setup ## Run the tests of the checks that read a script's frames and source
+	@$(ONE_THREAD) $(PYTEST) tests/unit/custom_loop/checks -m "$(MARKERS)" $(ARGS)
 
 test-oldest: setup ## Stop and resume a script with the oldest Python and dependencies (needs micromamba)
 	@$(BIN)/python tools/check_oldest_versions.py

@@ -26,11 +26,13 @@ jobs:
         include:
           - { torch: locked, targets: check docs test-studies }
           - { torch: locked, targets: test-frameworks }
+          # These checks read frames and source, which differ between interpreters.
+          - { torch: locked, python: "3.14", targets: test-checks }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python || '3.11' }}
           cache: pip
           cache-dependency-path: tools/lock/*.txt
       - name: Cache the Horovod wheel

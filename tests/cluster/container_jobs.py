@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.cluster.images.account import builder
 from tests.cluster.site import Site, last_step, status
 from tests.cluster.slurm import ENDED, Slurm
-from tests.cluster.test_slurm import at_once
+from tests.cluster.slurm_requeue import at_once
 from tests.support.recorded import lines
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cluster.site import ROOT, Site, status
 from tests.cluster.slurm import Slurm
-from tests.cluster.test_slurm import at_once, requeued
+from tests.cluster.slurm_requeue import at_once, requeued
 
 SOURCE = (ROOT / "docs/examples/own/image.py").read_text()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -14,26 +13,15 @@ from pbs_fake import Pbs
 
 from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
+from tests.cluster.minimal_scripts import PBS_SCRIPT, prepare
+from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, last_step, reach, status
 from tests.cluster.slurm import Slurm
-from tests.cluster.test_pbs import DRAIN
-from tests.cluster.test_slurm import at_once
+from tests.cluster.slurm_requeue import at_once
 from tests.support.recorded import losses
 
 STEPS = 60
 SLURM_SCRIPT = str(ROOT / "jobs/minimal-slurm.sh")
-PBS_SCRIPT = str(ROOT / "jobs/minimal-pbs.sh")
-
-
-def prepare(site: Site, steps: int, sleep_s: float) -> Path:
-    """Write the configuration and the environment that the scripts name; return the run folder."""
-    (site.folder / site.config(steps, sleep_s)).rename(site.folder / "my.toml")
-    # The model of the tests, where a user's own module would be.
-    shutil.copy(ROOT / "tests/faults/misbehaving.py", site.folder)
-    activate = site.folder / ".venv/bin/activate"
-    activate.parent.mkdir(parents=True)
-    activate.write_text(f'export PATH="{Path(sys.executable).parent}:$PATH"\n')
-    return site.folder / "runs/my"
 
 
 @pytest.mark.timeout(400)

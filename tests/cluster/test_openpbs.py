@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.cluster import Cluster, missing
+from tests.cluster.minimal_scripts import PBS_SCRIPT, prepare
 from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import Site, last_step, status
-from tests.cluster.test_minimal_scripts import PBS_SCRIPT, prepare
 from tests.support.recorded import losses
 
 pytestmark = pytest.mark.timeout(400)

@@ -13,11 +13,11 @@ from pbs_fake import Pbs
 
 from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
+from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, last_step
 from tests.support.recorded import losses
 
 STEPS = 180
-DRAIN = "import sys, pathlib, pbs_fake; pbs_fake.Pbs(pathlib.Path(sys.argv[1])).drain()"
 
 
 def test_a_job_at_its_time_limit_is_continued_by_the_next(cluster: Cluster, tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from tests.cluster.container_jobs import finish, hand_to_user, preempt
 from tests.cluster.images.build import image
 from tests.cluster.site import ROOT, Site, reach, status
 from tests.cluster.slurm import Slurm
-from tests.cluster.test_ddp import TRACKED
-from tests.cluster.test_slurm import at_once, requeued
+from tests.cluster.slurm_requeue import at_once, requeued
+from tests.cluster.tracked_script import TRACKED
 
 pytestmark = pytest.mark.timeout(1500)  # the first test may have to build the image
 STEPS = 50

@@ -7,9 +7,10 @@ import time
 
 import pytest
 
-from tests.cluster.cluster import Cluster, ClusterError
+from tests.cluster.cluster import Cluster
 from tests.cluster.site import Site, last_step, reach, status
 from tests.cluster.slurm import ENDED, Slurm
+from tests.cluster.slurm_requeue import at_once, requeued
 from tests.support.recorded import lines, losses
 
 STEPS = 60
@@ -27,26 +28,6 @@ def expected(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> dict
     result = losses(site.folder / "run")
     assert len(result) == STEPS
     return result
-
-
-def requeued(slurm: Slurm, job: str) -> None:
-    """Wait until a job was put back into the queue; it may run again already."""
-    slurm.until(job, lambda table: table["Restarts"] != "0", "put back into the queue")
-
-
-def at_once(slurm: Slurm, job: str) -> None:
-    """Wait until a job was requeued, and let it start soon: SLURM may hold it back for 2 minutes.
-
-    In the second in which they ended it, the nodes take the same job for a revoked one. Meanwhile
-    SLURM may have started it by itself.
-    """
-    requeued(slurm, job)
-    time.sleep(3)
-    try:
-        slurm.call("scontrol", "update", f"JobId={job}", "StartTime=now")
-    except ClusterError:
-        if slurm.job(job)["JobState"] == "PENDING":
-            raise
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])

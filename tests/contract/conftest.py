@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-MODULES = ("rig", "exchanges", "rules", "policies", "regularisers", "custom_method", "entry_points")
+MODULES = ("rig", "exchanges", "rules", "policies", "regularizers", "custom_method", "entry_points")
 for name in MODULES:
     pytest.register_assert_rewrite(f"contract.{name}")  # so that a failure shows its numbers
 

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from contract import entry_points, exchanges, policies, regularizers, rules
+from contract import entry_points, exchanges, policies, rules
 from contract.rig import ExchangeCase, ExchangeRig
 from hpctrain.batch import AdaptiveTable, BatchTable
 from hpctrain.config.loader import load_config, load_config_from_dict
@@ -100,7 +100,7 @@ def collect_checks(kind: str, keys: str) -> dict[str, Check]:
                 run_check_on_threads, partial(rules.one_rank_is_a_no_op, config=config), [0, 1]
             )
     else:
-        for check in (policies if section == "batch" else regularisers).CHECKS:
+        for check in (policies if section == "batch" else regularizers).CHECKS:
             checks[check.__name__] = partial(check, config)
     return checks
 

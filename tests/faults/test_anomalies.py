@@ -18,10 +18,10 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
+from tests.support.device_training import TREE
 from tests.support.fake_gpu import FakeEvent, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 from tests.support.needs import framework_params
-from tests.trainings.test_gpu import TREE
 
 TRAINING = Path(__file__).parents[2] / "benchmarks/faults/harness/slow_rank_training.py"
 FAULTS = ["--steps=60", "--window-steps=5", "--wait-s=0.002", "--factor=15", "--spike-step=50"]

@@ -18,9 +18,9 @@ from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import get_process_start_ticks
 from hpctrain.runs.status_text import format_status
+from tests.support.ending_job import JOB, SLURM
 from tests.support.fake_gpu import one_gpu
 from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
-from tests.unit.launch.test_submit_endings import JOB, SLURM
 
 RUNS_PROBES = LAUNCHER.replace("    hpctrain)", '    bash) exec "$@" ;;\n    hpctrain)')
 TRAINING = """

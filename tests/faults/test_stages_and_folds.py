@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_STOPPED, EXIT_USAGE
-from tests.faults.test_verified_scripts import run_verify
+from tests.support.verify_command import run_verify
 
 SETUP = """
 import os, signal, torch, hpctrain

@@ -2,29 +2,15 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.verify_command import run_verify
 from tests.verify.mistakes import MISTAKES, SOUND
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = [*sorted(SOUND.glob("*.py")), *sorted((ROOT / "docs/examples/own").glob("*.py"))]
-
-
-def run_verify(script: Path, folder: Path) -> dict:
-    """Run `hpctrain verify --json` on a script, and return its parsed output."""
-    done = subprocess.run(
-        [sys.executable, "-m", "hpctrain", "verify", "--json", "--", "python", str(script)],
-        cwd=folder, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert done.stdout, done.stderr
-    result = json.loads(done.stdout)
-    assert result["exit_code"] == done.returncode
-    return result
 
 
 @pytest.mark.parametrize("name", MISTAKES)

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.batch_training import TREE, parameters, plan, train
 from tests.support.recorded import lines, losses
 from tests.support.trained import trained
-from tests.trainings.test_batch_training import TREE, parameters, plan, train
 
 ADAMW = {"kind": "adamw", "betas": [0.9, 0.99], "clip_norm": 0.5}
 BASE: dict[str, Any] = TREE | {"optimiser": ADAMW, "lr": {"base": 0.004}}

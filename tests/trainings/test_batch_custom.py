@@ -12,9 +12,9 @@ from hpctrain.batch import BatchConfig, Decision, PolicyInputs
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
+from tests.support.batch_controller import FakeNoiseMonitor, make_controller
+from tests.support.batch_training import TREE, plan, train
 from tests.support.recorded import lines
-from tests.trainings.test_batch_training import TREE, plan, train
-from tests.unit.batch.test_batch_controller import FakeNoiseMonitor, make_controller
 
 
 class Doubling:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.resume_warnings import read_resume_warnings
-from tests.trainings.test_callbacks import Noisy, net, run, stop
+from tests.support.framework_runs import Noisy, net, run, stop
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError
-from tests.trainings.test_callbacks import Noisy, net, run, stop
+from tests.support.framework_runs import Noisy, net, run, stop
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

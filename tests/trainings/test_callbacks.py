@@ -13,43 +13,19 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 from hpctrain.callbacks.framework_base import import_framework
-from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
 from hpctrain.runs.status_text import format_status
-from hpctrain.transport.threads import RankError, run_threads
+from hpctrain.transport.threads import RankError
 from tests.support.framework_imports import SCRIPT_ENV
+from tests.support.framework_runs import Noisy, net, run, stop
 from tests.support.needs import framework_params
-from tests.unit.custom_loop.test_prefetching_wrappers import Ahead
+from tests.support.prefetchers import Ahead
 
 # The libraries warn of their own code, and of settings that only a small test has.
 pytestmark = pytest.mark.filterwarnings("ignore")
-
-
-class Noisy(Dataset):
-    """With random transforms, which this process draws."""
-
-    def __init__(self, count: int) -> None:
-        self.count = count
-
-    def __len__(self):
-        return self.count
-
-    def __getitem__(self, index):
-        x = torch.linspace(-1, 1, 6) * (index + 1) / self.count
-        return x + 0.1 * torch.randn(6) * random.random()
-
-
-def net() -> nn.Module:
-    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Dropout(0.3), nn.Linear(8, 1))
-
-
-def stop(comm) -> None:
-    get_training_services(
-        comm
-    ).resume_manager._run_manager.stop._stop_file_seen = True  # it is looked for every 2 s
 
 
 def lightning(comm, out, stop_at=None, *, epochs=2, wrap=lambda loader: loader, **extra):
@@ -125,16 +101,6 @@ def transformers(comm, out, stop_at=None, *, epochs=2, goes_on=True, **extra):
     place = track(trainer, out=out, comm=comm)
     trainer.train(resume_from_checkpoint=place if goes_on else None)
     return steps, [p.tolist() for p in model.parameters()]
-
-
-def run(fit, *args, **extra):
-    """On one rank; None where it was stopped."""
-    try:
-        return run_threads(1, lambda comm: fit(comm, *args, **extra))[0]
-    except RankError as error:
-        if isinstance(error.__cause__, SystemExit) and error.__cause__.code == EXIT_STOPPED:
-            return None
-        raise
 
 
 FITS = [

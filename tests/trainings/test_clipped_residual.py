@@ -5,8 +5,8 @@ from hpctrain.exchange.dense_allreduce import DenseExchange
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
+from tests.support.device_training import TREE
 from tests.support.trained import trained
-from tests.trainings.test_gpu import TREE
 
 LIMIT = 1e-4
 

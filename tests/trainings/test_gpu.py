@@ -34,21 +34,11 @@ from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
+from tests.support.device_training import SPARSE, TREE, train
 from tests.support.fake_gpu import FakeGpu, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 from tests.support.recorded import lines
 
-TREE: dict[str, Any] = {
-    "data": {"kind": "digits"},
-    "model": {"kind": "mlp", "widths": [23]},  # nothing behind the first layer is aligned
-    "optimiser": {"kind": "sgd", "momentum": 0.9},
-    "lr": {"base": 0.2},
-    "batch": {"batch_global": 64},
-    "train": {"steps": 8, "device": "cuda", "share_gpus": True},
-    "evaluate": {"every_epochs": 0},
-    "record": {"every_steps": 1, "progress": "none"},
-}
-SPARSE = {"density": 0.1, "dense_below": 20, "hierarchy": False}
 CASES: dict[str, dict[str, Any]] = {
     "dense": {},
     "int4": {"exchange": {"wire_dtype": "int4"}},
@@ -106,19 +96,6 @@ CASES: dict[str, dict[str, Any]] = {
 def gradients_travel_as_with_mpi(monkeypatch):
     """The threads' own reducer knows host memory only."""
     monkeypatch.setattr(threads, "ThreadReducer", MpiReducer)
-
-
-def train(tree: dict[str, Any], folder: Path, resume: str = "never") -> float:
-    """Two ranks; the held-out loss at the end."""
-    loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=folder, resume=resume)
-
-    def rank_program(comm):
-        return run_training(ProcessGroupInfo(comm), loaded, options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "fsync", lambda _: None)  # a third of the time, and no disk fails here
-        first, _ = run_threads(2, rank_program, only_waits=True)
-    return first.results["loss"]
 
 
 def place(device, monkeypatch):

@@ -24,9 +24,9 @@ from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
+from tests.support.device_training import SPARSE, TREE, train
 from tests.support.fake_gpu import FakeEvent, OnGpu, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
-from tests.trainings.test_gpu import SPARSE, TREE, train
 
 
 class Here(threading.local):

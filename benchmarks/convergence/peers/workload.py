@@ -1,7 +1,7 @@
 """The model, data, sample order and learning rate of an hpctrain configuration, for baselines.
 
 A baseline supplies only the gradient exchange. `steps` yields each step's local batch, evaluates
-between steps, and stops when the target is met twice in a row or an evaluation is not finite.
+between steps, and stops when an evaluation is not finite.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from benchmarks.convergence.peers.target import Target
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.loader import PrefetchingLoader
@@ -34,7 +33,6 @@ def parse_arguments(**extra: dict[str, Any]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("config", help="a TOML file of hpctrain; its [exchange] is not read")
     parser.add_argument("--out", type=Path, required=True, help="result file that rank 0 writes")
-    parser.add_argument("--target", type=Target.parse, default=None)
     parser.add_argument("--evaluate-from", type=int, default=0, help="first step to evaluate at")
     for name, options in extra.items():
         parser.add_argument(f"--{name.replace('_', '-')}", **options)

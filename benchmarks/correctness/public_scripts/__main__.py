@@ -28,7 +28,7 @@ from hpctrain.runs.resume_warnings import read_resume_warnings
 from tests.cluster.cluster import Cluster
 from tests.cluster.site import ROOT, Site
 from tests.cluster.slurm import Slurm
-from tests.cluster.test_slurm import at_once, requeued
+from tests.cluster.slurm_requeue import at_once, requeued
 
 HERE = Path(__file__).parent
 MIN_DURATION_S = 20.0

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from torch import nn
@@ -27,39 +26,8 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.threads import run_threads
-from tests.support.batch_inputs import make_noise, make_times
-
-RANKS = 4
-ALONE = SimpleNamespace(broadcast=lambda buffer, root: None)
-
-
-class FakeNoiseMonitor:
-    """Always the same B_S; None: it is not known yet."""
-
-    form, latest = "groups", None
-
-    def __init__(self, b_s: float | None = None, comm: Any = ALONE) -> None:
-        self.b_s, self.comm = b_s, comm
-
-    def estimate_noise_scale(self) -> Any:
-        return make_noise(self.b_s) if self.b_s else None
-
-
-def make_controller(
-    table: Any, measured: FakeNoiseMonitor | None = None, **overrides: Any
-) -> BatchController:
-    parts = {
-        "lr": LrConfig(base=0.1),
-        "replicas": 1,
-        "flat": None,
-        "exact_diversity": lambda: 0.0,
-    } | overrides
-    return BatchController(
-        table,
-        ranks=RANKS,
-        measurement=cast(Any, measured or FakeNoiseMonitor()),
-        **cast(Any, parts),
-    )
+from tests.support.batch_controller import RANKS, FakeNoiseMonitor, make_controller
+from tests.support.batch_inputs import make_times
 
 
 def constant_controller(batch: int) -> BatchController:

@@ -15,7 +15,7 @@ from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.compress.int4.levels import CHUNK, THRESHOLDS
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
-from tests.unit.compress.test_int4_fused import CPU, train
+from tests.support.int4_training import CPU, train
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # NumPy's, of inf and NaN
 HOST = Int4Codec()

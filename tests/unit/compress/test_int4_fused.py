@@ -9,10 +9,7 @@ import threading
 from pathlib import Path
 
 import pytest
-import torch
-from torch import nn
 
-import hpctrain
 from hpctrain.compress.int4 import fused_codec as int4_fused
 from hpctrain.compress.int4.device_codec import Int4DeviceCodec
 from hpctrain.exchange import Dense
@@ -20,33 +17,13 @@ from hpctrain.transport.threads import run_threads
 from tests.conftest import ROOT
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.int4_training import CPU, train
 
-CPU = torch.device("cpu")
 SIGNATURES = {
     "encode": "*fp32 *fp32 fp32 i32 *fp32 *u8 i32 constexpr",
     "encode_sum": "*u8 i32 i32 *fp32 *fp32 *u8 i32 constexpr",
     "decode": "*u8 *fp32 i32 i32 constexpr",
 }
-
-
-def train(gpu_kernel, device="cuda", node_of=(0, 1)):
-    """Return the parameters of each rank after two steps with several buckets."""
-
-    def rank_program(comm):
-        generator = torch.Generator().manual_seed(comm.rank)
-        model = nn.Sequential(nn.Linear(30, 41), nn.Tanh(), nn.Linear(41, 3))
-        for parameter in model.parameters():
-            parameter.data.normal_(0, 0.2, generator=generator)
-        optimizer = torch.optim.SGD(model.to(device).parameters(), lr=0.1)
-        exchange = Dense(wire_dtype="int4", bucket_mib=0.005, gpu_kernel=gpu_kernel)
-        with hpctrain.attach(model, optimizer, exchange, comm):
-            for inputs in torch.randn(2, 3, 30, generator=generator):
-                optimizer.zero_grad()
-                model(inputs.to(device)).square().mean().backward()
-                optimizer.step()
-        return [parameter.tolist() for parameter in model.parameters()]
-
-    return run_threads(len(node_of), rank_program, node_of=list(node_of))
 
 
 @pytest.mark.frameworks("triton")

@@ -7,8 +7,8 @@ import torch
 
 from hpctrain.runs.checkpoint.tensor_reader import CheckpointReader
 from hpctrain.transport.threads import run_threads
+from tests.support.configured_resume import configured
 from tests.support.resuming import Script, assert_exact, mlp
-from tests.unit.custom_loop.test_resume_state import configured
 
 
 @pytest.fixture

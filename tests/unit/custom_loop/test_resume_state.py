@@ -15,7 +15,6 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from hpctrain.config.loader import load_config_from_dict
 from hpctrain.custom_loop.resume.state_adapters import DictAsStateful, StateDictCheckpointer
 from hpctrain.errors import ConfigError
 from hpctrain.params import checksum
@@ -25,9 +24,8 @@ from hpctrain.runs.checkpoint.snapshot import CheckpointHostBuffers
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.state import Placed, State
-from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.configured_resume import configured
 from tests.support.fake_gpu import GPU, one_gpu
 from tests.support.resuming import Script, assert_exact, mlp, run
 
@@ -35,15 +33,6 @@ from tests.support.resuming import Script, assert_exact, mlp, run
 def exact(make, folder, ranks=1, **options):
     run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **options))
     assert not read_resume_warnings(folder / "stopped")
-
-
-def configured(comm, model, steps, out):
-    tables = {"data": {"kind": "digits"}, "model": {"kind": model}, "train": {"steps": steps}}
-    run_training(
-        ProcessGroupInfo(comm),
-        load_config_from_dict(tables | {"lr": {"base": 0.05}}),
-        TrainCommandOptions(out=out, resume="auto"),
-    )
 
 
 def newest(folder):

@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader
 from hpctrain.control.stop_request import StopRequestWatcher
 from hpctrain.custom_loop.checks import instance_finder
 from hpctrain.runs.resume_warnings import read_resume_warnings
+from tests.support.omitted_state import OMISSIONS, once
+from tests.support.prefetchers import Ahead, counted, inner, job
 from tests.support.resuming import Script
-from tests.unit.custom_loop.checks.test_resume_warnings import OMISSIONS, once
-from tests.unit.custom_loop.test_prefetching_wrappers import Ahead, counted, inner, job
 
 FORK = multiprocessing.get_context("fork")
 forks = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -24,7 +24,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.threads import run_threads
 from tests.conftest import outside_any_launch
-from tests.unit.doctor.test_doctor import facts
+from tests.support.doctor_facts import facts
 
 MPI_INFO = {
     "mpi_library": "Open MPI v5.0.11, x",

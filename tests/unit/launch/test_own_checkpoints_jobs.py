@@ -21,7 +21,7 @@ from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.runs.status import get_process_start_ticks
 from tests.support.job_fakes import FakePrograms
-from tests.unit.launch.test_submit_scripts import JOB, SLURM, until
+from tests.support.scripted_job import JOB, SLURM, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold]
 RUN = Path("runs/run")

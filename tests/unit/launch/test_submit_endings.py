@@ -17,17 +17,8 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from hpctrain.runs.lock.lease import FolderLockTimeouts, acquire_folder_lock
 from hpctrain.runs.run_folder import RunFolder
+from tests.support.ending_job import JOB, SLURM
 from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, FakePrograms
-
-SLURM = Site(scheduler="slurm", launcher="srun")
-JOB = BatchJob(
-    name="run",
-    out="runs/run",
-    folder="runs/run.job",
-    script="runs/run.job/job-001.sh",
-    limit_s=3600,
-    after_stop="requeue",
-)
 
 
 class ScriptSandbox(FakePrograms):

@@ -15,7 +15,7 @@ from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from tests.support.job_fakes import FakePrograms
-from tests.unit.launch.test_submit_scripts import JOB
+from tests.support.scripted_job import JOB
 
 NASTY = [
     "$(touch canary)", "`touch canary`", "'; touch canary; '", '"; touch canary; "', "a\nb",

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +15,6 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_spec import (
-    BatchJob,
     HpctrainExecutable,
     parse_gpu_type_and_count,
     parse_memory_size,
@@ -25,21 +23,7 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from tests.support.golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
 from tests.support.job_fakes import COMMAND, LAUNCHER, FakePrograms
-
-SLURM = Site(scheduler="slurm", launcher="srun")
-JOB = BatchJob(
-    name="run",
-    out="runs/run",
-    folder="runs/run.job",
-    script="runs/run.job/job-001.sh",
-    limit_s=3600,
-    after_stop="requeue",
-    config="my.toml",
-    ranks_per_node=2,
-    cpus_per_rank=3,
-    max_attempts=5,
-)
-CHAIN = replace(JOB, after_stop="chain")
+from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
 
 @pytest.fixture
@@ -438,13 +422,6 @@ def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_p
 
 def wait_until(path: Path) -> None:
     until(path.exists, path.name)
-
-
-def until(reached: Callable[[], bool], description: str) -> None:
-    end = time.monotonic() + 20
-    while not reached():
-        assert time.monotonic() < end, f"{description} did not come"
-        time.sleep(0.01)
 
 
 def test_cpu_binding_of_a_parent_job_is_not_inherited(fakes, tmp_path):

@@ -13,7 +13,7 @@ from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.submit import render_job_script
 from hpctrain.launch.submit_options import make_submit_request
 from tests.support.job_fakes import LAUNCHER, FakePrograms
-from tests.unit.launch.test_submit_scripts import CHAIN, JOB, SLURM, until
+from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
 PROGRAM = replace(JOB, user_argv=("train.py",))
 ANSWERS = """#!/bin/bash

@@ -277,6 +277,11 @@ def test_an_installation_has_every_package():
     assert not {f.parent for f in FILES if not (f.parent / "__init__.py").exists()}
 
 
+def test_nothing_imports_a_test_module():
+    files = [file for name in ("tests", "benchmarks") for file in (ROOT / name).rglob("*.py")]
+    assert not [f for f in files if re.search(r"from tests\S*\.test_\w+ import", f.read_text())]
+
+
 def test_no_layer_of_leftovers():
     words = {"utils", "util", "helpers", "common", "misc"}
     assert not [file for file in FILES if words & {file.stem, file.parent.name}]

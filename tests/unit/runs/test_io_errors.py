@@ -14,7 +14,7 @@ from hpctrain.runs.checkpoint import checkpointer, manifest
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.transport.threads import RankError
-from tests.unit.runs.test_shared_checkpoints import make_states, on_ranks, save
+from tests.support.shared_checkpoints import make_states, on_ranks, save
 
 
 def states(rank):

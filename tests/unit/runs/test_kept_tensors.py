@@ -8,7 +8,7 @@ from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_states
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder
 from hpctrain.transport.threads import run_threads
-from tests.unit.runs.test_checkpoint import make_states, write
+from tests.support.checkpoints import make_states, write
 
 
 def verify(comm, out):

@@ -23,7 +23,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
-from tests.unit.runs.test_run_folder import make_run
+from tests.support.run_folders import make_run
 
 Made = TypeVar("Made")
 

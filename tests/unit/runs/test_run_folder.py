@@ -21,6 +21,7 @@ from hpctrain.runs.lock.select_run_folder import select_run_folder
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.run_folder import RunFolder, rank_log_file
 from hpctrain.runs.status import is_running, read_status
+from tests.support.run_folders import make_run
 
 needs_permissions = pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
 
@@ -29,20 +30,6 @@ needs_permissions = pytest.mark.skipif(os.geteuid() == 0, reason="root may write
 def base(tmp_path, monkeypatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return Path("runs")
-
-
-def make_run(path: Path, state: str = "stopped", checkpoint: bool = True, attempt: int = 1):
-    run = RunFolder(path, attempt)
-    run.write_startup_files("x = 1\n", {"hosts": ["a"]})
-    if state != "running":
-        run.write_final_status(
-            state, 100, 12800, 2.5, {"stopped": 75, "complete": 0, "failed": 70}[state]
-        )
-    if checkpoint:
-        saved = run.checkpoints / "step-00000100"
-        saved.mkdir()
-        (saved / "manifest.json").write_text("{}")
-    return run
 
 
 def as_of(run: RunFolder, **changes) -> None:

@@ -10,7 +10,7 @@ import torch
 from hpctrain.runs.checkpoint import checkpointer, manifest
 from hpctrain.runs.checkpoint.non_finite_check import NonFiniteCheck
 from hpctrain.state import Placed, State
-from tests.unit.runs.test_checkpoint import reduce_single_rank, single_rank_saver, write
+from tests.support.checkpoints import reduce_single_rank, single_rank_saver, write
 
 
 def save(saver, step, value):

@@ -22,6 +22,7 @@ from hpctrain.sync.config import expand_preset
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
+from tests.support.orthogonal_reference import muon_orthogonal
 
 RULE = expand_preset(OrthoLoCo(every=2, outer=Orthogonal(lr=1.7, momentum=0.6)))
 MATRICES = {(20, 12): slice(35, 275), (4, 27): slice(295, 403)}
@@ -56,19 +57,6 @@ class Replica:
             self.sync.after_step(self.optimizer)
             self.sync.after_update()
         return self.flat.params_P.numpy().copy()
-
-
-def muon_orthogonal(matrix):
-    """Apply the three polynomials of Muon's iterations to the singular values."""
-    u, s, vt = np.linalg.svd(matrix, full_matrices=False)
-    s = s / np.sqrt(1.02 * np.linalg.norm(s**2))
-    for a, b, c in (
-        (8.3837, -24.7659, 18.3571),
-        (4.0434, -3.0114, 0.5695),
-        (3.5056, -2.6267, 0.5257),
-    ):
-        s = a * s + b * s**3 + c * s**5
-    return u * s @ vt
 
 
 def formula(size, quantize=lambda x: x):

@@ -19,7 +19,7 @@ from hpctrain.sync.hidden_matrices import find_hidden_matrices
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
-from tests.unit.sync.test_orthogonal import muon_orthogonal
+from tests.support.orthogonal_reference import muon_orthogonal
 
 N = 166
 MATRICES = {35: (8, 5), 83: (4, 6), 107: (4, 6)}

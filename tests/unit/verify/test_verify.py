@@ -21,7 +21,8 @@ from hpctrain.verify.compare_traces import compare_with_single_process
 from hpctrain.verify.mismatch_diagnoses import DIAGNOSES
 from hpctrain.verify.tensor_fingerprint import l2_norm, random_projection
 from hpctrain.verify.trace_recorder import ScriptRecorder
-from hpctrain.verify.training_trace import EpochRecord, StepRecord, TrainingTrace, save_atomic
+from hpctrain.verify.training_trace import EpochRecord, TrainingTrace, save_atomic
+from tests.support.verify_traces import LINES, trace
 
 
 @pytest.fixture
@@ -87,29 +88,6 @@ def test_every_cause_names_a_line_that_steps_have():
     assert {cause.line_key for cause in DIAGNOSES.values()} == {*LINES}
 
 
-def trace(rank: int = 0) -> TrainingTrace:
-    """Two updates of one parameter, in two epochs of 40 samples, without a mistake."""
-    result = TrainingTrace(eps=1e-7)
-    for number in range(2):
-        weight, gradient = torch.full((4,), 1.0 - number), torch.full((4,), 0.5)
-        step = StepRecord(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
-        step.inputs, step.n_rows, step.losses = [f"{rank} {number}"], 8, [0.3 + number]
-        step.rng_hashes, step.buffers = [[(f"{rank}", "later")]], {"0 mean": weight}
-        step.names, step.before, step.after = ["weight"], [weight], [weight - 1]
-        step.gradient, step.applied, step.clipped = [gradient], [gradient], [True]
-        step.lr, step.threshold, step.state = [0.1], 1.0, [weight]
-        step.early_clipped, step.plateau_metrics = [gradient], [0.3]
-        result.steps.append(step)
-        order = [(place * 7 + number) % 20 * 2 + rank for place in range(20)]
-        epoch = EpochRecord(
-            "train.py:9", True, number, "data", [order[:8], order[8:16]], order[16:]
-        )
-        epoch.ended = epoch.had_backward = epoch.has_set_epoch = True
-        result.epochs.append(epoch)
-    return result
-
-
-LINES = ("forward", "backward", "clip between", "clip", "schedule", "step")
 TWICE = torch.full((4,), 1.0)
 NEW = torch.tensor([3.0, 0.0, 0.0, 1.0])
 

@@ -21,7 +21,7 @@ from hpctrain.verify.resume_test_runner import choose_interruption_steps
 from hpctrain.verify.state_snapshot import ScriptStateCollector, summarize_value
 from hpctrain.verify.trace_recorder import ScriptRecorder, _find_loss_divisors
 from hpctrain.verify.training_trace import TrainingTrace
-from tests.unit.verify.test_verify import trace
+from tests.support.verify_traces import trace
 
 
 class Counter:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 from torch import nn
-from torch.optim import lr_scheduler, swa_utils
+from torch.optim import lr_scheduler
 
 from hpctrain.control import stop_request
 from hpctrain.custom_loop.resume import grad_accumulation
@@ -13,11 +13,8 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings, read_resume_warnings
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import run_threads
-from tests.support.resuming import Script, assert_exact, mlp, run
-
-
-def once(script, folder, *args, **options):
-    return run_threads(1, lambda comm: run(script, comm, folder, *args, **options))[0]
+from tests.support.omitted_state import OMISSIONS, once, scaled_step, step
+from tests.support.resuming import Script, assert_exact, mlp
 
 
 class Uses(Script):
@@ -32,44 +29,6 @@ class Uses(Script):
     def batch(self, inputs, step):
         super().batch(inputs, step)
         self.act(self.extra, self)
-
-
-def scaled_step(scaler, script):
-    scaler.scale(script.loss(torch.ones(1, 4))).backward()
-    scaler.step(script.optimizer)
-    scaler.update()
-
-
-def sequence(script):
-    first, second = (lr_scheduler.StepLR(script.optimizer, 2) for _ in range(2))
-    return lr_scheduler.SequentialLR(script.optimizer, [first, second], [3])
-
-
-def step(obj, script):
-    obj.step()
-
-
-OMISSIONS = {
-    "LambdaLR": ("scheduler", lambda s: lr_scheduler.LambdaLR(s.optimizer, lambda n: 0.9**n), step),
-    "SequentialLR": ("scheduler", sequence, step),
-    "ReduceLROnPlateau": (
-        "scheduler",
-        lambda s: lr_scheduler.ReduceLROnPlateau(s.optimizer),
-        lambda obj, s: obj.step(1.0),
-    ),
-    "a learning rate scheduler": (  # one that steps only at the end of a long epoch
-        "scheduler",
-        lambda s: lr_scheduler.StepLR(s.optimizer, 1),
-        lambda obj, s: None,
-    ),
-    "GradScaler": ("scaler", lambda s: torch.amp.GradScaler("cpu"), scaled_step),
-    "AveragedModel": (
-        "average",
-        lambda s: swa_utils.AveragedModel(s.model),
-        lambda obj, s: obj.update_parameters(s.model),
-    ),
-    "Adagrad": ("optimizer", lambda s: torch.optim.Adagrad(s.model.parameters()), step),
-}
 
 
 @pytest.mark.slow

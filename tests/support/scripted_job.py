@@ -1,0 +1,34 @@
+"""The job and the sites with which tests run job scripts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from hpctrain.launch.job_spec import (
+    BatchJob,
+)
+from hpctrain.launch.site_profile import Site
+
+SLURM = Site(scheduler="slurm", launcher="srun")
+JOB = BatchJob(
+    name="run",
+    out="runs/run",
+    folder="runs/run.job",
+    script="runs/run.job/job-001.sh",
+    limit_s=3600,
+    after_stop="requeue",
+    config="my.toml",
+    ranks_per_node=2,
+    cpus_per_rank=3,
+    max_attempts=5,
+)
+CHAIN = replace(JOB, after_stop="chain")
+
+
+def until(reached: Callable[[], bool], description: str) -> None:
+    end = time.monotonic() + 20
+    while not reached():
+        assert time.monotonic() < end, f"{description} did not come"
+        time.sleep(0.01)
