@@ -12,6 +12,7 @@ change of size, it must end where the plain script ends, and keep the learning r
 """
 
 import contextlib
+import gc
 import io
 import itertools
 import json
@@ -247,9 +248,10 @@ class Launch:
     def train_step(self, batch):
         self.optimizer.zero_grad()
         (self.model(batch) - batch.flip(1)).square().mean().div(self.comm.size).backward()
-        for weight in self.model.parameters():
-            if weight.grad is not None:
-                self.comm.allreduce(weight.grad.view(-1).numpy())
+        gradients = [weight.grad for weight in self.model.parameters() if weight.requires_grad]
+        flat = torch.nn.utils.parameters_to_vector(gradients)
+        self.comm.allreduce(flat.numpy())
+        torch.nn.utils.vector_to_parameters(flat, gradients)
         self.outcome.rates.append(self.optimizer.param_groups[0]["lr"])
         self.optimizer.step()
         if isinstance(self.scheduler, lr.ReduceLROnPlateau):
@@ -340,6 +342,8 @@ def check_seeds(seeds):
 
 
 def main():
+    torch.optim.SGD(mlp().parameters())  # imports the rest of torch
+    gc.freeze()  # every launch searches the heap, which takes longer than its training
     with contextlib.redirect_stderr(io.StringIO()):
         faults, counts = check_seeds(range(*map(int, sys.argv[1:])))
     for seed, fault in faults.items():

@@ -133,7 +133,7 @@ class Workload:
                 self._bytes.append(link_bytes() - sent)
                 if self._evaluation_due(step):
                     self._evaluate(step, total)
-                    if self._should_stop():
+                    if not math.isfinite(self._curve[-1][1]):
                         break
         if self._rank == 0:
             self._write_results()
@@ -159,12 +159,6 @@ class Workload:
         self.model.train()
         self._curve.append([step, *(total(sums) / len(test)).tolist()])
         self._curve_s.append(sum(self._step_s[1:]))
-
-    def _should_stop(self) -> bool:
-        if not math.isfinite(self._curve[-1][1]):
-            return True
-        target: Target | None = self._args.target
-        return target is not None and target.reached_at(self._curve) is not None
 
     def _write_results(self) -> None:
         record = {

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 _NEXT_METHODS = ("__next__", "next")
 _TRAINING_CALLS = frozenset({"backward", "grad", "compile_wrapper", "_fn"})
@@ -64,12 +65,18 @@ class _ProfileHook(threading.local):
     def _dispatch(self, frame: FrameType, event: str, value: Any) -> Any:
         if not self.probes:  # a profiler has put back the hook that it had found
             self._release()
+            return None
         if event == "return" and value is not None:  # also a `yield`
             for probe in list(self.probes):
                 probe.on_return(frame, value)
         elif event == "call" and _begins_training(frame):
             for probe in list(self.probes):
                 probe.on_training(frame)
+        if not self.probes:
+            # Before Python 3.13, the hook leaves a copy of each frame's variables, which defeats
+            # `del`. Reading drops it. That of `frame` must stay, since Python writes it back.
+            for caller in _stack(frame.f_back):
+                read_variables(caller)
         return self._dispatch  # as a trace hook, it must ask for the frame's further events
 
 

@@ -68,6 +68,11 @@ class ResumableLoopCounters:
         """True if the next loop is the last one that began before the checkpoint."""
         return self._next_loop == self._resume_loop
 
+    @property
+    def resumes_in_inner_loop(self) -> bool:
+        """True in an iteration that has yet to reach the nested loop of the checkpoint."""
+        return self._resume_loop >= self._next_loop
+
     def next_loop_start(self, start: int) -> int:
         """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
         return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start

@@ -249,8 +249,11 @@ class ResumeManager:
         if not self.position.loops.depth:
             self._last_step = None
             self.listener.on_outer_loop(counts_steps=stops)
-        for index in self.position.loops.resumable_range(start, end):
-            if stops or not self.loaders or self.position.loops.last_epoch_was_idle:
+        loops = self.position.loops
+        for index in loops.resumable_range(start, end):
+            is_boundary = stops or not self.loaders or loops.last_epoch_was_idle
+            # A restore here would let the code before the inner loop take effect twice.
+            if is_boundary and not loops.resumes_in_inner_loop:
                 self.on_batch_boundary()
             n_boundaries = self._stops.n_polls
             try:
