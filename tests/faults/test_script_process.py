@@ -104,6 +104,24 @@ def test_a_tracked_script_ends_as_the_exception_behind_its_exit_would():
     assert [report.kind for report in read_reports(Path("reports"))] == ["device"]
 
 
+@pytest.mark.parametrize("before", ["hpctrain.rank()", "main(); track.join()"])
+def test_an_exception_behind_an_exit_ends_all_ranks_outside_a_training(before, jobs):
+    ending = """
+if hpctrain.rank() == 1:
+    run(OSError(5, "Input/output error"))
+import time
+time.sleep(30)
+print("still waiting")
+"""
+    (jobs.folder / "train.py").write_text(TRAINING + FRAMEWORK + before + ending)
+    reports = jobs.folder / "reports"
+    job = jobs.command(2, "run", "--ddp", "train.py", HPCTRAIN_REPORTS=str(reports))
+    code = job.wait()
+    assert "still waiting" not in job.text()
+    assert code == 71, job.text()
+    assert [report.kind for report in read_reports(reports)] == ["io"]
+
+
 def test_the_model_can_be_freed_after_join():
     ending = """import gc, threading, weakref
 main()

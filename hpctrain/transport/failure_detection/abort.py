@@ -166,8 +166,7 @@ class AbortAllRanksGuard:
 
         Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
-        if error := get_hidden_error():
-            self.abort_with_exception(error)
+        self.abort_after_hidden_exception()
         if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED):
             report_failure(SystemExit(code))
         if code and not self._all_ranks_exit(""):
@@ -189,6 +188,11 @@ class AbortAllRanksGuard:
                 "resume from its last checkpoint"
             )
         self.abort_all_ranks(code, text)
+
+    def abort_after_hidden_exception(self) -> None:
+        """Abort if a framework has turned an exception into this rank's exit. Local."""
+        if error := get_hidden_error():
+            self.abort_with_exception(error)
 
     def abort_after_missed_exception(self) -> None:
         """At exit, abort if an exception went only to a hook that the script set later. Local."""

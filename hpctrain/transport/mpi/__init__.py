@@ -99,6 +99,8 @@ def start() -> MpiCommunicator:
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
     atexit.register(_MpiState.heartbeat.close)
     atexit.register(stop_all_watchdogs)  # runs before `_finalize_mpi`, which was registered earlier
+    # Outside a training, nothing else keeps a failed rank from waiting in MPI_Finalize for ever.
+    atexit.register(_MpiState.guard.abort_after_hidden_exception)
     return world
 
 
