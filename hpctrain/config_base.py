@@ -254,7 +254,7 @@ _CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regularizer")
 
 
 def import_user_function(
-    table: str, kind: str, *positional: Any, **keywords: Any
+    table: str, kind: str, /, *positional: Any, **keywords: Any
 ) -> Callable[..., Any]:
     """Import a user's function named in the configuration, and check its signature. Local.
 

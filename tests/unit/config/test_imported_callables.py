@@ -76,3 +76,12 @@ def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):
     names = list(find_external_functions(tree, near))
     assert names[0].startswith('optimizer.kind = "torch.optim:RMSprop" (/')
     assert names[1:] == ['optimizer.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']
+
+
+def read_rows(table, kind):
+    return table, kind
+
+
+def test_a_function_may_have_arguments_named_table_and_kind():
+    found = import_user_function("data", f"{__name__}:read_rows", table="sales", kind="daily")
+    assert found is read_rows
