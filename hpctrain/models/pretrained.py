@@ -13,7 +13,7 @@ from hpctrain.data.config import Source, Text
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.hugging_face import find_hf_models, is_hf_model, unwrap_peft
+from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
@@ -85,7 +85,15 @@ def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
         for model in map(unwrap_peft, find_hf_models(module))
         if model.main_input_name == "input_ids"
         and any(hasattr(parameter, "_is_hf_initialized") for parameter in model.parameters())
+        and _has_known_embeddings(model)
     ]
+
+
+def _has_known_embeddings(model: Any) -> bool:
+    try:
+        return hasattr(model.get_input_embeddings(), "weight")
+    except NotImplementedError:  # a user's own architecture need not name them
+        return False
 
 
 def _count_embeddings(model: Any) -> int:
@@ -108,7 +116,7 @@ def _check_lm_matches_data(model: Any, spec: Spec, *, gives_logits: bool) -> Non
         )
     # Data for a masked model, or with a label for each token, may be read in both directions.
     next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
-    if gives_logits and next_token and not _is_causal_language_model(model, n_embeddings):
+    if gives_logits and next_token and not _may_be_causal_language_model(model, n_embeddings):
         raise ConfigError(
             f"{type(model).__name__} is no causal language model: it has no logits for the next "
             "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
@@ -116,23 +124,34 @@ def _check_lm_matches_data(model: Any, spec: Spec, *, gives_logits: bool) -> Non
         )
 
 
-def _is_causal_language_model(model: Any, n_embeddings: int) -> bool:
-    """Return True if a language model is causal, so that it cannot see future tokens.
+def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
+    """Return False if a model has no logits for the next token, or sees future tokens.
 
     It tests that the first logits do not depend on the second token; no config tells reliably.
     """
-    if model.config.is_encoder_decoder or not model.can_generate():
+    # A user's own architecture may predict tokens without having a `generate` method.
+    lacks_head = package_of(model) == "transformers" and not model.can_generate()
+    if model.config.is_encoder_decoder or lacks_head:
         return False
     token = n_embeddings // 2
     inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
     if model.dtype != torch.float64:
         model.float()  # as training will; half precision is too coarse for this test
     modes = {part: part.training for part in model.modules()}
-    with torch.no_grad():
-        outputs = model.eval()(inputs)
-    for part, mode in modes.items():
-        part.training = mode
-    first, second = getattr(outputs, "logits", outputs)[:, 0]
+    try:
+        with torch.no_grad():
+            outputs = model.eval()(inputs)
+    except Exception:
+        # Kernels such as FlashAttention need the GPU and autocast, which the model gets only later.
+        # Any other error recurs in the first batch.
+        return True
+    finally:
+        for part, mode in modes.items():
+            part.training = mode
+    logits = getattr(outputs, "logits", outputs)
+    if not isinstance(logits, torch.Tensor):
+        return False
+    first, second = logits[:, 0]
     return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
 
 

@@ -123,6 +123,33 @@ def chosen_modes(spec):
     return model
 
 
+def gpu_only(spec):
+    def refuse(*_):
+        raise ValueError("Pointer argument cannot be accessed from Triton (cpu tensor?)")
+
+    model = chosen_modes(spec)
+    model.lm_head.register_forward_pre_hook(refuse)
+    return model
+
+
+def own_architecture(spec, table):
+    import transformers
+
+    class Bigram(transformers.PreTrainedModel):
+        config_class = transformers.GPT2Config
+
+        def __init__(self, config):
+            super().__init__(config)
+            self.add_module(table, nn.Embedding(12, 12))
+            self.post_init()
+
+        def forward(self, tokens):
+            return self.get_submodule(table)(tokens)
+
+    Bigram(transformers.GPT2Config()).save_pretrained("bigram")
+    return Bigram.from_pretrained("bigram")
+
+
 def on_one_rank(body):
     try:
         return run_threads(1, lambda comm: body(ProcessGroupInfo(comm)))[0]
@@ -215,6 +242,17 @@ def test_the_pretrained_model_of_a_function_is_checked(model):
         train(model, CHARACTERS)
     with pytest.raises(ConfigError, match="set data.context = 8 or less"):
         train(model, TEXT | {"context": 9})
+
+
+def test_a_model_that_runs_only_on_a_gpu_passes_the_checks():
+    model = CustomModel(kind=f"{__name__}:gpu_only").build(Spec("language", (8,), "int64", 12))
+    assert modes_in_training(model) == "7 of 7 dropout layers"
+
+
+@pytest.mark.parametrize("table", ["embed_tokens", "unknown_to_transformers"])
+def test_a_loaded_model_of_the_users_own_class_passes_the_checks(table):
+    config = CustomModel(kind=f"{__name__}:own_architecture", args={"table": table})
+    assert config.build(Spec("language", (8,), "int64", 12)).training
 
 
 def test_random_weights_and_token_ids_need_no_tokenizer():
