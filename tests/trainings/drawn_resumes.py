@@ -112,11 +112,11 @@ def draw_script(seed):
         Stage(rng.choice(loops), rng.randint(2, 3), rng.random() < 0.25, rng.choice(changes))
         for _ in range(rng.randint(1, 3))
     ]
-    sizes = rng.choice([[1], [2], [1, 2], [1, 2, 3]])
+    sizes = itertools.cycle(rng.choice([[1], [1], [2], [1, 2], [2, 1], rng.sample([1, 2, 3], 3)]))
     samples = rng.choice([18, 20])
 
     def draw_interrupted_job():
-        ranks = rng.choice(sizes)
+        ranks = next(sizes)
         n_steps = sum(stage.epochs for stage in stages) * (fixed_epoch or samples // ranks)
         tick = rng.randint(1, rng.choice([n_steps // 2, n_steps + 10]))
         if rng.random() < 0.5:
@@ -130,8 +130,8 @@ def draw_script(seed):
         fixed_epoch=fixed_epoch,
         scheduler=sorted(SCHEDULERS)[seed % len(SCHEDULERS)],
         stages=tuple(stages),
-        jobs=(*jobs, Job(rng.choice(sizes))),
-        rerun=Job(rng.choice(sizes)),
+        jobs=(*jobs, Job(next(sizes))),
+        rerun=Job(next(sizes)),
     )
 
 

@@ -158,7 +158,8 @@ class LoopCheckpoints:
         """Record the end of a loop over `steps`, and adapt its index to the world size. Local."""
         position = self._position
         is_saved = self._saved_point == position.resume_point
-        position.loops.declare_steps(end, self._state.rescaler.convert_loop_index)
+        convert = self._state.rescaler.convert_loop_index
+        position.loops.declare_steps(end, partial(convert, is_nested=position.loops.depth > 0))
         if is_saved:  # other units are no progress, and must not cause a checkpoint
             self._saved_point = position.resume_point
 

@@ -157,14 +157,15 @@ class ScheduleRescaler:
         for schedule in self._schedules.values():
             schedule.apply_move()
 
-    def convert_loop_index(self, index: int, old_end: int, end: int) -> int:
+    def convert_loop_index(self, index: int, old_end: int, end: int, *, is_nested: bool) -> int:
         """Return where a loop over `steps` continues, whose end was `old_end` (0 if unknown)."""
         if self._stretch == 1 or old_end == end:
             return index
         follows = bool(old_end) and self._follows_world_size(old_end, end, old_end)
         if follows and index >= old_end:
             moved = end
-        elif follows and not self._has_unmoved_schedule:  # else the two would end apart
+        # An outer loop must end together with its schedule, and an inner one with its epoch.
+        elif follows and (is_nested or not self._has_unmoved_schedule):
             moved = self._convert_step(index, old_end, end)
             self._report(f"track.steps was at {index} of {old_end}, and is at {moved} of {end}")
         else:
