@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.launch.frozen_code import freeze_code
+from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE
 from hpctrain.runs.status import read_status
 from hpctrain.transport.failure_detection.failure_reports import read_reports
 
@@ -120,6 +121,26 @@ print("still waiting")
     assert "still waiting" not in job.text()
     assert code == 71, job.text()
     assert [report.kind for report in read_reports(reports)] == ["io"]
+
+
+@pytest.mark.parametrize("fail", ["raise ", "run"])
+def test_an_exception_after_join_leaves_the_same_state_if_an_exit_hides_it(fail):
+    ending = f"main(); track.join(); {fail}(OSError(5, 'Input/output error'))"
+    Path("train.py").write_text(TRAINING + FRAMEWORK + ending)
+    code, _, errors = python("train.py", HPCTRAIN_REPORTS="reports")
+    assert (code, state()) == (71, "complete"), errors
+    assert Path("run", SCRIPT_UNFINISHED_FILE).exists()
+
+
+@pytest.mark.cold
+def test_a_complete_run_may_miss_its_loops_variables_behind_an_exit():
+    Path("framework.py").write_text(FRAMEWORK.replace("raise error", "error()"))
+    Path("train.py").write_text(TRAINING + "    print(step)\nimport framework; framework.run(main)")
+    for _ in range(2):
+        code, _, errors = python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")
+        assert (code, state()) == (0, "complete"), errors
+    assert errors.count("the run was complete before") == 1
+    assert not read_reports(Path("reports"))
 
 
 def test_the_model_can_be_freed_after_join():

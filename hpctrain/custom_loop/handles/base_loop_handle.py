@@ -33,7 +33,11 @@ from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
-from hpctrain.transport.failure_detection.failure_reports import record_exit_code
+from hpctrain.transport.failure_detection.failure_reports import (
+    excuse_hidden_errors,
+    get_hidden_error,
+    record_exit_code,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -648,7 +652,8 @@ class SharedTrainingServices:
     def log_exit_after_join(self) -> None:
         """At exit, record an exit code that the script has chosen after its `join`. Local."""
         code = exit_code_tracking.recorded_exit_code()
-        if code and self.last_folder:
+        # A hidden exception ends the job as an uncaught one does, with a code of its own.
+        if code and self.last_folder and not get_hidden_error():
             self.last_folder.revoke_completion(code)
 
     def log_job_abort(self, code: int) -> None:
@@ -685,6 +690,7 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
 
         context.abort_guard = mpi.get_abort_guard()
         context.abort_guard.before_abort.append(context.log_job_abort)
+        excuse_hidden_errors(context.abort_guard.begin_clean_exit)
         atexit.register(context.log_exit_after_join)
     return comm
 

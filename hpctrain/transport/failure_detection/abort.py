@@ -203,6 +203,18 @@ class AbortAllRanksGuard:
         if not self.is_clean_exit(error):
             self.abort_with_exception(error)
 
+    def begin_clean_exit(self, error: BaseException) -> bool:
+        """Return True if an exception counts as a normal exit, and limit its duration. Local."""
+        if not self.is_clean_exit(error):
+            return False
+        # The others may still wait for this rank.
+        message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
+        args = (errors.EXIT_PROCESS_LOST, message)
+        timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
+        timer.daemon = True
+        timer.start()
+        return True
+
     def _call_script_hook(self, hook: _Hook, error: BaseException, *arguments: object) -> None:
         """Call the script's own exception hook, and abort if it takes too long."""
         timer = threading.Timer(_HOOK_TIMEOUT_S, self.abort_with_exception, (error,))
@@ -235,14 +247,8 @@ class AbortAllRanksGuard:
         if isinstance(sys.stderr, io.StringIO):
             # A later init_process_group buffers this hook's output until it returns; it never does.
             sys.stderr = sys.__stderr__
-        if self.is_clean_exit(error):
-            # Python then ends as after `sys.exit()`. The others may still wait for this rank.
-            message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
-            args = (errors.EXIT_PROCESS_LOST, message)
-            timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
-            timer.daemon = True
-            timer.start()
-            raise SystemExit(0)
+        if self.begin_clean_exit(error):
+            raise SystemExit(0)  # Python then ends as after `sys.exit()`
         if self._script_hook:
             self._call_script_hook(self._script_hook, error, kind, error, trace)
         self._exit_together_or_abort(error)

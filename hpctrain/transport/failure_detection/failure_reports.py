@@ -67,6 +67,7 @@ class _Progress:
     has_failed: bool = False
     exit_code: int = 0
     hidden_error: BaseException | None = None
+    excuse: Callable[[BaseException], bool] | None = None
 
 
 _progress = _Progress()
@@ -84,12 +85,21 @@ def record_exit_code(code: int) -> None:
     _progress.hidden_error = None
 
 
+def excuse_hidden_errors(excuse: Callable[[BaseException], bool]) -> None:
+    """Give an exit the code 0 if `excuse` accepts the exception that it hides. Local."""
+    _progress.excuse = excuse
+
+
 def record_exit(request: SystemExit) -> None:
     """Record an exit's code, and in a job also the exception that it hides. Local."""
+    known_error = _progress.hidden_error  # `hpctrain run` sees the same exit a second time
     record_exit_code(exit_code_for_exception(request))
     error = request.__context__ or sys.exc_info()[1]  # it has no context before it is raised
     if request.code == 1 and error and os.environ.get(REPORTS_ENV) and is_hidden_by_exit(error):
         _progress.hidden_error = error
+        if error is not known_error and _progress.excuse and _progress.excuse(error):
+            request.code = 0  # an exit handler could no longer change it
+            record_exit_code(0)
 
 
 def get_hidden_error() -> BaseException | None:
