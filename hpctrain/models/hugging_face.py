@@ -33,14 +33,32 @@ def find_hf_models(module: nn.Module) -> list[Any]:
     return [model for child in module.children() for model in find_hf_models(child)]
 
 
-def set_class_names(module: Any, classes: Sequence[str]) -> None:
-    """Write the data's class names into the config of a Hugging Face classifier. Local."""
+def set_class_names(module: Any, classes: Sequence[str]) -> str:
+    """Give a Hugging Face classifier the data's class names, unless it has its own. Local.
+
+    Returns:
+        A warning if its own names differ from the data's, or else "".
+    """
     if not classes or not is_hf_model(module):
-        return
+        return ""
     # The number of names sizes the head when it is loaded. With a custom loss, or with one output
     # for two classes, the head need not have an output for each class.
     config = module.config
     may_differ = hasattr(module, "per_sample_loss") or config.num_labels == 1
-    if config.num_labels == len(classes) or not may_differ:
-        config.id2label = dict(enumerate(map(str, classes)))
-        config.label2id = {name: index for index, name in config.id2label.items()}
+    if config.num_labels != len(classes) and may_differ:
+        return ""
+    names = dict(enumerate(map(str, classes)))
+    own = config.id2label
+    renamed = [index for index in own if own[index] not in (names.get(index), f"LABEL_{index}")]
+    warning = ""
+    if renamed and own.keys() == names.keys():
+        first = renamed[0]
+        warning = f"output {first} learns the class {names[first]!r}, but id2label calls it "
+        warning += f"{own[first]!r}. "
+        # Nothing tells a user's names from a pretrained head's, but another order is surely wrong.
+        if not any(own[index] in names.values() for index in renamed):
+            return warning + "The export keeps that name; to change it, give the model an id2label"
+        warning += "The export gets the data's names, in the data's order"
+    config.id2label = names
+    config.label2id = {name: index for index, name in names.items()}
+    return warning

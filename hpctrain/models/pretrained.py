@@ -12,8 +12,9 @@ from hpctrain.config_base import import_user_function
 from hpctrain.data.config import Source, Text
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
-from hpctrain.errors import ConfigError, DataError
+from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
@@ -141,9 +142,15 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     try:
         with torch.no_grad():
             outputs = model.eval()(inputs)
-    except Exception:
+    except Exception as error:
         # Kernels such as FlashAttention need the GPU and autocast, which the model gets only later.
         # Any other error recurs in the first batch.
+        if detect_launcher_from_env().rank == 0:
+            warn_user(
+                f"warning: {type(model).__name__} was not tested for causality, because it failed "
+                f"on {model.device} ({type(error).__name__}: {error}). Make sure that it cannot "
+                "see the tokens that it is to predict"
+            )
         return True
     finally:
         for part, mode in modes.items():

@@ -107,6 +107,19 @@ def _save_adapter_config(module: Any, folder: Path) -> None:
     next(untrained.rglob(_ADAPTER_CONFIG_FILE)).replace(folder / _ADAPTER_CONFIG_FILE)
     shutil.rmtree(untrained)
     write_atomic(folder / _ADAPTER_NAMES_FILE, json.dumps(names).encode())
+    # Addresses identify the tensors, because tied weights have several names.
+    saved = {tensor.data_ptr() for tensor in selected.values()}
+    missing = [
+        name
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad and parameter.data_ptr() not in saved
+    ]
+    if missing:
+        warn_user(
+            f"warning: the exported adapter will lack {len(missing)} trained tensor(s) of the base "
+            f"model, such as {missing[0]}. List their layers in peft's modules_to_save, or load "
+            "the whole model with hpctrain.load(RUN)"
+        )
 
 
 def export_adapter(run_folder: Path, out: Path) -> None:
@@ -137,7 +150,8 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
         if is_foreign and out != run_folder:
             raise UsageError(f"{out / name} would be loaded with this model; name another folder")
     config = out / _CONFIG_FILE
-    if config.is_file() and b'"model_type"' not in config.read_bytes():
+    is_replaced = config.is_file() and (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
+    if is_replaced and b'"model_type"' not in config.read_bytes():
         raise UsageError(f"{config} is not a model's and would be overwritten; name another folder")
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
         if file.is_file() and file.name != _ADAPTER_NAMES_FILE:

@@ -284,7 +284,9 @@ def build_model(
     else:
         module = run.model.build(data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
-    set_class_names(module, data.classes)
+    names_warning = set_class_names(module, data.classes)
+    if names_warning and not checkpoint and comm.rank == 0:
+        warn_user(f"warning: {names_warning}")
     check_class_labels(module, data)
     module = cast_module(module, device, dtype)
     order = saved_order(stored.get("model", State()))

@@ -18,6 +18,7 @@ from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import CustomModel
+from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.training_modes import describe_modes, switch_hf_models_to_training
 from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
@@ -83,6 +84,20 @@ def added_adapter(spec):
     model = gpt()
     model.add_adapter(lora_config(), "named")
     return model
+
+
+def unfrozen_norm(spec):
+    model = lora()
+    model.transformer.ln_f.requires_grad_(True)
+    return model
+
+
+def saved_norm(spec):
+    import peft
+
+    config = lora_config()
+    config.modules_to_save = ["ln_f"]
+    return peft.get_peft_model(gpt(), config)
 
 
 def two_adapters(spec):
@@ -244,8 +259,9 @@ def test_the_pretrained_model_of_a_function_is_checked(model):
         train(model, TEXT | {"context": 9})
 
 
-def test_a_model_that_runs_only_on_a_gpu_passes_the_checks():
+def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys):
     model = CustomModel(kind=f"{__name__}:gpu_only").build(Spec("language", (8,), "int64", 12))
+    assert "was not tested for causality" in capsys.readouterr().err
     assert modes_in_training(model) == "7 of 7 dropout layers"
 
 
@@ -294,6 +310,39 @@ def test_several_adapters_get_a_warning_with_the_remedy(monkeypatch):
     assert train(two_adapters, TEXT).complete
     assert "hpctrain.load(RUN).save_pretrained(FOLDER)" in warnings[0]
     assert not list(Path("run").rglob("adapter*"))
+
+
+@pytest.mark.parametrize("model", [added_adapter, saved_norm, unfrozen_norm])
+def test_trained_parameters_outside_the_adapter_get_a_warning(model, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hpctrain.runs.hf_model_files.warn_user", warnings.append)
+    train(model, TEXT)
+    assert len(warnings) == (model is unfrozen_norm)
+    assert all("lack 2 trained" in text and "ln_f.weight" in text for text in warnings)
+
+
+def test_an_adapters_run_leaves_a_foreign_config_alone():
+    train(lora, TEXT, steps=1)
+    Path("run/config.json").write_text("{}")
+    assert train(lora, TEXT).complete
+    assert Path("run/config.json").read_text() == "{}"
+
+
+@pytest.mark.parametrize(
+    ("own", "expected", "warns"),
+    [
+        ("LABEL_0 LABEL_1", "cat dog", False),
+        ("cat dog", "cat dog", False),
+        ("of a replaced head", "cat dog", False),
+        ("Katze Hund", "Katze Hund", True),
+        ("dog cat", "cat dog", True),
+    ],
+)
+def test_a_model_keeps_its_own_class_names_unless_they_are_wrong(own, expected, warns):
+    model = resnet()
+    model.config.id2label = dict(enumerate(own.split()))
+    assert bool(set_class_names(model, ["cat", "dog"])) == warns
+    assert model.config.id2label == dict(enumerate(expected.split()))
 
 
 def test_the_pipeline_has_the_classes_and_the_preprocessing_of_the_run():
