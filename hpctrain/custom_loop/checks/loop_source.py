@@ -72,11 +72,13 @@ def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) 
     # The items and attributes of an object that the loop creates are new in each iteration.
     new_objects = tuple(name + end for name in flow.assigned | loop_variables for end in ".[")
     carried = flow.read_before_assignment & flow.assigned
+    updated: set[str] = set()
+    reset: set[str] = set()  # one method may clear the sum that another one adds to
     for method in methods:
         inner = _ReadBeforeWriteAnalysis()
-        inner.analyze_statements(method.body, defined)
-        names = inner.read_before_assignment & inner.assigned
-        carried.update(name for name in names if name.startswith("self."))
+        reset |= inner.analyze_statements(method.body, defined) - inner.read_before_assignment
+        updated |= inner.read_before_assignment & inner.assigned
+    carried.update(name for name in updated - reset if name.startswith("self."))
     return sorted(name for name in carried if not name.startswith(new_objects))
 
 

@@ -132,6 +132,17 @@ class Trainer:
             for batch in loader:
                 self.train_step(batch)
 
+    def clear_loss(self):
+        self.loss = 0
+
+    def add_loss(self):
+        self.loss += 1
+
+    def fit_with_fresh_sums(self, track, loader, state):
+        for _ in track.steps(2):
+            self.clear_loss()
+            self.add_loss()
+
 
 @pytest.mark.parametrize(
     ("loop", "names"),
@@ -143,6 +154,7 @@ class Trainer:
         (passes_that_decide_more_than_the_order, ["epoch"]),
         (with_a_dated_log_folder, ["best"]),
         (Trainer().fit, ["self.global_step"]),
+        (Trainer().fit_with_fresh_sums, []),
         (held_by_track, []),
         (timers_and_fresh_values, []),
         (stages_and_accumulation, []),
