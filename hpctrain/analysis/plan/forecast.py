@@ -236,10 +236,11 @@ def _encode_s(work: Workload, method: Method, nodes: int) -> float:
     """Return the seconds in which a rank prepares and applies one exchange."""
     ns = method.gpu_ns if work.has_gpus else method.cpu_ns / work.ranks_per_node
     if method.name == "ortholoco":
-        # Newton-Schulz takes 30 operations per element and row of a transformer's matrices.
+        # The operations of `apply_muon_update`, per element and row of a transformer's matrices.
+        operations = 14 if work.has_gpus else 10
         width = math.pow(10 * work.parameters, 1 / 3)
         owners = min(nodes * work.ranks_per_node, _MAX_MATRICES)
-        ns += 1e9 * 30 * width / owners / (GPU_FLOPS if work.has_gpus else CPU_FLOPS)
+        ns += 1e9 * operations * width / owners / (GPU_FLOPS if work.has_gpus else CPU_FLOPS)
     return work.parameters * ns * 1e-9
 
 

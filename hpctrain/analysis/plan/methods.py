@@ -107,7 +107,7 @@ METHODS = (
         "slices",
         _INT4_BYTES,
         dict.fromkeys(_SAME_STEPS, 1.02),
-        cpu_ns=3.6,
+        cpu_ns=6.3,  # from a profile of distilgpt2 under DDP
         gpu_ns=0.11,
         node_memory=8.0,
         rank_memory=4.0,

@@ -196,7 +196,7 @@ def test_a_method_whose_own_memory_does_not_fit_is_not_recommended():
 def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     site = tmp_path / "site.toml"
     site.write_text('scheduler = "slurm"\nlink = "25gbit"\nuplink = "32:100gbit"\n')
-    text = plan(f"{LARGE} --site {site} --gpu-memory 192GB")
+    text = plan(f"{LARGE} --site {site} --gpu-memory 200GB")
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
     lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
