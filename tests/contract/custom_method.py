@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from contract import entry_points, exchanges, policies, rules
+from contract import entry_points, exchanges, policies, regularizers, rules
 from contract.rig import ExchangeCase, ExchangeRig
 from hpctrain.batch import AdaptiveTable, BatchTable
 from hpctrain.config.loader import load_config, load_config_from_dict

@@ -103,6 +103,7 @@ class Script:
     stages: tuple[Stage, ...]
     jobs: tuple[Job, ...]
     rerun: Job
+    first_step: int
 
 
 def draw_script(seed):
@@ -134,6 +135,7 @@ def draw_script(seed):
         stages=tuple(stages),
         jobs=(*jobs, Job(next(sizes))),
         rerun=Job(next(sizes)),
+        first_step=rng.choice([0, 0, 1]),
     )
 
 
@@ -217,7 +219,7 @@ class Launch:
             self.model[0].bias.detach().mul_(0.9)  # a resumed epoch repeats this line
             if stage.loop == "nested":
                 batches = iter(self.loader)
-                for step in self.steps(self.epoch_steps):
+                for step in self.count_steps(self.epoch_steps):
                     self.train_step(self.fetch(batches, step))
                 del batches
             else:
@@ -235,12 +237,16 @@ class Launch:
 
         batches = endless()
         n_steps = stage.epochs * self.epoch_steps
-        for step in self.steps(n_steps * (1 + stage.breaks)):
+        for step in self.count_steps(n_steps * (1 + stage.breaks)):
             self.train_step(self.fetch(batches, step))
             if step + 1 >= n_steps:
                 del batches  # hpctrain warns of an iterator that outlives its loop
                 if stage.breaks:
                     break
+
+    def count_steps(self, count):
+        first = self.script.first_step
+        return (step - first for step in self.steps(first, first + count))
 
     def fetch(self, batches, step):
         if self.script.tracks_loader:
@@ -329,7 +335,7 @@ def compare_ends(script, outcome, plain, warned):
 
 
 # The search of the heap for unsaved schedulers would take a third of the time, and find none.
-@mock.patch.object(InstanceFinder, "find_new", lambda _: [])
+@mock.patch.object(InstanceFinder, "find_new", list)
 def check_seeds(seeds):
     """Return the fault of each seed that has one, and the counts of what was drawn."""
     faults, counts = {}, Counter()

@@ -14,7 +14,6 @@ from hpctrain import attach, share
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Topk
-from hpctrain.state import State
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -249,7 +248,7 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 
 def test_a_folder_that_knows_a_single_loop_is_continued():
     loops = ResumableLoopCounters([])
-    loops.load_state(State(counters={"position": 2}))
+    loops.load_record({"position": 2})
     assert (
         list(loops.resumable_range(0, 4)),
         list(loops.resumable_range(0, 3)),

@@ -154,12 +154,14 @@ class LoopCheckpoints:
         if self._record.get("at_join") and self._position.step:
             self._joined = self._restored, self._checksum()
 
-    def declare_steps(self, end: int) -> None:
+    def declare_steps(self, start: int, end: int) -> None:
         """Record the end of a loop over `steps`, and adapt its index to the world size. Local."""
         position = self._position
         is_saved = self._saved_point == position.resume_point
         convert = self._state.rescaler.convert_loop_index
-        position.loops.declare_steps(end, partial(convert, is_nested=position.loops.depth > 0))
+        position.loops.declare_steps(
+            start, end, partial(convert, is_nested=position.loops.depth > 0)
+        )
         if is_saved:  # other units are no progress, and must not cause a checkpoint
             self._saved_point = position.resume_point
 
@@ -252,9 +254,7 @@ class LoopCheckpoints:
         assert checkpoint is not None
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
         if not at_batch:
-            # The iterations are epochs only if the script has no loop over `steps`.
-            n_epochs = 0 if "ends" in self._record else self._record.get("done", 0)
-            self._state.rescaler.compare_sizes(checkpoint.size, n_epochs)
+            self._state.rescaler.compare_sizes(checkpoint.size, self._record)
         self._state.rescale_schedules(parts)
         for name, component in self._components.items():
             if name in parts or name != MEASUREMENT:

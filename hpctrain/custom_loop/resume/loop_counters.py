@@ -77,12 +77,14 @@ class ResumableLoopCounters:
         """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
         return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start
 
-    def declare_steps(self, end: int, convert: Callable[[int, int, int], int]) -> None:
+    def declare_steps(self, start: int, end: int, convert: Callable[[int, int, int], int]) -> None:
         """Record the next loop's end, and give it the index `convert(index, old_end, end)`."""
         loop = self._next_loop
         if loop <= self._resume_loop:
             old_end = self.step_ends.get(str(loop), 0)
-            self._indices[loop] = convert(self._indices[loop], old_end, end)
+            first = int(start == 1)  # any other start is progress, and scales with the end
+            done = convert(self._indices[loop] - first, old_end - first, end - first)
+            self._indices[loop] = first + done
         self.step_ends[str(loop)] = end
 
     def resumable_range(self, start: int, end: int) -> Iterator[int]:

@@ -244,7 +244,7 @@ class ResumeManager:
         for loader in self.loaders.values():
             loader.loop_thread = threading.get_ident()
         if stops:
-            self.checkpoints.declare_steps(end)
+            self.checkpoints.declare_steps(start, end)
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None

@@ -6,16 +6,20 @@ number of ranks, but the checkpoint brings back the old length and the old step 
 
 from __future__ import annotations
 
+import json
 import logging
+import math
 from collections.abc import Mapping
 from fractions import Fraction
 from typing import Any
 
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.distributed import DistributedLoader
+from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.errors import warn_user
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.transport.communicator import Communicator
@@ -129,19 +133,27 @@ class ScheduleRescaler:
         """The batches, of the new size, by which the loader has gone back."""
         self._epochs = 0.0
         """The number of epochs before the checkpoint."""
-        self._has_unmoved_schedule = False
+        self._repeated_epochs = Fraction(0)
+        """`_repeated` as a share of an epoch."""
+        self._has_unmoved_schedule = any(map(_may_be_custom_scheduler, objects.values()))
         """True if a schedule may count batches, and its new length is unknown."""
+        self._loop_decides = False
+        """True if only a loop over `steps` shows whether the training has a new length."""
 
-    def compare_sizes(self, old_ranks: int, n_epochs: int) -> None:
+    def compare_sizes(self, old_ranks: int, record: LoopRecord) -> None:
         """Find out how the batches of an epoch have changed. Call it after the first restore.
 
         Args:
             old_ranks: The world size of the checkpoint.
-            n_epochs: The finished epochs of a script without a tracked loader; 0 if unknown.
+            record: The loops of the checkpoint.
         """
         if old_ranks != self._comm.size:
             self._stretch = Fraction(old_ranks, self._comm.size)
-            self._epochs = n_epochs
+            if "ends" not in record:  # all iterations were epochs
+                self._epochs = record.get("done", 0)
+            elif not self._loaders:
+                last_loop = len(record["numbers"].split()) - 1
+                self._loop_decides = str(last_loop) in json.loads(record["ends"])
             changes = self._compare_loader(old_ranks)
             self._report(f"the world size was {old_ranks} and is now {self._comm.size}{changes}")
 
@@ -158,19 +170,26 @@ class ScheduleRescaler:
             schedule.apply_move()
 
     def convert_loop_index(self, index: int, old_end: int, end: int, *, is_nested: bool) -> int:
-        """Return where a loop over `steps` continues, whose end was `old_end` (0 if unknown)."""
+        """Return where a loop over `steps` continues, whose end was `old_end`, if positive."""
         if self._stretch == 1 or old_end == end:
             return index
-        follows = bool(old_end) and self._follows_world_size(old_end, end, old_end)
+        # Early in a later loop, the index says little about an epoch's steps.
+        steps_per_epoch = old_end if is_nested else max(self._steps_per_epoch(index), 4)
+        follows = old_end > 0 and self._follows_world_size(old_end, end, steps_per_epoch)
+        schedules_follow = self._is_prepared and not self._has_unmoved_schedule
+        moved = index
         if follows and index >= old_end:
             moved = end
-        # An outer loop must end together with its schedule, and an inner one with its epoch.
-        elif follows and (is_nested or not self._has_unmoved_schedule):
+        elif follows and is_nested:  # rounding up keeps it from running past its loader's end
+            moved = max(math.ceil((Fraction(index, old_end) - self._repeated_epochs) * end), 0)
+        elif follows and schedules_follow:  # else the loop and its schedule would end apart
             moved = self._convert_step(index, old_end, end)
-            self._report(f"track.steps was at {index} of {old_end}, and is at {moved} of {end}")
-        else:
-            moved = index
-        if self._has_unmoved_schedule or not follows:
+        if moved != index:
+            self._report(
+                f"track.steps had made {index} of {old_end} steps, which now count as {moved} of "
+                f"{end}. The script's own counters are not converted"
+            )
+        if not (follows and schedules_follow):
             self._warnings.warn(
                 "changed",
                 f"track.steps continues at {moved} of {end} on another world size. If its end "
@@ -179,10 +198,10 @@ class ScheduleRescaler:
             )
         return moved
 
-    def _follows_world_size(self, old: int, new: int, step: int) -> bool:
+    def _follows_world_size(self, old: int, new: int, steps_per_epoch: float) -> bool:
         """Return True if a length has changed by the same factor as an epoch's batches."""
         # Scripts round the length itself, or with gradient accumulation an epoch's steps.
-        resolution = min(old, self._steps_per_epoch(step), _MAX_RESOLUTION)
+        resolution = min(old, steps_per_epoch, _MAX_RESOLUTION)
         return abs(new / old - self._stretch) * resolution <= 1 + self._stretch
 
     def _steps_per_epoch(self, step: int) -> float:
@@ -205,6 +224,8 @@ class ScheduleRescaler:
             self._epochs += old_batch / old_length
             text += f"; an epoch had {old_length} batches and now has {length}"
         self._repeated = old_batch * self._stretch - batch
+        if length:
+            self._repeated_epochs = self._repeated / length
         return text
 
     def _prepare(self, name: str, schedule: _Schedule) -> None:
@@ -216,7 +237,7 @@ class ScheduleRescaler:
         changed = [(old, new) for old, new in pairs if old and new and old != new]
         old, new = max(changed, default=(saved[0], saved[0]))
         if changed:
-            follows = self._follows_world_size(old, new, step)
+            follows = self._follows_world_size(old, new, self._steps_per_epoch(step))
         else:
             # Rounding may hide a small change, and one repeated step would make this class raise.
             follows = is_one_cycle and all(schedule.lengths)
@@ -231,8 +252,8 @@ class ScheduleRescaler:
             )
         if step and ((changed and not follows) or not all(schedule.lengths)):
             self._has_unmoved_schedule = True
-            if not self._loaders and not self._epochs:
-                return  # only the loop over `steps` shows whether the training has a new length
+            if self._loop_decides:
+                return
             self._warnings.warn(
                 "changed",
                 f"{name} ({type(schedule.scheduler).__name__}) steps more than once per epoch, and "
@@ -260,6 +281,12 @@ class ScheduleRescaler:
         if self._comm.rank == 0:
             warn_user(text)
             log.info("%s", text)
+
+
+def _may_be_custom_scheduler(value: object) -> bool:
+    """Return True for an object with a `step` method that is not PyTorch's, such as timm's."""
+    is_known = isinstance(value, LRScheduler | GradScaler) or hasattr(value, "param_groups")
+    return hasattr(type(value), "step") and not is_known
 
 
 def _loader_sizes(

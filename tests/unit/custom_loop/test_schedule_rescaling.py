@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from contextlib import suppress
 from fractions import Fraction
 
 import pytest
@@ -18,6 +19,7 @@ from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.resuming import mlp
 
 pytestmark = pytest.mark.slow
 
@@ -130,6 +132,65 @@ def test_the_log_says_what_has_changed(loading, tmp_path, capfd):
     text = capfd.readouterr().err
     assert text.count(f"of 48, and continues at step {96 - len(rates)} of 96") == 1
     assert ("the global batch size was 2 and is now 1" in text) == (loading != "untracked")
+
+
+@pytest.mark.parametrize("stop_after", [14, 23, 30])
+def test_warm_restarts_keep_their_rate_in_a_later_period(stop_after, tmp_path):
+    build = SCHEDULES["restarts"]
+    job(tmp_path, 2, build, stop_after)
+    rates = job(tmp_path, 1, build)
+    assert rates == pytest.approx(plain_rates(build, 96)[-len(rates) :])
+
+
+class CustomSchedule:
+    def step(self): ...
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state): ...
+
+
+def steps_job(out, ranks, build, stop_at=None, *, is_nested=False):
+    """Make one epoch's updates of two batches over `steps`, and return their indices."""
+
+    def script(comm):
+        model, steps = mlp(), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = DataLoader(range(40), sampler=DistributedSampler(range(40), ranks, comm.rank))
+        given = {"loader": loader, "scheduler": build(optimizer, len(loader) // 2), "out": out}
+        with suppress(SystemExit), hpctrain.track(model, optimizer, comm=comm, **given) as track:
+            for _ in track.epochs(1) if is_nested else [0]:
+                batches = itertools.chain.from_iterable([loader] * (1 if is_nested else 2))
+                for step in track.steps(len(loader) // 2):
+                    next(batches), next(batches)
+                    model(torch.zeros(4)).mean().backward()
+                    optimizer.step()
+                    given["scheduler"].step()
+                    steps.append(step)
+                    track._context.resume_manager._run_manager.stop._stop_file_seen = (
+                        step == stop_at
+                    )
+        return steps
+
+    return run_threads(ranks, script)[0]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1)])
+def test_a_loop_over_steps_continues_at_the_same_fraction(old, new, is_nested, tmp_path):
+    steps_job(tmp_path, old, lr.CosineAnnealingLR, 6, is_nested=is_nested)
+    steps = steps_job(tmp_path, new, lr.CosineAnnealingLR, is_nested=is_nested)
+    assert steps[0] == pytest.approx(7 * old / new, abs=2)  # up to two batches are repeated
+    assert steps[-1] == 20 // new - 1
+    assert not changes(tmp_path)
+
+
+@pytest.mark.parametrize("build", [linear_lambda, lambda *_: CustomSchedule()])
+def test_a_loop_over_steps_stays_with_a_schedule_that_cannot_move(build, tmp_path):
+    steps_job(tmp_path, 1, build, 6)
+    assert steps_job(tmp_path, 2, build) == [7, 8, 9]
+    assert any("track.steps continues at 7 of 10" in text for text in changes(tmp_path))
 
 
 def test_a_fixed_number_of_steps_stays(tmp_path):
