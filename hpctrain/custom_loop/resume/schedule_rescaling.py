@@ -180,9 +180,11 @@ class ScheduleRescaler:
         moved = index
         if follows and index >= old_end:
             moved = end
-        elif follows and is_nested:  # rounding up keeps it from running past its loader's end
+        elif follows and is_nested and self._loaders:
+            # Rounding up keeps the loop from running past its loader's end.
             moved = max(math.ceil((Fraction(index, old_end) - self._repeated_epochs) * end), 0)
-        elif follows and schedules_follow:  # else the loop and its schedule would end apart
+        elif follows and (is_nested or schedules_follow):
+            # An outer loop moves only with its schedule, or the two would end apart.
             moved = self._convert_step(index, old_end, end)
         if moved != index:
             self._report(
