@@ -86,7 +86,8 @@ def run_jobs(methods: Sequence[str], n_steps: int, evaluate_every: int) -> None:
 
 def read_fine_tunings(log: Path = LOG) -> dict[str, Result]:
     """Return the last whole fine-tuning of each method."""
-    return {result["method"]: result for result in read_results(log) if result["curve"]}
+    runs = {result["method"]: result for result in read_results(log) if result["curve"]}
+    return {method: runs[method] for method in LABELS if method in runs}
 
 
 def median_step_s(method: str) -> float:

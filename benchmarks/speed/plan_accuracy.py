@@ -15,6 +15,7 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
+from benchmarks.convergence import distilgpt2
 from benchmarks.convergence import slow_links_report as slow_links
 from benchmarks.faults.harness.results_file import markdown_table
 from benchmarks.figures import ROOT, format_rate
@@ -75,11 +76,21 @@ def format_link_errors() -> str:
     return markdown_table(["Method", *map(format_rate, timings)], rows)
 
 
+def distilgpt2_error(name: str) -> float:
+    """Return the relative error of the forecast for the stored steps of distilgpt2."""
+    work = Workload(81_912_576, distilgpt2.median_step_s("alone"), distilgpt2.STEPS)
+    (method,) = (each for each in METHODS if each.name == name)
+    predicted = forecast(work, Network(parse_network_link("1gbit")), method, distilgpt2.NODES, 0)
+    return predicted.step_s / distilgpt2.median_step_s(name) - 1
+
+
 def main() -> None:
     for machine in PIER:
         errors = [f"{nodes} {error:+.0%}" for nodes, error in pier_errors(machine).items()]
         print(f"{machine}, by nodes: {', '.join(errors)}")
     print(format_link_errors())
+    for name in ("topk", "int4"):
+        print(f"distilgpt2, {name}: {distilgpt2_error(name):+.0%}")
 
 
 if __name__ == "__main__":

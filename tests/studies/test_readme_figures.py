@@ -8,7 +8,7 @@ from statistics import mean, median
 
 import pytest
 
-from benchmarks.convergence import four_methods, slow_links_report, whole_runs
+from benchmarks.convergence import distilgpt2, four_methods, slow_links_report, whole_runs
 from benchmarks.speed import (
     custom_loop,
     node_scaling,
@@ -48,10 +48,12 @@ def readme_prose_after(figure: str) -> str:
 
 
 def test_the_readme_quotes_the_stored_times():
-    row = r"^\| \w+ \| (?:OrthoLoCo|DDP's float16 hook) \|.* (\d+ s) \| \d+ s \|$"
-    at_270_mbit = re.findall(row, slow_links_report.format_table(), re.M)
-    assert len(at_270_mbit) == 2
-    assert re.findall(r"\d+ s\b", readme_prose_after("link_gains")) == at_270_mbit
+    assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
+    seconds = {name: run["curve"][-1][1] for name, run in distilgpt2.read_fine_tunings().items()}
+    quoted = seconds["topk"], min(seconds["float16"], seconds["powersgd"]), seconds["ddp"]
+    assert re.findall(r"(\d+) s\b", readme_prose_after("distilgpt2")) == [
+        f"{s:.0f}" for s in quoted
+    ]
 
 
 def test_the_readme_quotes_the_stored_results_of_the_four_methods():

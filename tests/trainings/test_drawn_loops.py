@@ -24,3 +24,29 @@ def test_drawn_loops_train_as_ddp_and_ignore_discarded_gradients(run_ranks, entr
     counts = json.loads(done.stdout.splitlines()[-1])
     assert all(counts[name] >= len(range(*seeds)) for name in entry_points)
     assert counts["resumed"] > 0
+
+
+WITH_ADAMW = f"""
+import sys
+sys.path.insert(0, {str(SCRIPT.parent)!r})
+from drawn_loops import *
+
+dist.init_process_group("gloo")
+loop = replace(draw_loop(0, "transformers", "exchange"), stop_at=None, master_dtype=None)
+world = mpi.start()
+for name, fit in LIBRARIES.items():
+    script = Script(loop, world.duplicate())
+    script.optimizers = [torch.optim.AdamW(script.weights)]
+    fit(script, LOSSY["exchange"][0], Path(sys.argv[1], name))
+world.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.frameworks(*CALLBACKS)
+def test_each_callback_warns_once_of_high_momentum_after_topk(run_ranks, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(WITH_ADAMW)
+    done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", script, tmp_path)
+    assert done.returncode == 0, done.stderr[-3000:]
+    assert done.stderr.count("Try a first beta of 0.3") == len(CALLBACKS)
