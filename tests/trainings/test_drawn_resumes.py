@@ -13,5 +13,10 @@ def test_interrupted_scripts_end_as_plain_ones(first):
     assert all(counts[name] for name in ("stopped", "killed", "same size", "resized"))
 
 
+def test_the_draws_that_have_found_rare_faults():
+    faults, _ = check_seeds([131, 243, 451, 704])
+    assert not faults
+
+
 def test_every_scheduler_of_pytorch_is_drawn():
     assert set(lr_scheduler.__all__) - set(SCHEDULERS) == {"LRScheduler"}

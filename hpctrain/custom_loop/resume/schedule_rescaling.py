@@ -26,6 +26,7 @@ from hpctrain.transport.communicator import Communicator
 
 log = logging.getLogger(__name__)
 
+_MIN_RESOLUTION = 4
 _MAX_RESOLUTION = 50
 """Lengths are compared as if they were rounded to at most this many steps: to about 4 %."""
 
@@ -137,6 +138,8 @@ class ScheduleRescaler:
         """`_repeated` as a share of an epoch."""
         self._has_unmoved_schedule = any(map(_may_be_custom_scheduler, objects.values()))
         """True if a schedule may count batches, and its new length is unknown."""
+        self._assumed_epoch_steps = _MAX_RESOLUTION
+        """Stands in for an epoch's steps if no loader shows them: the shortest loop's."""
         self._loop_decides = False
         """True if only a loop over `steps` shows whether the training has a new length."""
 
@@ -152,8 +155,10 @@ class ScheduleRescaler:
             if "ends" not in record:  # all iterations were epochs
                 self._epochs = record.get("done", 0)
             elif not self._loaders:
+                ends = json.loads(record["ends"])
+                self._assumed_epoch_steps = max(min(ends.values()), _MIN_RESOLUTION)
                 last_loop = len(record["numbers"].split()) - 1
-                self._loop_decides = str(last_loop) in json.loads(record["ends"])
+                self._loop_decides = str(last_loop) in ends
             changes = self._compare_loader(old_ranks)
             self._report(f"the world size was {old_ranks} and is now {self._comm.size}{changes}")
 
@@ -174,7 +179,9 @@ class ScheduleRescaler:
         if self._stretch == 1 or old_end == end:
             return index
         # Early in a later loop, the index says little about an epoch's steps.
-        steps_per_epoch = old_end if is_nested else max(self._steps_per_epoch(index), 4)
+        steps_per_epoch = (
+            old_end if is_nested else max(self._steps_per_epoch(index), _MIN_RESOLUTION)
+        )
         follows = old_end > 0 and self._follows_world_size(old_end, end, steps_per_epoch)
         schedules_follow = self._is_prepared and not self._has_unmoved_schedule
         moved = index
@@ -207,7 +214,7 @@ class ScheduleRescaler:
         return abs(new / old - self._stretch) * resolution <= 1 + self._stretch
 
     def _steps_per_epoch(self, step: int) -> float:
-        return step / self._epochs if step and self._epochs else _MAX_RESOLUTION
+        return step / self._epochs if step and self._epochs else self._assumed_epoch_steps
 
     def _compare_loader(self, old_ranks: int) -> str:
         """Find out how the most used loader has changed, and return a description."""
