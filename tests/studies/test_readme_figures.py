@@ -15,6 +15,7 @@ from benchmarks.speed import (
     plan_accuracy,
     sparse_exchange,
     stop_cost,
+    track_cost,
 )
 from tests.cluster.cluster import ROOT
 
@@ -76,6 +77,7 @@ def test_the_readme_quotes_the_stored_results_of_the_four_methods():
 @pytest.mark.parametrize(
     ("script", "results", "page"),
     [
+        (track_cost, "track_cost.json", OVERHEAD),
         (stop_cost, "stop_cost.json", OVERHEAD),
         (custom_loop, "own_loop.json", OVERHEAD),
         (sparse_exchange, "sparse_exchange_1gbit.json", SLOW_NETWORKS),
