@@ -72,8 +72,8 @@ METHOD_PACKAGES = {
         "`batch` argument of `track`. In a training script, the default of `batch_global` is the "
         "number of samples that all ranks together load in one iteration."
     ),
-    "optimiser": ("These classes hold the settings of the `[optimizer]` configuration section."),
-    "regularise": (
+    "optimizer": ("These classes hold the settings of the `[optimizer]` configuration section."),
+    "regularize": (
         "These classes hold the settings of the `[[regularizer]]` configuration sections."
     ),
 }
