@@ -158,10 +158,12 @@ class LoopCheckpoints:
         """Record the end of a loop over `steps`, and adapt its index to the world size. Local."""
         position = self._position
         is_saved = self._saved_point == position.resume_point
-        convert = self._state.rescaler.convert_loop_index
-        position.loops.declare_steps(
-            start, end, partial(convert, is_nested=position.loops.depth > 0)
+        convert = partial(
+            self._state.rescaler.convert_loop_index,
+            is_nested=position.loops.depth > 0,
+            is_last=position.loops.is_at_saved_loop,
         )
+        position.loops.declare_steps(start, end, convert)
         if is_saved:  # other units are no progress, and must not cause a checkpoint
             self._saved_point = position.resume_point
 

@@ -198,6 +198,8 @@ class ResumeManager:
         is_edited = self._arguments is not None and self._arguments.is_script_edited
         if self._was_finished and comm.broadcast_json(is_edited):
             self._was_finished = False  # the edit may have added stages or folds
+            state.rescaler.may_be_extended = True
+        state.rescaler.may_be_extended |= self._has_new_arguments
         self.reporter = RunReporter(comm, manager.logger, self.position, state, self.measurement)
         note = lock.run.note
         if checkpoint:

@@ -127,6 +127,11 @@ class ScheduleRescaler:
             and hasattr(obj, "optimizer")  # a subclass need not call the constructor
             and not isinstance(obj, ReduceLROnPlateau)
         }
+        has_scheduler = any(isinstance(obj, LRScheduler) for obj in objects.values())
+        self.may_be_extended = not (loaders or has_scheduler)
+        """True if a longer last loop asks for more training, even in proportion to the world size:
+        nothing suggests a length in epochs, or the user has changed the script of a complete run.
+        """
         self._is_prepared = False
         self._stretch = Fraction(1)
         """The new number of batches in an epoch, divided by the old one."""
@@ -174,7 +179,9 @@ class ScheduleRescaler:
         for schedule in self._schedules.values():
             schedule.apply_move()
 
-    def convert_loop_index(self, index: int, old_end: int, end: int, *, is_nested: bool) -> int:
+    def convert_loop_index(
+        self, index: int, old_end: int, end: int, *, is_nested: bool, is_last: bool
+    ) -> int:
         """Return where a loop over `steps` continues, whose end was `old_end`, if positive."""
         if self._stretch == 1 or old_end == end:
             return index
@@ -183,6 +190,8 @@ class ScheduleRescaler:
             old_end if is_nested else max(self._steps_per_epoch(index), _MIN_RESOLUTION)
         )
         follows = old_end > 0 and self._follows_world_size(old_end, end, steps_per_epoch)
+        if self.may_be_extended and is_last and not is_nested and old_end <= index < end:
+            follows = False
         schedules_follow = self._is_prepared and not self._has_unmoved_schedule
         moved = index
         if follows and index >= old_end:
