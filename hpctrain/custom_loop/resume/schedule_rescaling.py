@@ -27,6 +27,7 @@ from hpctrain.transport.communicator import Communicator
 log = logging.getLogger(__name__)
 
 _MIN_RESOLUTION = 4
+"""A guessed epoch has at least this many steps, or almost any length would seem proportional."""
 _MAX_RESOLUTION = 50
 """Lengths are compared as if they were rounded to at most this many steps: to about 4 %."""
 
@@ -182,7 +183,15 @@ class ScheduleRescaler:
     def convert_loop_index(
         self, index: int, old_end: int, end: int, *, is_nested: bool, is_last: bool
     ) -> int:
-        """Return where a loop over `steps` continues, whose end was `old_end`, if positive."""
+        """Return where a loop over `steps` continues on this world size; warn if that is unsure.
+
+        Args:
+            index: The steps that the loop had made at the checkpoint.
+            old_end: Its end at that time; not positive if the checkpoint does not say.
+            end: Its end in this job.
+            is_nested: True if it runs inside another resumable loop.
+            is_last: True if no later loop had begun at the checkpoint.
+        """
         if self._stretch == 1 or old_end == end:
             return index
         # Early in a later loop, the index says little about an epoch's steps.
