@@ -52,13 +52,13 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
     """Check that no pretrained model in a module takes bytes or characters for its tokens. Local.
 
     Raises:
-        ConfigError: One does, and its vocabulary does not have their size.
+        ConfigError: One surely does, and its vocabulary does not have their size.
     """
     if not isinstance(data, Text) or data.tokenizer or data.has_token_ids:
         return
     for model in _find_pretrained_text_models(module):
         if _count_embeddings(model) != spec.n_outputs:
-            raise ConfigError(data.describe_missing_tokenizer(model.name_or_path))
+            _report_mismatch(module, model, data.describe_missing_tokenizer(model.name_or_path))
 
 
 def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> None:
@@ -68,13 +68,13 @@ def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> 
 
     Raises:
         ConfigError: the data have more tokens or longer windows than a model takes, or it does
-            not predict next tokens.
+            not predict next tokens. A model inside the user's own module only gets a warning.
     """
     if spec.task == "language" and not hasattr(module, "per_sample_loss"):
         is_text_model = is_loaded and hasattr(module, "get_input_embeddings")
         models = [unwrap_peft(module)] if is_text_model else _find_pretrained_text_models(module)
         for model in models:
-            _check_lm_matches_data(model, spec, gives_logits=model is unwrap_peft(module))
+            _check_lm_matches_data(module, model, spec)
 
 
 def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
@@ -101,20 +101,36 @@ def _count_embeddings(model: Any) -> int:
     return len(model.get_input_embeddings().weight)
 
 
-def _check_lm_matches_data(model: Any, spec: Spec, *, gives_logits: bool) -> None:
+def _report_mismatch(module: nn.Module, model: Any, problem: str) -> None:
+    """Refuse a model that gets the module's inputs as they are, and warn of any other."""
+    # A user's own code may embed the tokens itself, or cut a window into chunks.
+    first = module[0] if type(module) is nn.Sequential else module
+    if model is unwrap_peft(first) and not hasattr(module, "per_sample_loss"):
+        raise ConfigError(problem)
+    if detect_launcher_from_env().rank == 0:
+        warn_user(
+            f"warning: {problem}. Ignore this if your module converts the inputs for "
+            f"{type(model).__name__}"
+        )
+
+
+def _check_lm_matches_data(module: nn.Module, model: Any, spec: Spec) -> None:
     """Check the vocabulary size, the context length and, if it gives the logits, the causality."""
     n_embeddings = _count_embeddings(model)
     if spec.n_outputs > n_embeddings:
-        raise ConfigError(
+        problem = (
             f"the data have {spec.n_outputs:,} different tokens and the model has only "
             f"{n_embeddings:,}; use the model's own tokenizer"
         )
+        _report_mismatch(module, model, problem)
     longest = getattr(model.config, "max_position_embeddings", None)
     if longest and spec.input_shape and 0 < longest < spec.input_shape[0]:
-        raise ConfigError(
+        problem = (
             f"a window has {spec.input_shape[0]:,} tokens and the model takes at most "
             f"{longest:,}; set data.context = {longest} or less"
         )
+        _report_mismatch(module, model, problem)
+    gives_logits = model is unwrap_peft(module)
     # Data for a masked model, or with a label for each token, may be read in both directions.
     next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
     if gives_logits and next_token and not _may_be_causal_language_model(model, n_embeddings):

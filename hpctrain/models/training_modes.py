@@ -67,14 +67,22 @@ def describe_modes(module: nn.Module) -> str:
 
 def _is_wholly_in_eval(module: nn.Module) -> bool:
     """Return True if nothing shows that `train()` was called on a part of a loaded model."""
-    # Adapters and a new linear head are in training mode only because they were made later.
+    # Adapters and a new head are in training mode only because they were made later.
     package = package_of(module)
     if package == "peft":
         return True
     mode_matters = package != "torch" or _is_dropout(module) or _is_normalization(module)
     if module.training and mode_matters:
         return False
-    return all(map(_is_wholly_in_eval, module.children()))
+    children = [child for child in module.children() if not _is_new_part(child, module)]
+    return all(map(_is_wholly_in_eval, children))
+
+
+def _is_new_part(child: nn.Module, parent: nn.Module) -> bool:
+    """Return True for a part that was added to a loaded model, and still has its default mode."""
+    mark = "_is_hf_initialized"  # transformers sets it on the modules that it has built
+    is_fresh = all(part.training and not hasattr(part, mark) for part in child.modules())
+    return is_fresh and hasattr(parent, mark)
 
 
 def _is_frozen(module: nn.Module) -> bool:

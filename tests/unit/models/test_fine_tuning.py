@@ -132,6 +132,19 @@ def wrapped_gpt(spec):
     return nn.Sequential(gpt())
 
 
+class ChunkedEmbeddings(nn.Module):
+    def __init__(self, spec):
+        super().__init__()
+        self.embedding = nn.Embedding(spec.n_outputs, 8)
+        self.body = gpt().transformer
+        self.body.wte.requires_grad_(False)
+        self.head = nn.Linear(8, spec.n_outputs)
+
+    def forward(self, tokens):
+        chunks = self.embedding(tokens).split(8, dim=1)
+        return self.head(torch.cat([self.body(inputs_embeds=chunk)[0] for chunk in chunks], dim=1))
+
+
 def chosen_modes(spec):
     model = gpt().train()
     model.transformer.eval()
@@ -206,7 +219,7 @@ def modes_in_training(module):
 @pytest.mark.parametrize("wrap", [lambda model: model, nn.Sequential], ids=["alone", "wrapped"])
 def test_a_loaded_model_trains_except_for_frozen_batch_norm(wrap):
     new_head = resnet()
-    new_head.classifier = nn.Sequential(nn.Flatten(), nn.Linear(4, 2))
+    new_head.classifier = nn.Sequential(nn.Flatten(), nn.Dropout(), nn.Linear(4, 2))
     for model in gpt(), lora(), added_adapter(None), resnet(), new_head:
         assert modes_in_training(wrap(model)) == ""
     assert modes_in_training(wrap(frozen_body())) == "3 of 3 normalization layers"
@@ -229,6 +242,9 @@ def test_modes_that_the_user_has_set_are_kept():
     partly = resnet()
     partly.resnet.encoder.train()
     assert modes_in_training(nn.Sequential(partly)) == "1 of 3 normalization layers"
+    partly = gpt()
+    partly.transformer.drop.train()
+    assert modes_in_training(nn.Sequential(partly)) == "6 of 7 dropout layers"
 
 
 @pytest.mark.parametrize(
@@ -257,6 +273,15 @@ def test_the_pretrained_model_of_a_function_is_checked(model):
         train(model, CHARACTERS)
     with pytest.raises(ConfigError, match="set data.context = 8 or less"):
         train(model, TEXT | {"context": 9})
+
+
+def test_a_module_that_converts_the_inputs_trains_with_warnings(monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hpctrain.models.pretrained.warn_user", warnings.append)
+    Path("text.txt").write_text("the quick brown fox jumps over the lazy dog\n" * 40)
+    assert train(ChunkedEmbeddings, CHARACTERS | {"context": 16}).complete
+    for problem in "different tokens", "takes at most 8", "write tokenizer":
+        assert sum(problem in text for text in warnings) == 1
 
 
 def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys):
