@@ -104,7 +104,7 @@ class _Schedule:
 class ScheduleRescaler:
     """Adapts the restored schedulers to another world size, and reports what has changed.
 
-    Create it before anything is restored. Every method is local.
+    Create it before anything is restored. Every method but `compare_sizes` is local.
 
     Args:
         comm: The communicator of the training ranks.
@@ -150,7 +150,7 @@ class ScheduleRescaler:
         """True if only a loop over `steps` shows whether the training has a new length."""
 
     def compare_sizes(self, old_ranks: int, record: LoopRecord) -> None:
-        """Find out how the batches of an epoch have changed. Call it after the first restore.
+        """Find out how the batches of an epoch have changed, after the first restore. Collective.
 
         Args:
             old_ranks: The world size of the checkpoint.
@@ -166,6 +166,7 @@ class ScheduleRescaler:
                 last_loop = len(record["numbers"].split()) - 1
                 self._loop_decides = str(last_loop) in ends
             changes = self._compare_loader(old_ranks)
+            self._broadcast_comparison()
             self._report(f"the world size was {old_ranks} and is now {self._comm.size}{changes}")
 
     def move_schedules(self) -> None:
@@ -254,6 +255,12 @@ class ScheduleRescaler:
         if length:
             self._repeated_epochs = self._repeated / length
         return text
+
+    def _broadcast_comparison(self) -> None:
+        """Adopt rank 0's results, since unequal loaders would move the ranks apart. Collective."""
+        fractions = (self._stretch, self._repeated, self._repeated_epochs)
+        self._epochs, *texts = self._comm.broadcast_json([self._epochs, *map(str, fractions)])
+        self._stretch, self._repeated, self._repeated_epochs = map(Fraction, texts)
 
     def _prepare(self, name: str, schedule: _Schedule) -> None:
         """Prepare a schedule's move if its length has followed the loader's; warn if unknown."""

@@ -202,6 +202,31 @@ def test_new_arguments_extend_a_complete_run(arguments, expected, tmp_path, monk
     assert bool(changes(tmp_path)) == bool(expected)
 
 
+@pytest.mark.parametrize(("is_nested", "total", "stop_at"), [(False, 16, 9), (True, 23, 14)])
+def test_ranks_with_unequal_loaders_move_together(is_nested, total, stop_at, tmp_path):
+    def script(comm):
+        model, steps, seen = mlp(), total // comm.size, []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = DataLoader(range(comm.rank, 23, comm.size))
+        scheduler = lr.CosineAnnealingLR(optimizer, steps)
+        given = {"loader": loader, "scheduler": scheduler, "out": tmp_path}
+        with suppress(SystemExit), hpctrain.track(model, optimizer, comm=comm, **given) as track:
+            stop = track._context.resume_manager._run_manager.stop
+            for _ in track.epochs(1) if is_nested else [0]:
+                for step, _ in zip(track.steps(steps), loader, strict=False):
+                    seen.append((step, optimizer.param_groups[0]["lr"]))
+                    assert comm.allgather_json(step) == [step] * comm.size
+                    optimizer.step()
+                    scheduler.step()
+                    stop._stop_file_seen = step == stop_at
+        return seen
+
+    run_threads(1, script)
+    first, second = run_threads(2, script)
+    assert first == second
+    assert first[-1][0] == total // 2 - 1
+
+
 def test_a_fixed_number_of_steps_stays(tmp_path):
     def build(optimizer, steps):
         return lr.OneCycleLR(optimizer, 0.1, 200)
