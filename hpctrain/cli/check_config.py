@@ -35,6 +35,7 @@ def check(
     """
     from hpctrain.config.loader import load_config
     from hpctrain.data.config import ArrayFiles
+    from hpctrain.launch.job_validation import describe_missing_pillow
 
     if nodes and (not ranks or ranks % nodes):
         raise UsageError(f"--nodes {nodes}: also give --ranks, as a multiple of {nodes}")
@@ -56,6 +57,8 @@ def check(
     print_escaped(f"{loaded.source}: {verdict} ({loaded.run.name}: {kinds})", flush=True)
     if missing:
         print_to_stderr(f"warning: {missing}")
+    if not ranks and (no_pillow := describe_missing_pillow(loaded.run)):
+        print_to_stderr(f"warning: {no_pillow}")
     if unread and not ranks:
         print_escaped(f"not checked: {unread}")
     if unchecked and not ranks:

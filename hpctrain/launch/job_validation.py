@@ -6,6 +6,7 @@ They are warnings and not errors: data may exist only on the compute nodes, for 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
 
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.run_config import Run
@@ -37,3 +38,13 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
             yield advice
     if missing := run.data.describe_missing_files(environment):
         yield missing
+    # Without a path, a container or the site's setup provides another Python than this one.
+    if (missing := describe_missing_pillow(run)) and job.executable.path:
+        yield missing
+
+
+def describe_missing_pillow(run: Run) -> str | None:
+    """Return a warning if the run reads image files, and this Python has no Pillow. Local."""
+    if run.data.kind != "images" or find_spec("PIL"):
+        return None
+    return 'data.kind = "images" needs Pillow, which is not installed here: pip install pillow'
