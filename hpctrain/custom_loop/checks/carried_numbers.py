@@ -17,6 +17,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime, timedelta
+from functools import lru_cache
 from numbers import Real
 from types import FrameType
 
@@ -94,7 +95,7 @@ class CarriedNumbersCheck:
         source = ast.unparse(loop)
         methods = [
             node
-            for node in ast.walk(parse_frame_source(frame))
+            for node in _list_loops_and_functions(parse_frame_source(frame))
             if isinstance(node, ast.FunctionDef) and f"self.{node.name}(" in source
         ]
         assignments = [
@@ -146,13 +147,18 @@ def _calling_frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+@lru_cache(maxsize=8)  # several frames of one stack usually share a file
+def _list_loops_and_functions(module: ast.AST) -> list[Loop | ast.FunctionDef]:
+    """Return all loops and functions of a parsed file, the outer ones before the inner ones."""
+    kinds = (ast.For, ast.While, ast.FunctionDef)
+    return [node for node in ast.walk(module) if isinstance(node, kinds)]
+
+
 def _find_running_loops(frame: FrameType) -> tuple[ast.AST, list[Loop]]:
     """Return a frame's function or module, and its loops around the line, outermost first."""
     scope: ast.AST = parse_frame_source(frame)
     loops: list[Loop] = []
-    for node in ast.walk(scope):
-        if not isinstance(node, (ast.For, ast.While, ast.FunctionDef)):
-            continue
+    for node in _list_loops_and_functions(scope):
         if not node.lineno <= frame.f_lineno <= (node.end_lineno or 0):
             continue
         if isinstance(node, ast.FunctionDef):

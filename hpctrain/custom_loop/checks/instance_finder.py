@@ -30,7 +30,10 @@ class InstanceFinder:
         if self._counts == [*counts, len(self._found)]:
             return []
         candidates = gc.get_referrers(*kinds)
-        if gc.get_freeze_count():  # gc.freeze() hides objects from that search
+        # gc.freeze() hides objects from that search, and with an instance also its older class.
+        # Asking gc.get_freeze_count() instead would walk through all frozen objects.
+        visible = set(map(id, candidates))
+        if any(id(base.__mro__) not in visible for base in self._bases):
             for frame, _ in traceback.walk_stack(sys._getframe(1)):
                 candidates += read_variables(frame).values()
         instances = (obj for obj in candidates if issubclass(type(obj), self._bases))

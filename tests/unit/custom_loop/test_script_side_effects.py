@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import cProfile
+import gc
 import multiprocessing
 import signal
 import sys
@@ -139,13 +140,22 @@ def test_the_heap_is_searched_only_if_there_may_be_a_new_instance(monkeypatch):
     class Thing:
         pass
 
-    monkeypatch.setattr(instance_finder.gc, "get_freeze_count", lambda: 0)
     finder = instance_finder.InstanceFinder(Thing)
     for _ in range(2):  # the second one replaces the first
         held = [Thing()]
         assert finder.find_new() == held
     monkeypatch.delattr(instance_finder, "gc")
     assert finder.find_new() == []
+
+
+def test_a_variable_is_found_in_a_frozen_heap():
+    class Thing:
+        pass
+
+    thing = Thing()
+    gc.collect()
+    gc.freeze()
+    assert instance_finder.InstanceFinder(Thing).find_new() == [thing]
 
 
 @forks
