@@ -33,7 +33,6 @@ def parse_arguments(**extra: dict[str, Any]) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("config", help="a TOML file of hpctrain; its [exchange] is not read")
     parser.add_argument("--out", type=Path, required=True, help="result file that rank 0 writes")
-    parser.add_argument("--evaluate-from", type=int, default=0, help="first step to evaluate at")
     for name, options in extra.items():
         parser.add_argument(f"--{name.replace('_', '-')}", **options)
     return parser.parse_args()
@@ -140,9 +139,7 @@ class Workload:
 
     def _evaluation_due(self, step: int) -> bool:
         every, last = self.run.evaluate.every_steps, self.run.train.steps
-        return step == last or bool(
-            every and step % every == 0 and step >= self._args.evaluate_from
-        )
+        return step == last or bool(every and step % every == 0)
 
     @torch.no_grad()
     def _evaluate(self, step: int, total: Callable[[Tensor], Tensor]) -> None:
