@@ -100,7 +100,7 @@ class AttributeCheckpointer:
     ) -> None:
         """Snapshot an object's attributes, so that checkpoints include those that change later.
 
-        Attributes that are objects from the same package, other than modules and data sets, are
+        Attributes that are objects from the same package, other than modules and datasets, are
         watched too.
 
         Args:

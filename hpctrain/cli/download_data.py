@@ -1,4 +1,4 @@
-"""The `hpctrain data` command, which downloads and verifies the examples' data sets."""
+"""The `hpctrain data` command, which downloads and verifies the examples' datasets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def data(
         str | None,
         typer.Argument(
             metavar="NAME",
-            help="Name of a data set or of an example. Without NAME, the data sets are listed.",
+            help="Name of a dataset or of an example. Without NAME, the datasets are listed.",
         ),
     ] = None,
     root: Annotated[
@@ -38,7 +38,7 @@ def data(
         ),
     ] = None,
 ) -> None:
-    """Download the data set of an example.
+    """Download the dataset of an example.
 
     Run this command on a login node. The command verifies the checksum of every file. Files that
     already exist are not downloaded again. To download through a proxy, use the environment
@@ -86,7 +86,7 @@ def data(
 
 
 def _resolve_dataset_name(name: str) -> str | None:
-    """Return the data set to download, given its own name or that of an example configuration.
+    """Return the dataset to download, given its own name or that of an example configuration.
 
     Returns None if the example needs no download.
     """
@@ -105,8 +105,8 @@ def _resolve_dataset_name(name: str) -> str | None:
         return example_dataset_name(load_config(path).run.data)
     near = get_close_matches(name.casefold(), [*data_sets, *list_example_configs()], n=1)
     raise UsageError(
-        f"there is no data set or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
-        f"The data sets are {', '.join(data_sets)}; "
+        f"there is no dataset or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
+        f"The datasets are {', '.join(data_sets)}; "
         "`hpctrain config --example all` lists the examples"
     )
 

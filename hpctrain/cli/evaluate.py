@@ -21,7 +21,7 @@ _EVALUATION_OVERRIDES = (
 def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> None:
     """Evaluate a run's model on the validation set.
 
-    To evaluate the model on a different data set, override the data settings with --set.
+    To evaluate the model on a different dataset, override the data settings with --set.
 
     Example: mpirun -n 4 hpctrain evaluate runs/a
     """

@@ -58,7 +58,7 @@ EPILOG = """Examples:
   hpctrain config > my.toml              # start from its configuration
   hpctrain config --example              # list examples; NAME prints one
   hpctrain config --example full         # all four methods in one file
-  hpctrain data fashion-mnist            # download an example's data set
+  hpctrain data fashion-mnist            # download an example's dataset
   hpctrain check my.toml --set lr.base=0.3
   mpirun -n 4 hpctrain train my.toml --out runs/a --resume auto
   mpirun -n 4 hpctrain run --ddp train.py

@@ -60,7 +60,7 @@ def config(
 
 
 def _format_example_list(*, lists_all: bool) -> str:
-    """Return a table of the starting points, or of all examples: name, data set and purpose."""
+    """Return a table of the starting points, or of all examples: name, dataset and purpose."""
     from textwrap import shorten
 
     from hpctrain.config.example_configs import (
@@ -82,7 +82,7 @@ def _format_example_list(*, lists_all: bool) -> str:
     else:
         others = f"{len(paths) - len(purposes)} more: hpctrain config --example all"
 
-    rows = [("example", "data set", "purpose")]
+    rows = [("example", "dataset", "purpose")]
     for name, purpose in purposes.items():
         data = load_config(paths[name]).run.data
         without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
@@ -90,7 +90,7 @@ def _format_example_list(*, lists_all: bool) -> str:
         rows.append((name, data_set, purpose))
     names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
     lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
-    usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"
+    usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its dataset"
     return "\n".join([*lines, "", others, f"next: {usage}", ""])
 
 

@@ -253,7 +253,7 @@ PERSISTENT_ITERATOR = "_iterator"
 index_sampler = attrgetter(INDEX_SAMPLER)
 """Returns the batch sampler of a loader or its iterator; the sampler if batching is off."""
 iterator_dataset = attrgetter("_dataset")
-"""Returns the data set of a loader's iterator."""
+"""Returns the dataset of a loader's iterator."""
 iterator_workers = attrgetter("_num_workers")
 """Returns the number of worker processes of a loader's iterator."""
 remaining_indices = attrgetter("_sampler_iter")

@@ -81,7 +81,7 @@ class DataSearchPath:
     def format_missing_file_hint(self, names: Sequence[str], key: str) -> str:
         """Return advice on how to get a missing file, with a download command if known. Local."""
         elsewhere = (
-            "Set data.root or $HPCTRAIN_DATA to the folder that holds the data set, or name the "
+            "Set data.root or $HPCTRAIN_DATA to the folder that holds the dataset, or name the "
             f"file with data.{key}."
         )
         data_set = find_dataset_name_by_path(names)

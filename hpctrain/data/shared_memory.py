@@ -204,7 +204,7 @@ def _check_free_memory(nbytes: int) -> None:
     free = available_memory_bytes()
     if free is not None and nbytes > free:
         raise errors.DataError(
-            f"the data set needs {format_bytes(nbytes)} and this node has {format_bytes(free)} "
+            f"the dataset needs {format_bytes(nbytes)} and this node has {format_bytes(free)} "
             "free: take fewer samples (data.limit_train), or fetch its files again if it is smaller"
         )
 

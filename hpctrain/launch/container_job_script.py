@@ -90,7 +90,7 @@ def render_container_launch(
         lines.append('[ ! -e /dev/nvidiactl ] || options=(--nv "${options[@]}")')
         lines.append('[ ! -e /dev/kfd ] || options=(--rocm "${options[@]}")')
     if job.stages_data:
-        lines.append('options+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
+        lines.append('options+=(--bind "${TMPDIR:-/tmp}")  # the dataset is staged there')
     lines.append('echo "job $job: container options: ${options[*]:-none}"')
     lines.append(f'hpctrain=({shell_join(program)} "${{options[@]}}" "$image" hpctrain)')
     if site.preemptible is None and find_preemptible:

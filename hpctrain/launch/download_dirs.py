@@ -1,4 +1,4 @@
-"""Finds the folders of downloaded models and data sets, so that a job can read them too."""
+"""Finds the folders of downloaded models and datasets, so that a job can read them too."""
 
 from __future__ import annotations
 

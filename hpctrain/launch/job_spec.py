@@ -95,7 +95,7 @@ class BatchJob(JobResourceOptions):
     binds: tuple[str, ...] = ()
     """Folders to bind-mount into the container, because the run reads or writes them."""
     stages_data: bool = False
-    """True if the run copies its data set to node-local $TMPDIR."""
+    """True if the run copies its dataset to node-local $TMPDIR."""
     environment: Mapping[str, str] = field(default_factory=dict)
     directives: tuple[str, ...] = ()
     seeds: tuple[int, ...] = ()

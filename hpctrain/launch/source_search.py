@@ -1,4 +1,4 @@
-"""Finds and reads a project's .py files, without walking through environments and data sets."""
+"""Finds and reads a project's .py files, without walking through environments and datasets."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ MAX_ENTRIES = 300_000
 MAX_TOTAL_BYTES = 200 << 20
 MAX_FILE_BYTES = 10 << 20
 DATA_ENTRIES = 2_000
-"""A folder counts as a data set if this many of its entries come before any .py file."""
+"""A folder counts as a dataset if this many of its entries come before any .py file."""
 DATA_SUBFOLDERS = 200
-"""A folder also counts as a data set if it has this many subfolders and no .py file."""
+"""A folder also counts as a dataset if it has this many subfolders and no .py file."""
 _FOREIGN_CONTENTS = (
     {"pyvenv.cfg"},  # a virtual environment
     {"conda-meta"},  # a conda environment
@@ -78,7 +78,7 @@ class SourceSearch:
             entries = self._list_folder(folder)
             subfolders = [path for entry in entries if (path := self._visit_entry(entry))]
             distance = 1 if any(map(_is_source, entries)) else distance + 1
-            is_crowded = len(subfolders) >= DATA_SUBFOLDERS  # probably the classes of a data set
+            is_crowded = len(subfolders) >= DATA_SUBFOLDERS  # probably the classes of a dataset
             for index, path in enumerate(subfolders):
                 if index < MAX_FOLDERS and _is_package(path):
                     heapq.heappush(queue, (order, 0, depth + 1, path))
@@ -87,7 +87,7 @@ class SourceSearch:
                     heapq.heappush(queue, (later, distance, depth + 1, path))
 
     def _list_folder(self, folder: str) -> list[os.DirEntry[str]]:
-        """Return the entries that may hold code; none for an environment, a run or a data set."""
+        """Return the entries that may hold code; none for an environment, a run or a dataset."""
         is_root = folder in self._roots
         try:
             with os.scandir(folder) as listing:
@@ -117,7 +117,7 @@ class SourceSearch:
             return None
         if entry.name in LIBRARY_FOLDERS or entry.name.endswith(".job"):
             return None
-        # Most links to folders lead to data sets or to a whole scratch file system.
+        # Most links to folders lead to datasets or to a whole scratch file system.
         return None if entry.is_symlink() and not _is_package(path) else path
 
     def _read_file(self, path: str) -> None:

@@ -29,7 +29,7 @@ class DataDescription:
 
     @classmethod
     def of(cls, data: DataSets) -> DataDescription:
-        """Describe loaded data sets. Local."""
+        """Describe loaded datasets. Local."""
         classes = [*map(str, data.classes)]
         return cls(data.spec, classes, [*data.input_columns], [*data.matched_by_value])
 

@@ -26,7 +26,7 @@ from hpctrain.transport.communicator import Communicator
 class CustomMetrics:
     """Collects outputs and targets during a validation pass, and calls the user's metric function.
 
-    The function receives all outputs and targets in the order of the data set, on rank 0. So
+    The function receives all outputs and targets in the order of the dataset, on rank 0. So
     metrics that are not a mean over samples (F1, AUC, perplexity) do not depend on the world size.
     """
 

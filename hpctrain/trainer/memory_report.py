@@ -115,7 +115,7 @@ def explain_out_of_memory(comm: Communicator, ctx: TrainingContext | None = None
         if not on_host and not isinstance(error, torch.cuda.OutOfMemoryError):
             raise
         when = "before the first step"
-        remedy = "fewer ranks on a node; a smaller model or data set"
+        remedy = "fewer ranks on a node; a smaller model or dataset"
         if ctx:
             when = f"at step {ctx.clock.step}"
             remedy = "; ".join(suggest_memory_savings(ctx))

@@ -241,7 +241,7 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
 
 
 def load_data(run: Run, comm: Communicator) -> DataSets:
-    """Load the data sets once per node, from its local disk if `data.stage` is set. Collective.
+    """Load the datasets once per node, from its local disk if `data.stage` is set. Collective.
 
     Raises:
         ConfigError: A key of [data] does not fit the files.

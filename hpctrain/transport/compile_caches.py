@@ -27,7 +27,7 @@ _HOME_CACHES = {
     "TRITON_CACHE_DIR": "triton",
 }
 """Subdirectory of the private directory for each environment variable. XDG_CACHE_HOME is not among
-them, because Hugging Face, torch.hub and others keep downloaded models and data sets below it.
+them, because Hugging Face, torch.hub and others keep downloaded models and datasets below it.
 """
 
 

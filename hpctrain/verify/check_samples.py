@@ -33,7 +33,7 @@ def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Fin
         "note",
         f"not compared: {stream.line} ran without its {stream.stream_workers} workers. Each of "
         "them iterates over its own copy of the IterableDataset, so every sample comes "
-        f"{stream.stream_workers} times unless the data set divides them",
+        f"{stream.stream_workers} times unless the dataset divides them",
         "let __iter__ yield only the share of torch.utils.data.get_worker_info(), or use "
         "num_workers=1",
     )

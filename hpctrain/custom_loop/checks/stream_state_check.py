@@ -1,6 +1,6 @@
 """Warns of an `IterableDataset` that may carry state from one pass to the next.
 
-A resumed job builds the data set anew and replays only the interrupted pass. Whatever earlier
+A resumed job builds the dataset anew and replays only the interrupted pass. Whatever earlier
 passes have left in it, such as a shard counter or an advanced generator, is lost.
 """
 
@@ -20,7 +20,7 @@ from hpctrain.custom_loop.checks.guard import never_raises
 _COMPARED_ITEMS = 64
 """The number of a list's leading items that show whether it was reordered."""
 _REMEDY = (
-    "derive each pass from set_epoch(epoch) alone, or give the data set state_dict and "
+    "derive each pass from set_epoch(epoch) alone, or give the dataset state_dict and "
     "load_state_dict and use torchdata's StatefulDataLoader"
 )
 
@@ -29,8 +29,8 @@ _REMEDY = (
 def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) -> Iterator[None]:
     """Watch one pass over a `DataLoader`, and warn if a later one may not resume exactly. Local.
 
-    Persistent workers hide their copies of the data set, so they are reported at once. Other
-    workers discard their copies after each pass. Without workers, the data set's attributes are
+    Persistent workers hide their copies of the dataset, so they are reported at once. Other
+    workers discard their copies after each pass. Without workers, the dataset's attributes are
     compared before and after the pass.
 
     Args:
@@ -63,7 +63,7 @@ def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) 
 
 @never_raises
 def _summarize_attributes(stream: Any) -> dict[str, object]:
-    """Return small, comparable values for a data set's counters, lists and generators, by name."""
+    """Return small, comparable values for a dataset's counters, lists and generators, by name."""
     summary: dict[str, object] = {}
     for owner in (*reversed(type(stream).__mro__), stream):
         for name, value in vars(owner).items():

@@ -385,7 +385,7 @@ class PositionTrackingLoader(ABC):
         self._consumed = batch * self._batches_per_step
 
     def _adapt_to_changed_sizes(self, state: dict[str, Any]) -> None:
-        """Warn if the batch size or data set length differs from the checkpoint's.
+        """Warn if the batch size or dataset length differs from the checkpoint's.
 
         If the batch size has changed, the saved position in the epoch is converted to the new one.
         """

@@ -333,6 +333,6 @@ def _check_same_subset(dataset: Dataset[Any], comm: Communicator) -> None:
         dataset = dataset.dataset
     if not equal_on_all_ranks(comm, digest.digest()):
         raise UsageError(
-            "the ranks split the data set differently, and would train on each other's validation "
+            "the ranks split the dataset differently, and would train on each other's validation "
             "samples; call torch.manual_seed with the same number before random_split"
         )

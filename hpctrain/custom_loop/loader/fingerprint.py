@@ -15,7 +15,7 @@ from hpctrain.data.nested_batch import iter_leaves
 
 FINGERPRINT_INDICES = 8
 """Number of leading sample indices of a batch that the fingerprint stores."""
-_LABELS = {"batch size": "batch size", "samples": "data set length", "batches": "number of batches"}
+_LABELS = {"batch size": "batch size", "samples": "dataset length", "batches": "number of batches"}
 
 
 class LoaderChangeDetector:
@@ -61,7 +61,7 @@ class LoaderChangeDetector:
     def batches_to_skip_on_resume(self, saved: dict[str, Any], consumed: int) -> int:
         """Return the number of batches to skip in the epoch that resumes from a checkpoint.
 
-        Warns if the batch size, the data set length or the number of batches has changed since.
+        Warns if the batch size, the dataset length or the number of batches has changed since.
 
         Args:
             saved: The fingerprint in the checkpoint.

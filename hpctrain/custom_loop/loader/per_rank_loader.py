@@ -77,12 +77,12 @@ def make_per_rank_dataloader(
 class _SeededDataset(Dataset[Any]):
     """Data set wrapper that seeds random transforms per sample, whichever process loads it.
 
-    A data set that loads whole batches with `__getitems__` is seeded once per batch.
+    A dataset that loads whole batches with `__getitems__` is seeded once per batch.
     """
 
     def __init__(self, dataset: Dataset[Any]) -> None:
         self._dataset = dataset
-        while isinstance(dataset, Subset):  # a Subset reads like the data set inside it
+        while isinstance(dataset, Subset):  # a Subset reads like the dataset inside it
             dataset = dataset.dataset
         self._may_use_rng = type(dataset) is not TensorDataset
         at_once = getattr(dataset, "__getitems__", None) is not None

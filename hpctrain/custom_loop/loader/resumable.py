@@ -62,7 +62,7 @@ class ResumableLoader(PositionTrackingLoader):
         self._overrides_iter = has_custom_iter_method(loader)
         self._attributes: Any = SamplerAttributeState(loader)
         self._saved_state: dict[str, Any] | None = None
-        """A `StatefulDataLoader` state to load at the next pass, if it includes the data set's."""
+        """A `StatefulDataLoader` state to load at the next pass, if it includes the dataset's."""
         is_accelerate = type(loader).__name__ == "DataLoaderShard"
         self._yields_all = True
         """True if the loader yields every batch of its sampler; a subclass may drop some."""
@@ -260,11 +260,11 @@ class ResumableLoader(PositionTrackingLoader):
         began = state["began"]
         self._pass_start = began if "bits" in began else None
         self._attributes.restore_attributes(began["numbers"])
-        # A data set's own state lies after the batches that a wrapper had fetched ahead.
+        # A dataset's own state lies after the batches that a wrapper had fetched ahead.
         if _has_dataset_state(state["left"]) and "ahead" in state:
             self.warn_by_name(
                 "data",
-                f"has a data set with its own state, so the {len(state['ahead'])} batch(es) that "
+                f"has a dataset with its own state, so the {len(state['ahead'])} batch(es) that "
                 "its wrapper had fetched ahead are left out. Read it without the wrapper",
             )
             self._consumed += len(state["ahead"])
@@ -382,7 +382,7 @@ def _unpickle_plain_loader(kind: Any, members: dict[str, Any]) -> Any:
 
 
 def _has_dataset_state(state: Any) -> bool:
-    """Return True if a `StatefulDataLoader` state includes the state of its data set."""
+    """Return True if a `StatefulDataLoader` state includes the state of its dataset."""
     return isinstance(state, dict) and any(
         (name in ("dataset_state", "dataset_iter_state") and value is not None)
         or _has_dataset_state(value)

@@ -1,4 +1,4 @@
-"""Restores the epoch that a script passes to `set_epoch` of a sampler or a data set.
+"""Restores the epoch that a script passes to `set_epoch` of a sampler or a dataset.
 
 An endless generator counts epochs itself, and that count restarts in a resumed script.
 """
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class SamplerEpochTracker:
-    """Restores the value last passed to `set_epoch` of a sampler or data set after a resume.
+    """Restores the value last passed to `set_epoch` of a sampler or dataset after a resume.
 
     If the script's own epoch counter has restarted, later values are corrected too. Local.
 

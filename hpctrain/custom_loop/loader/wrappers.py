@@ -17,7 +17,7 @@ _MAX_NESTING = 3
 
 
 def is_iterable_wrapper(value: Any) -> bool:
-    """Return True for an object from which a loop can take batches, other than a data set."""
+    """Return True for an object from which a loop can take batches, other than a dataset."""
     has_method = any(hasattr(type(value), name) for name in ("__iter__", "__next__", "next"))
     return has_method and not isinstance(value, (Dataset, DataLoader, torch.nn.Module))
 

@@ -41,7 +41,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
 
     Raises:
         ConfigError: the module or function is missing, the arguments do not fit, or what was
-            returned is no data set.
+            returned is no dataset.
         DataError: items make no batch.
     """
     factory, arguments = config.get_dataset_factory()
@@ -189,7 +189,7 @@ def _count_classes(
     spans = [label_type_detection.min_max_class_label(part, config.ignore_index) for part in labels]
     if not spans:
         raise ConfigError(
-            f'data.kind = "{config.kind}": the data set has neither `classes` nor `targets`, and '
+            f'data.kind = "{config.kind}": the dataset has neither `classes` nor `targets`, and '
             f"with {len(dataset):,} items it is too large to read them all for their labels; set "
             "data.n_outputs"
         )

@@ -218,7 +218,7 @@ def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
     named = [f'data.{key} name its folder "{hits[0]}"' for key, hits in parts.items() if hits]
     if len(named) == 2 or sum(map(len, parts.values())) == len(classes):
         return (
-            f"{folder} holds the parts of a data set ({', '.join(chain(*parts.values()))}), which "
+            f"{folder} holds the parts of a dataset ({', '.join(chain(*parts.values()))}), which "
             f"would be taken for classes. Let {' and '.join(named)}"
         )
     if len(classes) == 1:

@@ -1,4 +1,4 @@
-"""Sums a run's attempts into one account of its node-hours, and names its largest loss."""
+"""Sums a run's attempts into one account of its node-hours, and names its largest overhead."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class RunAccount:
     queue_s: float
     """The measured time in the queue."""
     largest_loss: str
-    """A sentence that names the largest loss and its remedy; "" if it is small."""
+    """A sentence that names the largest overhead and its remedy; "" if it is small."""
     attempts: list[Attempt]
     earlier_releases: dict[str, float]
     """What attempts of releases before 0.5.0 have recorded. It is in no other field."""
@@ -128,4 +128,4 @@ def _describe_largest_loss(
     advice = _ADVICE[name].format_map(settings)
     if name == "startup" and any(end.hit_time_limit for end in read_launch_ends(run)):
         advice += ", so give a long run a longer --time"
-    return f"The largest loss is {labels[name]} ({losses[name] / node_hours:.0%}): {advice}."
+    return f"The largest overhead is {labels[name]} ({losses[name] / node_hours:.0%}): {advice}."

@@ -179,7 +179,7 @@ def test_a_changed_data_set_causes_a_warning(tmp_path):
     job(tmp_path, epochs, lambda _: DataLoader(DATA, 4), stop_at=1)
     job(tmp_path, epochs, lambda _: DataLoader(DATA[:11], 4))
     assert "changed: loader has changed" in warnings_of(tmp_path)
-    assert "the data set length was 12 and is 11" in warnings_of(tmp_path)
+    assert "the dataset length was 12 and is 11" in warnings_of(tmp_path)
 
 
 @pytest.mark.parametrize("kind", ["given", "shared", "stream"])

@@ -255,7 +255,7 @@ def split_by_chance() -> Dataset:
             ),
             "leave it out",
         ),
-        (lambda: DataLoader(split_by_chance()), "split the data set differently"),
+        (lambda: DataLoader(split_by_chance()), "split the dataset differently"),
         (lambda: [1, 2], "a torch DataLoader; got a list"),
     ],
 )

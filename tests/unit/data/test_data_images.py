@@ -148,7 +148,7 @@ def test_links_back_to_a_folder_add_nothing(folder, tmp_path):
     [
         (["train/cat", "val/cat"], r'name its folder "train" and data\.test name its folder "val"'),
         (["Training/cat", "test/cat", "notes"], 'data.train name its folder "Training"'),
-        (["train/cat"], r"parts of a data set \(train\), .* name its folder"),
+        (["train/cat"], r"parts of a dataset \(train\), .* name its folder"),
         (["cat"], 'images of one class only, "cat"'),
     ],
 )
