@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hpctrain.config.run_config import Run
 from hpctrain.control.rng_state import RngState
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Sam

@@ -37,7 +37,7 @@ from benchmarks.figures import BLACK, BLUE, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,

@@ -30,7 +30,7 @@ import hpctrain
 from benchmarks.speed.harness import python_module
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.optimizer import AdamW
 from hpctrain.transport.threads import run_threads
 

@@ -1,8 +1,8 @@
 """Dataset loading, sampling and batching for the built-in trainer.
 
 Each `data.kind` has a configuration class in `config.py`, whose `load(node, seed)` calls a reader
-in `sources/`. A node holds one copy of a dataset. `sampler.GlobalBatchSampler` decides which
-samples each step uses, and `loader.PrefetchingLoader` reads them as batches.
+in `sources/` or `arrays/`. A node holds one copy of a dataset. In `loading/`, `GlobalBatchSampler`
+decides which samples each step uses, and `PrefetchingLoader` reads them as batches.
 """
 
 from __future__ import annotations

@@ -375,7 +375,7 @@ class ArrayFiles(OnDisk, ItemSource):
 
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return the function that opens the array files as datasets, and its arguments."""
-        from hpctrain.data.sources.array_files import open_array_datasets
+        from hpctrain.data.arrays.source import open_array_datasets
 
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
         return open_array_datasets, (self.root, *names)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from torch import Tensor
 
-from hpctrain.data.nested_batch import BatchData
+from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.spec import CompactDataset, Samples
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     import numpy as np
     from torch import Tensor
 
-    from hpctrain.data.nested_batch import BatchData
+    from hpctrain.data.loading.nested_batch import BatchData
 
 Task = Literal["classification", "language", "regression", "own"]
 """The learning task; with "own", the model computes its own loss from arbitrary items."""

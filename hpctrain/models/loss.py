@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from hpctrain.compat import torch_compat
-from hpctrain.data.nested_batch import BatchData, NestedBatch
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.hugging_face import is_hf_model

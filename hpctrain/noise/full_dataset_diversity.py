@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.data.nested_batch import BatchData
+from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.spec import Samples, Spec
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.models.loss import per_sample_loss

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hpctrain.data.loader import MicroBatches, RankBatch
+from hpctrain.data.loading.loader import MicroBatches, RankBatch
 from hpctrain.noise.data_skew import within_rank_grad_variance
 from hpctrain.noise.estimator_choice import NoiseEstimatorKind
 from hpctrain.noise.grad_norms import GradNormMeter, SquaredGradNormSums

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config_base import import_user_function
-from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import (
     call_no_grad_if_possible,

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Mapping
 import torch
 
 from hpctrain.clock import IntervalTrigger
-from hpctrain.data.eval_loader import iter_eval_batches
-from hpctrain.data.nested_batch import BatchData
-from hpctrain.data.sampler import eval_batch_indices
+from hpctrain.data.loading.eval_loader import iter_eval_batches
+from hpctrain.data.loading.nested_batch import BatchData
+from hpctrain.data.loading.sampler import eval_batch_indices
 from hpctrain.models.loss import count_loss_targets, regression_rmse, validation_loss
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.state import Counter

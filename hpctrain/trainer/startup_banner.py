@@ -15,7 +15,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import idle_rank_warnings, ineffective_comm_warnings
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.control.device_setup import describe_device, suggest_gpu_speedups
-from hpctrain.data.map_dataset import TorchDatasetAdapter
+from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.exchange.topk.momentum_warning import describe_high_momentum

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hpctrain.clock import TrainingProgress
-from hpctrain.data.loader import RankBatch
+from hpctrain.data.loading.loader import RankBatch
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.control_allreduce import SummedStepStats
 

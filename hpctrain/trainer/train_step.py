@@ -23,8 +23,8 @@ from torch import Tensor
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.control.control_plane import ReducedStepStats
-from hpctrain.data.loader import RankBatch
-from hpctrain.data.nested_batch import BatchData
+from hpctrain.data.loading.loader import RankBatch
+from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.errors import DataError, NonFinite
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
 from hpctrain.models.loss import count_loss_targets, is_loss_per_token_or_pixel, per_sample_loss

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from hpctrain.batch.policy import Decision
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
-from hpctrain.data.loader import RankBatch
+from hpctrain.data.loading.loader import RankBatch
 from hpctrain.errors import NonFinite
 from hpctrain.models.training_modes import modes_state_dict
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec

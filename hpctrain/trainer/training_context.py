@@ -32,9 +32,9 @@ from hpctrain.control.control_plane import ControlPlane
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
 from hpctrain.data.fingerprint import fingerprint_data
-from hpctrain.data.loader import PrefetchingLoader
+from hpctrain.data.loading.loader import PrefetchingLoader
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.non_iid_partition import partition_dataset
-from hpctrain.data.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hpctrain.data.nested_batch import concat_batches, iter_leaves, map_tensors
+from hpctrain.data.loading.nested_batch import concat_batches, iter_leaves, map_tensors
 from hpctrain.verify import trace_recorder
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE
 from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError

@@ -25,7 +25,7 @@ from torch.optim import optimizer as torch_optimizer
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.resume.phases import Phase
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.launch import torch_distributed_env
 from hpctrain.transport.launcher_env import detect_launcher_from_env

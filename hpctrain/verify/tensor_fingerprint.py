@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.control.rng_state import RngState
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 
 GLOBAL_RNG_STATE = RngState(0, 0)
 """Saves and restores the global RNGs, which a script uses unless it names a generator."""

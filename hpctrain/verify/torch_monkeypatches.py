@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.compat import torch_compat
-from hpctrain.data.per_sample_seeding import WorkerSeedingIndex
+from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex
 from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
 from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError
 

@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset, Subset
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.checks.loss_reduction_checks import is_sum_over_batch
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.verify import tensor_fingerprint, training_trace
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE, random_projection, to_full_tensor

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hpctrain.data import Digits, Idx, Synthetic, Text
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator

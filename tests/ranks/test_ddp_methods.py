@@ -21,7 +21,7 @@ from hpctrain.batch import Fixed
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.ddp import setup
 from hpctrain.custom_loop.ddp.setup import list_nccl_groups
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.exchange import Auto, Delayed, Dense, NoExchange, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Leader, Nesterov, OrthoLoCo, Qsparse

@@ -16,7 +16,7 @@ import torch
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
-from hpctrain.data.worker_processes import DataWorkerPool
+from hpctrain.data.loading.worker_processes import DataWorkerPool
 from hpctrain.errors import DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -133,7 +133,7 @@ def test_no_worker_outlives_its_rank(end, tmp_path):
     """Also one that is in the middle of an item."""
     program = (
         "import shaken, threading\n"
-        "from hpctrain.data import worker_processes as workers\n"
+        "from hpctrain.data.loading import worker_processes as workers\n"
         "workers._JOIN_TIMEOUT_S = 0.1\n"
         "some = workers.DataWorkerPool(1, shaken.endless, (), 0, 'mine')\n"
         "threading.Thread(target=some.read_batch, args=(0, [0], 0), daemon=True).start()\n"

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from hpctrain import attach
-from hpctrain.data.eval_loader import iter_eval_batches
-from hpctrain.data.loader import PrefetchingLoader
+from hpctrain.data.loading.eval_loader import iter_eval_batches
+from hpctrain.data.loading.loader import PrefetchingLoader
 from hpctrain.data.sources.image_folder import ImageFileDataset
 from hpctrain.errors import NonFinite
 from hpctrain.exchange import Dense, Topk

@@ -21,8 +21,8 @@ from torch import Tensor
 
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
-from hpctrain.data.loader import PrefetchingLoader
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.loader import PrefetchingLoader
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.transport.threads import run_threads

@@ -15,11 +15,11 @@ from torch import Tensor
 
 from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.data.array_dataset import normalize_images
+from hpctrain.data.arrays.source import open_array
 from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, tabular
-from hpctrain.data.sources.array_files import open_array
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.config import CustomModel

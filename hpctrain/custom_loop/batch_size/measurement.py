@@ -21,7 +21,7 @@ from hpctrain.custom_loop.batch_size.diversity import LoopDiversityMonitor
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.model.step_observer import StepObserver
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.state import State
 from hpctrain.transport import profile_marks

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.checks.loop_source import find_carried_variables, parse_frame_source
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 

@@ -26,7 +26,7 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import (
 )
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.custom_loop.updates.hooks import UpdateHooks
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.optimizer.weight_copies import moving_weight_copies

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 _NEXT_METHODS = ("__next__", "next")

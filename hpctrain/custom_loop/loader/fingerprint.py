@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset
 
 from hpctrain.custom_loop.core.collectives import hash_tensors
-from hpctrain.data.nested_batch import iter_leaves
+from hpctrain.data.loading.nested_batch import iter_leaves
 
 FINGERPRINT_INDICES = 8
 """Number of leading sample indices of a batch that the fingerprint stores."""

@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset, StackDataset, Subset, TensorDataset
 
 from hpctrain.compat import torch_compat
-from hpctrain.data.per_sample_seeding import temporary_seed
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
+from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 
 _END = object()
 _STANDARD_PACKAGES = frozenset({"torch", "torchdata"})

@@ -23,8 +23,8 @@ from hpctrain.custom_loop.loader.sampler_state import (
     SamplerAttributeState,
 )
 from hpctrain.custom_loop.model.rng import LoopRngState
+from hpctrain.data.loading.worker_signals import start_shielded_workers
 from hpctrain.data.shared_rng import ACTIVE_RNG
-from hpctrain.data.worker_signals import start_shielded_workers
 from hpctrain.errors import warn_user
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator

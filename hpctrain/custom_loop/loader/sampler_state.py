@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
-from hpctrain.data.per_sample_seeding import WorkerSeedingIndex, temporary_seed
+from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex, temporary_seed
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.params.state_serialization import serialize

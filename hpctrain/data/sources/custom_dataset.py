@@ -12,14 +12,22 @@ from torch.utils.data import Dataset, IterableDataset
 
 from hpctrain.config_base import import_user_function
 from hpctrain.data import label_type_detection
-from hpctrain.data.dict_dataset import DictToPairDataset, FieldNames, infer_input_label_fields
 from hpctrain.data.label_type_detection import get_dataset_targets, unwrap_subset
-from hpctrain.data.map_dataset import BatchCollator, TorchDatasetAdapter, describe_non_pair_items
-from hpctrain.data.nested_batch import BatchData, NestedBatch
+from hpctrain.data.loading.dict_dataset import (
+    DictToPairDataset,
+    FieldNames,
+    infer_input_label_fields,
+)
+from hpctrain.data.loading.map_dataset import (
+    BatchCollator,
+    TorchDatasetAdapter,
+    describe_non_pair_items,
+)
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
+from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
-from hpctrain.data.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 

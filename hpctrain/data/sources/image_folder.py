@@ -17,12 +17,12 @@ import torch
 
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.sources.base import cap_sample_count, check_image_config
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
-from hpctrain.data.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.errors import BackendError, DataError
 from hpctrain.transport.communicator import Communicator
 

@@ -394,7 +394,7 @@ def test_workers_end_with_a_script_whose_loader_did_not_start():
     script = """
 import time
 from multiprocessing import get_context
-from hpctrain.data.worker_signals import IgnoreStopSignals, shield_workers_from_signals
+from hpctrain.data.loading.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 
 
 def work():

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpctrain.data import Libsvm
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError

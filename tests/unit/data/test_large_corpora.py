@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from hpctrain.data import sampler
 from hpctrain.data.config import Text
-from hpctrain.data.index_permutation import IndexPermutation
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading import sampler
+from hpctrain.data.loading.index_permutation import IndexPermutation
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.errors import DataError
 from hpctrain.transport.threads import RankError, run_threads
 

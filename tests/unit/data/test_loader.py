@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
-from hpctrain.data.loader import PrefetchingLoader, RankBatch
-from hpctrain.data.sampler import GlobalBatchSampler
+from hpctrain.data.loading.loader import PrefetchingLoader, RankBatch
+from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.errors import ConfigError, DataError
 
 N = 50
@@ -172,7 +172,7 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
             loaded.release()
             return super().read_raw_batch(indices, epoch)
 
-    monkeypatch.setattr("hpctrain.data.loader.AsyncGpuCopier", FakeCopier)
+    monkeypatch.setattr("hpctrain.data.loading.loader.AsyncGpuCopier", FakeCopier)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self: self)
     samples = Counted(numbered().inputs, numbered().targets)
     options = {"processes": processes, "device": torch.device("cuda"), "micro_batch": 2}

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from hpctrain.data.non_iid_partition import partition_dirichlet
-from hpctrain.data.sampler import (
+from hpctrain.data.loading.sampler import (
     GlobalBatchSampler,
     RankSampleIndices,
     SamplerPosition,
     eval_batch_indices,
 )
+from hpctrain.data.non_iid_partition import partition_dirichlet
 from hpctrain.errors import ConfigError
 
 SIZES = st.integers(1, 8)

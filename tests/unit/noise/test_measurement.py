@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain.data.loader import MicroBatches, RankBatch
+from hpctrain.data.loading.loader import MicroBatches, RankBatch
 from hpctrain.errors import ConfigError
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.gradient_sketches import (

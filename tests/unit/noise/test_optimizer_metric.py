@@ -11,7 +11,7 @@ import torch
 from pydantic import TypeAdapter
 from torch import nn
 
-from hpctrain.data.loader import MicroBatches, RankBatch
+from hpctrain.data.loading.loader import MicroBatches, RankBatch
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hpctrain.data.nested_batch import NestedBatch
+from hpctrain.data.loading.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Cnn, Gpt, Logistic, Mlp, Resnet20

@@ -30,7 +30,7 @@ WATCHED = {
     "transport/polling.py",  # takes the place of MPI's blocking wait for such a sum
     "transport/threads/rank_thread_scheduler.py",  # a tool of tests, which have a limit each
     "transport/failure_detection/watchdog.py",  # its thread sleeps for a heartbeat at most
-    "data/worker_processes.py",  # in the worker: it lives as long as its rank
+    "data/loading/worker_processes.py",  # in the worker: it lives as long as its rank
     "launch/sweep.py",  # a whole training
     "launch/own_checkpoints/parent.py",  # likewise, and rank 0 keeps its deadline
     "runs/checkpoint/hashing.py",  # its thread hashes a few chunks that are in memory

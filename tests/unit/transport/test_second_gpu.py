@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from hpctrain.custom_loop.resume import metric_logging
-from hpctrain.data.device_prefetch import AsyncGpuCopier
-from hpctrain.data.loader import PrefetchingLoader
+from hpctrain.data.loading.device_prefetch import AsyncGpuCopier
+from hpctrain.data.loading.loader import PrefetchingLoader
 from hpctrain.exchange.bucket_pipeline import BucketPipeline
 from hpctrain.transport import gpu_host_staging, nccl_reducer, pinned_memory
 from hpctrain.transport.nccl_reducer import NcclReducer

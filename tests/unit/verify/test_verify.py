@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import ChainDataset, DataLoader
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.data.nested_batch import concat_batches
+from hpctrain.data.loading.nested_batch import concat_batches
 from hpctrain.launch import local_launch
 from hpctrain.verify import single_process_baseline
 from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient

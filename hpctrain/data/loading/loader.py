@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.data.device_prefetch import AsyncGpuCopier, PendingGpuCopy
-from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves
-from hpctrain.data.sampler import GlobalBatchRange, GlobalBatchSampler
+from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, PendingGpuCopy
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves
+from hpctrain.data.loading.sampler import GlobalBatchRange, GlobalBatchSampler
 from hpctrain.data.spec import CompactDataset, Samples
 from hpctrain.state import State, shard_bounds
 

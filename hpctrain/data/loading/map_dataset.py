@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, default_collate
 
+from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
-from hpctrain.data.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
-from hpctrain.data.sources.array_row_reader import OnDiskArrayDataset
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.loading.worker_processes import DataWorkerPool
 from hpctrain.data.spec import Spec
-from hpctrain.data.worker_processes import DataWorkerPool
 from hpctrain.errors import DataError
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.file_io import DataSearchPath, check_regular_file
-from hpctrain.data.sources.array_row_reader import OnDiskArrayDataset
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")

@@ -29,9 +29,9 @@ import torch.multiprocessing
 from torch.utils.data import Dataset
 
 from hpctrain.compat import torch_compat
-from hpctrain.data.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.worker_signals import STOP_SIGNALS, stop_signals_blocked
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
-from hpctrain.data.worker_signals import STOP_SIGNALS, stop_signals_blocked
 from hpctrain.errors import DataError, DataWorkerLostError
 from hpctrain.transport.worker_sockets import check_tmpdir_path_length
 
@@ -68,7 +68,7 @@ class DataWorkerPool:
         self._kind = kind
         self._idle: queue.SimpleQueue[Connection] = queue.SimpleQueue()
         context = torch.multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["hpctrain.data.worker_processes"])
+        context.set_forkserver_preload(["hpctrain.data.loading.worker_processes"])
         self._processes: list[BaseProcess] = []
         # Runs at exit at the latest, before multiprocessing joins its children.
         pool = (self._idle, self._processes)

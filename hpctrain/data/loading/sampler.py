@@ -34,7 +34,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.data.index_permutation import IndexPermutation
+from hpctrain.data.loading.index_permutation import IndexPermutation
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State

@@ -8,9 +8,9 @@ from functools import partial
 import numpy as np
 import torch
 
-from hpctrain.data.device_prefetch import AsyncGpuCopier, PendingGpuCopy
-from hpctrain.data.loader import map_with_prefetch
-from hpctrain.data.nested_batch import BatchData
+from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, PendingGpuCopy
+from hpctrain.data.loading.loader import map_with_prefetch
+from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.spec import CompactDataset, Samples
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.data.nested_batch import BatchData
+from hpctrain.data.loading.nested_batch import BatchData
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,1 @@
+"""Reads the files of `data.kind = "arrays"`."""
