@@ -8,6 +8,6 @@ are drawn in float32 and converted afterwards in a float64 run, so both start fr
 
 from __future__ import annotations
 
-from hpctrain.models.config import Cnn, CustomModel, Gpt, Logistic, Mlp, ModelConfig, Resnet20
+from hpctrain.models.config import Cnn, CustomModel, Gpt, Logistic, Mlp, ModelConfig, Resnet20, Unet
 
-__all__ = ["Cnn", "CustomModel", "Gpt", "Logistic", "Mlp", "ModelConfig", "Resnet20"]
+__all__ = ["Cnn", "CustomModel", "Gpt", "Logistic", "Mlp", "ModelConfig", "Resnet20", "Unet"]

@@ -83,14 +83,16 @@ class ModelTable(ModelKeys):
         models = ModelTable.__subclasses__()
         kinds = sorted(m.model_fields["kind"].default for m in models if m.supports_data(spec))
         shape = "x".join(str(n) for n in spec.input_shape)
-        tokens = spec.input_dtype == "int64" and spec.task != "language"
-        hint = " Integers are taken for tokens: store pixels and measured values as float32."
         raise ConfigError(
             f'model.kind = "{type(self).model_fields["kind"].default}" does not fit the data: the '
             f"task is {spec.task}, one sample is {spec.input_dtype} {shape}. Models that fit: "
             f"{', '.join(kinds) or 'none built in'}; "
-            f'or write your own, model.kind = "package.module:function".{hint if tokens else ""}'
+            f'or write your own, model.kind = "package.module:function".{self._hint(spec)}'
         )
+
+    def _hint(self, spec: Spec) -> str:
+        """Return what this model adds to the message of `require_fit`."""
+        return ""
 
 
 class Logistic(ModelTable):
@@ -196,6 +198,49 @@ class Resnet20(ModelTable):
         return make_resnet20(self, spec)
 
 
+class Unet(ModelTable):
+    """[model] kind = "unet": a U-Net that predicts values or a class for each point of a grid."""
+
+    kind: Literal["unet"] = "unet"
+    """Selects the U-Net."""
+    channels: list[Annotated[int, Field(ge=1)]] = Field(default=[16, 32, 64], min_length=1)
+    """Channels of each level; each level after the first halves height and width."""
+
+    @classmethod
+    def supports_data(cls, spec: Spec) -> bool:
+        """Return True for float fields whose targets have the same height and width. Local."""
+        inputs, targets = spec.input_shape, spec.target_shape
+        return (
+            (spec.task == "regression" or spec.many_labels)
+            and spec.input_dtype == "float32"
+            and {len(inputs), len(targets)} <= {2, 3}
+            and inputs[-2:] == targets[-2:]
+        )
+
+    def _hint(self, spec: Spec) -> str:
+        hint = (
+            " The U-Net needs inputs and targets of shape (channels, height, width) or (height, "
+            "width), on the same grid."
+        )
+        inputs, targets = spec.input_shape, spec.target_shape
+        if targets:
+            hint += f" The targets have shape {targets}."
+        if len(targets) > 1 and {inputs[:2], inputs[-2:]} & {targets[:2], targets[-2:]}:
+            hint += " If the channels are on the last axis, set data.channels_last."
+        return hint
+
+    def build(self, spec: Spec) -> nn.Module:
+        """Build the U-Net. Local.
+
+        Raises:
+            ConfigError: The inputs and targets are not fields on the same grid.
+        """
+        self.require_fit(spec)
+        from hpctrain.models.unet import UnetModule
+
+        return UnetModule(self.channels, spec)
+
+
 class Gpt(ModelTable):
     """[model] kind = "gpt": a decoder-only transformer, sized for the data's vocabulary."""
 
@@ -243,7 +288,8 @@ class CustomModel(ModelKeys):
     to outputs of shape (B, n_outputs), for language (B, context, n_outputs). A module with a
     method `per_sample_loss(inputs, targets)` decides its own loss (see `models/loss.py`). A
     method named `from_pretrained`, as in "transformers:AutoModelForCausalLM.from_pretrained", is
-    called with `args` alone.
+    called with `args` alone. So is a class or function that has no parameter for `spec`, such as
+    "neuralop.models:FNO".
     """
 
     kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]
@@ -287,6 +333,6 @@ class CustomModel(ModelKeys):
         return make_custom_model(self, spec, is_new_run=False)
 
 
-_BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Gpt
+_BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Unet | Gpt
 ModelConfig = Annotated[_BuiltInModel | CustomModel, TaggedConfigUnion("model")]
 """The configuration of the [model] section: one of the classes above, selected by `kind`."""

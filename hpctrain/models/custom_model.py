@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import inspect
+from typing import TYPE_CHECKING, Any, get_origin
 
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain.config_base import import_user_function
+from hpctrain.config_base import _import_user_object, import_user_function
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.hugging_face import find_hf_models
@@ -20,6 +21,8 @@ from hpctrain.models.training_modes import switch_hf_models_to_training
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
+
+_SETTING_TYPES = (bool, int, float, str, list, tuple)
 
 
 def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> nn.Module:
@@ -35,8 +38,10 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
     else:
-        build = import_user_function("model", config.kind, spec, **config.args)
-        module = build(spec, **config.args)
+        target = _import_user_object(f'model.kind = "{config.kind}"', config.kind)
+        positional = [spec] if _takes_spec(target, config.args) else []
+        build = import_user_function("model", config.kind, *positional, **config.args)
+        module = build(*positional, **config.args)
     if not isinstance(module, nn.Module):
         raise ConfigError(
             f'model.kind = "{config.kind}" returned {type(module).__name__}; '
@@ -55,3 +60,27 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
         module.train()
     switch_off_kv_cache(module)
     return module
+
+
+def _takes_spec(build: Any, args: dict[str, Any]) -> bool:
+    """Return True unless the first parameter of a function or class cannot be meant for `spec`."""
+    try:
+        first = next(iter(inspect.signature(build).parameters.values()), None)
+    except (TypeError, ValueError):  # it is not callable, or is written in C
+        return True
+    if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
+        return False
+    if first.name == "spec" or first.kind == first.POSITIONAL_ONLY:
+        return True
+    if first.kind == first.VAR_POSITIONAL:
+        return not inspect.isclass(build) or _find_forwarded_parameter(build) not in args
+    types = (type(first.default), get_origin(first.annotation) or first.annotation)
+    return first.name not in args and not any(kind in _SETTING_TYPES for kind in types)
+
+
+def _find_forwarded_parameter(model_class: Any) -> str:
+    """Return the first parameter of the `__init__` to which a class passes its `*args`, or ""."""
+    for base in model_class.__mro__:
+        if names := inspect.getfullargspec(inspect.unwrap(base.__init__)).args[1:]:
+            return names[0]
+    return ""

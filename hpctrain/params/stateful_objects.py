@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import random
 from argparse import Namespace
 from enum import Enum
@@ -22,13 +23,21 @@ def is_excluded_from_checkpoint(value: Any) -> bool:
 
     They are references that the training script creates again, not state.
 
-    These are functions, optimizers, process groups, dtypes and devices.
+    These are functions, classes, optimizers, process groups, dtypes and devices.
     """
     if isinstance(value, (torch.optim.Optimizer, *_SETTING_TYPES)):
         return True
     if dist.is_available() and isinstance(value, dist.ProcessGroup):
         return True
-    return callable(value) and not hasattr(value, "state_dict")
+    return callable(value) and not _has_state_dict(value)
+
+
+def _has_state_dict(value: Any) -> bool:
+    """Return True if `value.state_dict()` can be called; a layer class would need an instance."""
+    if inspect.isclass(value):
+        method = inspect.getattr_static(value, "state_dict", None)
+        return isinstance(method, (classmethod, staticmethod))
+    return hasattr(value, "state_dict")
 
 
 def get_object_state(value: Any) -> Any:
@@ -39,7 +48,7 @@ def get_object_state(value: Any) -> Any:
     Known are objects with `state_dict()`, random generators of torch, NumPy and Python,
     dataclasses, namespaces, named tuples, enumerations, and the states of torch's DDP hooks.
     """
-    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
+    if _has_state_dict(value) and hasattr(value, "load_state_dict"):
         return value.state_dict()
     if isinstance(value, torch.Generator):
         return value.get_state()

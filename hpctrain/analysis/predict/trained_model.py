@@ -113,6 +113,9 @@ def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> None:
             is_complex = isinstance(own, Tensor) and own.is_complex()
             if is_complex and name in state and not state[name].is_complex():
                 state[name] = torch.view_as_complex(state[name])
+        if type(module).load_state_dict is nn.Module.load_state_dict:
+            # The models of neuraloperator add this key, and a module around them refuses it.
+            state.pop("_metadata", None)
         module.load_state_dict(state)
     except (RuntimeError, ValueError) as error:
         raise DataError(f"{folder}: its weights do not fit the model any more: {error}") from None

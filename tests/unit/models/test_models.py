@@ -21,6 +21,8 @@ DIGITS = Spec("classification", (1, 8, 8), "float32", 10)
 FASHION = Spec("classification", (1, 28, 28), "float32", 10)
 CIFAR = Spec("classification", (3, 32, 32), "float32", 10)
 TEXT = Spec("language", (16,), "int64", 65)
+FIELDS = Spec("regression", (2, 5, 7), "float32", 3 * 5 * 7, target_shape=(3, 5, 7))
+LABEL_MAPS = Spec("classification", (2, 5, 7), "float32", 4, many_labels=True, target_shape=(5, 7))
 
 SMALL_GPT = {"kind": "gpt", "n_layer": 2, "n_head": 2, "d_model": 32}
 GPT_PARAMS = 65 * 32 + 16 * 32 + 2 * (12 * 32 * 32 + 2 * 32) + 32
@@ -38,6 +40,8 @@ BUILDS = [
     ({"kind": "cnn", "dropout": 0.5}, CIFAR, (10,), 448 + 4640 + 2049 * 64 + 650),
     ({"kind": "resnet20"}, CIFAR, (10,), 269_722),
     ({"kind": "resnet20", "norm": "batch"}, CIFAR, (10,), 269_722),
+    ({"kind": "unet", "channels": [4, 8]}, FIELDS, (3, 5, 7), 224 + 880 + 584 + 15),
+    ({"kind": "unet", "channels": [4]}, LABEL_MAPS, (4, 5, 7), 224 + 20),
     (SMALL_GPT, TEXT, (16, 65), GPT_PARAMS),
 ]
 
@@ -149,10 +153,22 @@ def test_images_are_laid_out_channels_last():
     assert module.layout(three).is_contiguous(memory_format=torch.channels_last)
 
 
-def test_convolutional_models_work_under_vmap():
+@pytest.mark.parametrize("grid", [(1, 1), (1, 9), (2, 3), (13, 8)])
+@pytest.mark.parametrize(("channels_in", "channels_out"), [((), ()), ((), (1,)), ((3,), ())])
+def test_the_unet_returns_the_shape_of_the_targets_on_any_grid(grid, channels_in, channels_out):
+    spec = replace(FIELDS, input_shape=channels_in + grid, target_shape=channels_out + grid)
+    module = build({"kind": "unet"}, spec)
+    outputs = module(inputs_for(spec, 1))
+    assert outputs.shape == (1, *spec.target_shape)
+    outputs.sum().backward()
+    assert all(parameter.grad.isfinite().all() for parameter in module.parameters())
+
+
+@pytest.mark.parametrize(("kind", "spec"), [("resnet20", CIFAR), ("unet", FIELDS)])
+def test_convolutional_models_work_under_vmap(kind, spec):
     """Per-sample gradients are taken through vmap."""
-    module = build({"kind": "resnet20"}, CIFAR)
-    x = inputs_for(CIFAR, 3)
+    module = build({"kind": kind}, spec)
+    x = inputs_for(spec, 3)
     single = torch.vmap(lambda image: module(image[None])[0])(x)
     torch.testing.assert_close(single, module(x), rtol=1e-3, atol=1e-4)
 
@@ -164,7 +180,12 @@ MISFITS = [
     ({"kind": "resnet20"}, VECTOR2, "logistic, mlp;"),
     ({"kind": "cnn", "channels": [2] * 4}, DIGITS, "fewer channels"),
     ({"kind": "resnet20"}, Spec("classification", (3, 7, 9), "float32", 2), "8x8"),
-    ({"kind": "cnn"}, replace(DIGITS, input_dtype="int64"), "store pixels .* as float32"),
+    ({"kind": "cnn"}, LABEL_MAPS, "Models that fit: unet;"),
+    ({"kind": "unet"}, DIGITS, r"cnn, logistic.* on the same grid\.$"),
+    ({"kind": "unet"}, replace(FIELDS, target_shape=(3, 9, 9)), r"shape \(3, 9, 9\)\.$"),
+    ({"kind": "unet"}, replace(FIELDS, input_shape=(2, 4, 5, 7)), "height, width"),
+    ({"kind": "unet"}, replace(FIELDS, target_shape=(5, 7, 3)), "data.channels_last"),
+    ({"kind": "unet"}, replace(LABEL_MAPS, input_shape=(5, 7, 2)), "data.channels_last"),
 ]
 
 
