@@ -24,6 +24,7 @@ from tests.support.job_fakes import LAUNCHER, FakePrograms
 RELEASED = Path(__file__).parents[1] / "released"
 SCRIPT = "runs/job.job/job-001.sh"
 OWN = json.loads((RELEASED / "0.6.0/expected.json").read_text())["own_checkpoints"]
+"""The command and the results of a job with `--checkpoints`, which are the same in 0.7.0."""
 
 
 @pytest.fixture
@@ -64,7 +65,7 @@ def run_with_pbs(fakes: FakePrograms, work: Path) -> tuple[int, str]:
     return job["Exit_status"], (work / "runs/job.job/0.pbslab.OU").read_text()
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 @pytest.mark.parametrize(("scheduler", "run"), [("slurm", run_with_slurm), ("pbs", run_with_pbs)])
 def test_a_released_job_script_trains_and_reads_the_result(
     release, scheduler, run, fakes, tmp_path
@@ -77,14 +78,16 @@ def test_a_released_job_script_trains_and_reads_the_result(
     assert (status["state"], status["step"]) == ("complete", 4)
 
 
-@pytest.fixture
-def stopped_job(fakes: FakePrograms, tmp_path: Path) -> Path:
-    """The working directory of a job with `--checkpoints` that 0.6.0 stopped after step 14."""
-    work = shutil.copytree(RELEASED / "0.6.0/own-checkpoints", tmp_path / "work")
+@pytest.fixture(params=["0.6.0", "0.7.0"])
+def stopped_job(request: pytest.FixtureRequest, fakes: FakePrograms, tmp_path: Path) -> Path:
+    """The working directory of a job with `--checkpoints` that a release stopped after step 14."""
+    release = RELEASED / request.param
+    own = json.loads((release / "expected.json").read_text())["own_checkpoints"]
+    work = shutil.copytree(release / "own-checkpoints", tmp_path / "work")
     shutil.copy(RELEASED / "0.6.0/program.py.txt", work / "program.py")
     for file in work.rglob("*.json"):
         file.write_text(file.read_text().replace("/project", str(work)))
-    for name, written_ns in OWN["written_ns"].items():  # git keeps no modification times
+    for name, written_ns in own["written_ns"].items():  # git keeps no modification times
         os.utime(work / name, ns=(written_ns, written_ns))
     fakes.add("python", f'#!/bin/bash\nexec {shlex.quote(sys.executable)} "$@"\n')
     fakes.add("srun", LAUNCHER)

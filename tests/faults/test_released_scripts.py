@@ -17,7 +17,7 @@ from tests.released.arithmetic import rounds_alike
 RELEASED = ROOT / "tests" / "released"
 RELEASES = {
     version: json.loads((RELEASED / version / "expected.json").read_text())
-    for version in ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")
+    for version in ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
 }
 RELEASE_OF = {name: version for version in RELEASES for name in RELEASES[version]["scripts"]}
 LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}

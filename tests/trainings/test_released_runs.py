@@ -25,6 +25,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.released.arithmetic import rounds_alike
+from tests.released.array_file import write_array_file
 from tests.support.recorded import lines, losses
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -43,11 +44,14 @@ V050 = RELEASED / "0.5.0"
 V050_EXPECTED = json.loads((V050 / "expected.json").read_text())
 V060 = RELEASED / "0.6.0"
 V060_EXPECTED = json.loads((V060 / "expected.json").read_text())
+V070 = RELEASED / "0.7.0"
+V070_EXPECTED = json.loads((V070 / "expected.json").read_text())
 WITH_REPLICAS = (
     (V030, V030_EXPECTED),
     (V040, V040_EXPECTED),
     (V050, V050_EXPECTED),
     (V060, V060_EXPECTED),
+    (V070, V070_EXPECTED),
 )
 RELEASE_OF = {
     f"{folder.name}/{name}": release
@@ -66,6 +70,15 @@ STOPPED_AT = {
 def run(name: str, tmp_path: Path) -> Path:
     """A copy of the kept run folder."""
     return shutil.copytree(RELEASED / "0.1.0" / name, tmp_path / "run")
+
+
+@pytest.fixture
+def array_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The data of the `arrays` run, which must go on ignoring their `scale_factor`."""
+    if name == "0.7.0/arrays":
+        pytest.importorskip("h5py")
+        write_array_file(tmp_path)
+        monkeypatch.chdir(tmp_path)
 
 
 def resume(
@@ -125,6 +138,7 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
         ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
+@pytest.mark.usefixtures("array_file")
 def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
     """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
     release = RELEASE_OF[name]
@@ -139,6 +153,7 @@ def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides
 
 
 @pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
+@pytest.mark.usefixtures("array_file")
 def test_status_and_export_read_a_folder_of_a_release(name, stopped, tmp_path, capsys):
     run = shutil.copytree(RELEASED / name, tmp_path / "run")
     assert run_command_line(["status", str(run)]) == 0

@@ -104,7 +104,7 @@ def test_a_key_or_value_that_is_gone_would_be_found():
     del tables["Topk"]["properties"]["masking"]
     tables["Topk"]["properties"]["density"]["maximum"] = 0.5
     tables["Leader"]["properties"]["score"]["enum"].remove("probe")
-    tables["Quantise"]["properties"]["kind"]["const"] = "round"
+    tables["Quantize"]["properties"]["kind"]["const"] = "round"
     tables["Gpt"]["required"] = ["depth"]
     missing = {text.split(":")[0] for text in lost(OLD, new, new)}
     assert missing == {

@@ -161,7 +161,7 @@ def test_a_task_of_an_array_finds_the_time_of_its_submission(tmp_path, monkeypat
 def test_released_runs_show_what_they_recorded(tmp_path):
     runs = [path.parent for path in RELEASED.rglob("config.toml")]
     runs = [run for run in runs if (run / "metrics.jsonl").exists()]
-    with_accounts = [run for run in runs if run.parent.name in ("0.5.0", "0.6.0")]
+    with_accounts = [run for run in runs if run.parent.name in ("0.5.0", "0.6.0", "0.7.0")]
     assert with_accounts
     assert all(read_account(run).trained_share > 0 for run in with_accounts)
     runs = [run for run in runs if run not in with_accounts]
