@@ -13,14 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.file_io import DecompressingReader, is_compressed, strip_bom
+from hpctrain.data.file_io import DataSearchPath, DecompressingReader, is_compressed, strip_bom
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources.text_corpus import CharVocabulary, ChunkedTextCorpus, TokenWindowDataset
-from hpctrain.data.sources.token_id_file import (
-    MappedTokenFile,
-    looks_like_token_ids,
-    open_token_id_file,
-)
+from hpctrain.data.sources.token_id_file import MappedTokenFile, looks_like_token_ids
+from hpctrain.data.sources.token_shards import TokenShards
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
@@ -43,6 +40,8 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, too short or not UTF-8, or the validation text has
             a character that the training text lacks.
     """
+    if config.has_token_ids:
+        return _load_token_ids(config, node, seed)
     shared = load_into_shared_memory(node, lambda: _plan_token_arrays(config))
     parts = {}
     for split in ("train", "test"):
@@ -52,12 +51,34 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
             path, dtype, offset, count = shared.metadata["mapped"][split]
             parts[split] = np.memmap(path, dtype, "r", offset, (count,))
     spec = Spec("language", (config.context,), "int64", shared.metadata["n_tokens"])
-    limit = spec.n_outputs if config.has_token_ids else None
-    train = TokenWindowDataset(parts["train"], config.context, seed, limit)
-    test = TokenWindowDataset(parts["test"], config.context, None, limit)
-    for dataset in (train, test):
-        dataset.check_ids(dataset.tokens[:_CHECKED_AT_START])
+    train = TokenWindowDataset(parts["train"], config.context, seed)
+    test = TokenWindowDataset(parts["test"], config.context)
     return DataSets(train, test, spec, windows=shared.windows, question=shared.metadata["question"])
+
+
+def _load_token_ids(config: Text, node: Communicator, seed: int) -> DataSets:
+    """Open the files of token ids that rank 0 has inspected. Collective over the node."""
+    inspection = config.get_inspection(node)
+    n_tokens = inspection["n_tokens"]
+    texts = {}
+    for key, shards in inspection["shards"].items():
+        pattern = getattr(config, key)
+        folder = DataSearchPath.resolve(config.root).find_base_folder(pattern, shards[0][0])
+        files = [MappedTokenFile(folder / name, *layout) for name, *layout in shards]
+        texts[key] = _JoinedFiles(Path(pattern), sum(file.count for file in files), files)
+    datasets = {}
+    for split, part in _split_tokens(config, texts["train"], texts.get("test")).items():
+        assert isinstance(part.file, _JoinedFiles)
+        joined = TokenShards(part.file.files, part.start, part.stop)
+        first_piece = next(joined.iter_pieces(0, len(joined)))
+        # Within a single file, a batch is read in one operation.
+        tokens = first_piece if len(first_piece) == len(joined) else joined
+        shift_seed = seed if split == "train" else None
+        datasets[split] = TokenWindowDataset(tokens, config.context, shift_seed, n_tokens)
+        datasets[split].check_ids(first_piece[:_CHECKED_AT_START], first_piece)
+    spec = Spec("language", (config.context,), "int64", n_tokens)
+    question = _question_token_type(config, texts["train"], n_tokens)
+    return DataSets(datasets["train"], datasets["test"], spec, question=question)
 
 
 def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
@@ -69,10 +90,7 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
     train = _open_text_file(config, paths["train"], tokenizer)
     test = _open_text_file(config, paths["test"], tokenizer) if config.test else None
-    split_at = train.count if test else _validation_start_position(config, train)
-    start, end = (0, test.count) if test else (split_at, train.count)
-    parts = {"train": _token_range(config, "train", train, 0, split_at)}
-    parts["test"] = _token_range(config, "test", test or train, start, end)
+    parts = _split_tokens(config, train, test)
     n_tokens, vocabulary = 256, None
     valid = parts["test"]
     file = valid.file
@@ -89,7 +107,6 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
         raise DataError(f"{train.path}: {n_tokens} distinct characters; the limit is 65536")
     if tokenizer is not None:
         n_tokens = vocabulary_size(tokenizer)
-    n_tokens = config.vocabulary_size or n_tokens
     dtype = np.min_scalar_type(n_tokens - 1)
     mapped, shapes = {}, {}
     for split, part in parts.items():
@@ -129,9 +146,6 @@ def _question_token_type(config: Text, file: _TextFile, n_tokens: int) -> str:
 
 
 def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
-    if config.has_token_ids:
-        n_tokens = config.vocabulary_size or vocabulary_size(tokenizer)
-        return open_token_id_file(path, config.tokens, n_tokens)
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
     if config.tokens == "char" or is_compressed(path):
@@ -139,6 +153,16 @@ def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
     with DecompressingReader(path) as stream:
         strip_bom(path, stream.read(4))  # fail early, with the path, if it is unreadable
     return MappedTokenFile(path, path.stat().st_size)
+
+
+def _split_tokens(config: Text, train: _TextFile, test: _TextFile | None) -> dict[str, _TokenRange]:
+    """Return the ranges of tokens for "train" and "test"."""
+    split_at = train.count if test else _validation_start_position(config, train)
+    start, end = (0, test.count) if test else (split_at, train.count)
+    return {
+        "train": _token_range(config, "train", train, 0, split_at),
+        "test": _token_range(config, "test", test or train, start, end),
+    }
 
 
 def _validation_start_position(config: Text, file: _TextFile) -> int:
@@ -169,7 +193,16 @@ def _token_range(config: Text, split: str, file: _TextFile, start: int, stop: in
     return _TokenRange(file, start, stop)
 
 
-_TextFile = MappedTokenFile | ChunkedTextCorpus | TokenizedText
+@dataclass(frozen=True)
+class _JoinedFiles:
+    """The files of token ids that a path or pattern names, which hold `count` tokens in all."""
+
+    path: Path
+    count: int
+    files: list[MappedTokenFile]
+
+
+_TextFile = _JoinedFiles | MappedTokenFile | ChunkedTextCorpus | TokenizedText
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from hpctrain.data.file_io import DecompressingReader, check_memmap_not_truncated, strip_bom
+from hpctrain.data.sources.token_shards import TokenShards
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import DataError
 
@@ -147,7 +148,7 @@ class TokenWindowDataset:
         vocabulary_size: If given, every batch is checked for ids beyond it.
     """
 
-    tokens: np.ndarray
+    tokens: np.ndarray | TokenShards
     context: int
     shift_seed: int | None = None
     vocabulary_size: int | None = None
@@ -162,20 +163,38 @@ class TokenWindowDataset:
         return self.tokens.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        check_memmap_not_truncated(self.tokens)
         starts_B = self.first_window_offset(epoch) + indices.astype(np.int64) * self.context
-        windows = np.lib.stride_tricks.sliding_window_view(self.tokens, self.context + 1)
-        tokens_BT = windows[starts_B]
-        self.check_ids(tokens_BT)
+        tokens_BT = self._read_windows(starts_B)
         inputs_BT = tokens_BT[:, :-1].astype(np.int64, order="C")
         targets_BT = tokens_BT[:, 1:].astype(np.int64, order="C")
         return torch.from_numpy(inputs_BT), torch.from_numpy(targets_BT)
 
-    def check_ids(self, tokens: np.ndarray) -> None:
-        """Raise `DataError` if an id lies beyond the vocabulary, which a GPU would not explain."""
+    def _read_windows(self, starts_B: np.ndarray) -> np.ndarray:
+        """Return the checked (B, context + 1) tokens that begin at these positions."""
+        length = self.context + 1
+        if isinstance(self.tokens, np.ndarray):
+            check_memmap_not_truncated(self.tokens)
+            windows = np.lib.stride_tricks.sliding_window_view(self.tokens, length)
+            tokens_BT: np.ndarray = windows[starts_B]
+            self.check_ids(tokens_BT, self.tokens)
+            return tokens_BT
+        tokens_BT = np.empty((len(starts_B), length), np.uint32)
+        for row, start in enumerate(starts_B.tolist()):
+            filled = 0
+            for piece in self.tokens.iter_pieces(start, start + length):
+                self.check_ids(piece, piece)
+                tokens_BT[row, filled : filled + len(piece)] = piece
+                filled += len(piece)
+        return tokens_BT
+
+    def check_ids(self, tokens: np.ndarray, source: np.ndarray) -> None:
+        """Raise `DataError` if an id lies beyond the vocabulary, which a GPU would not explain.
+
+        The message names the file that `source` maps.
+        """
         if self.vocabulary_size and (largest := int(tokens.max(initial=0))) >= self.vocabulary_size:
             raise DataError(
-                f"{getattr(self.tokens, 'filename', 'the data')}: holds the token id {largest}, "
+                f"{getattr(source, 'filename', 'the data')}: holds the token id {largest}, "
                 f"but the vocabulary has {self.vocabulary_size} tokens; check data.tokens and "
                 "data.vocabulary_size or data.tokenizer"
             )

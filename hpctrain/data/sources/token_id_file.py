@@ -12,7 +12,12 @@ from pathlib import Path
 
 import numpy as np
 
-from hpctrain.data.file_io import is_compressed, read_spread_blocks
+from hpctrain.data.file_io import (
+    DecompressingReader,
+    check_regular_file,
+    is_compressed,
+    read_spread_blocks,
+)
 from hpctrain.errors import DataError
 
 _HEADER_BYTES = 1024
@@ -35,16 +40,27 @@ class MappedTokenFile:
     offset: int = 0
 
 
-def open_token_id_file(path: Path, dtype: str, vocabulary_size: int) -> MappedTokenFile:
+def open_token_id_file(
+    path: Path, dtype: str, vocabulary_size: int, *, quick: bool = False
+) -> MappedTokenFile:
     """Describe a file of token ids: raw and little-endian, with llm.c's header, or .npy. Local.
+
+    With `quick`, the blocks of a raw file are checked only if its first kilobyte is suspect.
 
     Raises:
         DataError: The file does not hold one sequence of ids of the type `dtype`, or holds more or
             fewer than its header says.
     """
     wanted = np.dtype(dtype).newbyteorder("<")
-    with open(path, "rb") as file:
-        start = file.read(12)
+    if path.is_dir():
+        raise DataError(
+            f"{path}: is a folder, but token ids need a file or a pattern; name its shards with a "
+            f'pattern such as "{path}/*.bin"'
+        )
+    check_regular_file(path)
+    # A buffer would read a whole block, which has megabytes on a parallel file system.
+    with DecompressingReader(path).wrap_read_errors(), open(path, "rb", buffering=0) as file:
+        start = file.read(_HEADER_BYTES)
     if start.startswith(b"\x93NUMPY"):
         return _open_npy_file(path, dtype)
     if path.suffix in (".gz", ".bz2", ".xz") and is_compressed(path):
@@ -55,8 +71,8 @@ def open_token_id_file(path: Path, dtype: str, vocabulary_size: int) -> MappedTo
     offset = _HEADER_BYTES if announced else 0
     count, rest = divmod(max(path.stat().st_size - offset, 0), wanted.itemsize)
     if announced:
-        _check_count_in_header(path, int.from_bytes(start[8:], "little"), count)
-    else:
+        _check_count_in_header(path, int.from_bytes(start[8:12], "little"), count)
+    elif not quick or _is_suspect(start, wanted.itemsize, vocabulary_size):
         _check_width(path, wanted, vocabulary_size)
     if rest:
         raise DataError(
@@ -115,9 +131,14 @@ def _check_count_in_header(path: Path, announced: int, count: int) -> None:
             f"purpose, remove the header: {without_header} > ids.bin"
         )
     raise DataError(
-        f"{problem}, as if shards were joined with their headers; join them without, by "
+        f"{problem}, as if shards were joined with their headers; name the shards with a pattern "
+        'such as "ids*.bin", or join them without, by '
         f"{without_header} >> ids.bin for each shard"
     )
+
+
+def _is_suspect(sample: bytes, width: int, vocabulary_size: int) -> bool:
+    return _is_text(sample) or _find_width(sample, width, vocabulary_size) != width
 
 
 def _check_width(path: Path, wanted: np.dtype, vocabulary_size: int) -> None:
