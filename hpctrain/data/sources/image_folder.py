@@ -6,6 +6,7 @@ import logging
 import math
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
 from itertools import chain
@@ -46,6 +47,16 @@ _TRAIN_NAMES = {"train", "training"}
 _TEST_NAMES = {"val", "valid", "validation", "dev", "eval", "test", "testing"}
 """Folder names that usually denote a validation or test split."""
 _MAX_WARNINGS = 10
+_TIFF_SUFFIXES = (".tif", ".tiff")
+_CHECKED_TIFFS = 16
+_CHECKED_PAGES = 16
+_THUMBNAIL_OR_MASK = 0b101
+"""The bits of the TIFF tag NewSubfileType that mark a page without values of its own."""
+_COLOR_BANDS = {0: 1, 1: 1, 3: 1, 5: 4}
+"""The bands of gray, palette and CMYK by the tag PhotometricInterpretation. The others have 3."""
+_TIFF_RECIPE = (
+    'To keep all values, use the recipe for multi-band TIFF in the guide "Scientific data"'
+)
 _DEFAULT_WORKERS = 2
 _RESIZE_RATIO = 256 / 224
 """Ratio of the resized shorter side to the output size, for a center crop."""
@@ -81,7 +92,8 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         selection = [(0, train), (0, test)]
     else:
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
-    args = (config.side, config.augment, seed)
+    has_warned = any(_TIFF_RECIPE in warning for warning in warnings)
+    args = (config.side, config.augment, seed, has_warned)
     n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
     workers = None
     if n_procs:
@@ -162,11 +174,71 @@ def _scan_class_folders(
                 f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
             )
     files = [list(train.values()), [test.get(name, []) for name in classes if test]]
+    warnings += _check_tiff_sample(list(chain(*train.values(), *test.values())))
     every = config.every_folder and any(
         _list_images(path, every=True)[0] != _list_images(path, every=False)[0]
         for path in folders.values()
     )
     return classes, files, _diagnose_class_folders(folder, classes), every, warnings
+
+
+def _check_tiff_sample(files: Sequence[str]) -> list[str]:
+    """Return a warning if one of a few evenly spaced TIFF files loses values as 8-bit RGB.
+
+    Raises:
+        DataError: There are only TIFF files, and the layout of each checked one is unreadable.
+    """
+    from PIL import Image
+
+    tiffs = [file for file in files if file.lower().endswith(_TIFF_SUFFIXES)]
+    sample = tiffs[:: len(tiffs) // _CHECKED_TIFFS + 1]
+    warnings = []
+    is_readable = len(tiffs) < len(files)
+    for file in sample:
+        loss = _describe_tiff_loss(file)
+        with suppress(Exception), Image.open(file) as image:  # its batch reports a damaged file
+            is_readable = True
+            # Writers declare a fourth band as alpha by default. Real alpha is mostly 0 or 255.
+            if "A" in image.getbands() and np.median(np.asarray(image.getchannel("A")) % 255):
+                loss = "has an alpha band that seems to hold measurements, but alpha is not read"
+        if loss:
+            warnings.append(f"{file}: {loss}. {_TIFF_RECIPE}")
+    if not is_readable and len(warnings) == len(sample):
+        raise DataError(warnings[0])
+    return warnings[:1]
+
+
+def _describe_tiff_loss(file: str) -> str:
+    """Return what a TIFF file loses as 8-bit RGB according to its tags, or "" for nothing."""
+    from PIL.TiffImagePlugin import ImageFileDirectory_v2
+
+    if not file.lower().endswith(_TIFF_SUFFIXES):
+        return ""
+    pages: list[dict[str, Any]] = []
+    with suppress(Exception), open(file, "rb") as stream:  # decoding reports a damaged file
+        header = stream.read(16)
+        is_big_tiff = header.startswith(b"II+")
+        directory = ImageFileDirectory_v2(header if is_big_tiff else header[:8])
+        while directory.next and len(pages) < _CHECKED_PAGES:
+            stream.seek(directory.next)
+            directory.load(stream)
+            pages.append(directory.named())
+    if not pages:
+        return ""
+    first = pages[0]
+    for page in pages[1:]:
+        is_full_size = page.get("ImageWidth", 0) >= first.get("ImageWidth", 1)
+        if is_full_size and not page.get("NewSubfileType", 0) & _THUMBNAIL_OR_MASK:
+            return "has several pages, but only the first page can be read"
+    n_bands = first.get("SamplesPerPixel", 1)
+    n_colors = _COLOR_BANDS.get(first.get("PhotometricInterpretation", 0), 3)
+    has_alpha = any(first.get("ExtraSamples", ()))
+    if n_bands > n_colors + has_alpha:
+        return f"has {n_bands} bands, but only those of a gray or color picture can be read"
+    bits = max(first.get("BitsPerSample", [1]))
+    if n_colors > 1 and bits > 8:
+        return f"has {bits} bits per color, but only 8 bits can be read"
+    return ""
 
 
 def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[str]]:
@@ -300,14 +372,18 @@ class ImageFileDataset:
         return self.labels_N
 
 
-def make_image_batch_reader(side: int, augment: str, seed: int) -> BatchReader:
+def make_image_batch_reader(
+    side: int, augment: str, seed: int, has_warned: bool = False
+) -> BatchReader:
     """Return a function that decodes, crops and resizes a batch of image files. Local.
 
     It maps ((paths, is_train), indices, epoch) to a (B, 3, side, side) uint8 tensor and a dict from
-    batch position to error text for the corrupt files.
+    batch position to error text for the corrupt files. Unless the caller `has_warned` already, it
+    warns of the first TIFF file that loses values.
     """
 
     def read(request: _Request, rows: Sequence[int], epoch: int) -> tuple[Tensor, dict[int, str]]:
+        nonlocal has_warned
         files, is_train = request
         crop = augment == "crop-flip" and is_train
         bits = per_sample_seeds(RngPurpose.AUGMENT, seed, epoch, np.asarray(rows)) if crop else None
@@ -318,7 +394,12 @@ def make_image_batch_reader(side: int, augment: str, seed: int) -> BatchReader:
             try:
                 images[slot] = _decode_image(file, side, rng).transpose(2, 0, 1)
             except _CorruptImageError as error:
-                damaged[slot] = str(error)
+                loss = _describe_tiff_loss(file)
+                damaged[slot] = f"{error}; it {loss}. {_TIFF_RECIPE}" if loss else str(error)
+                continue
+            if not has_warned and (loss := _describe_tiff_loss(file)):
+                _log.warning("%s: %s. %s", file, loss, _TIFF_RECIPE)
+                has_warned = True
         return torch.from_numpy(images), damaged
 
     return read
