@@ -497,6 +497,8 @@ def number_format_hint(odd: str) -> str:
     """
     if _DATE.match(odd):
         return "Convert dates to numbers, such as a year and a month; "
+    if re.search(r"(^|\d[eE])[\u2212\u2013]\s?[.,]?\d", odd):
+        return 'Replace its Unicode minus sign or dash with the ASCII "-" in all cells; '
     if any(character.isdigit() and not character.isascii() for character in odd):
         return "Write it with the digits 0 to 9; "
     if re.search(r"\d[\xa0\u202f\u2019]\d{3}", odd):  # pandas takes only ASCII for `thousands`

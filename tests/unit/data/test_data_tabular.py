@@ -435,3 +435,9 @@ def test_similar_spellings_get_a_warning(other, tmp_path):
         assert load(NamedColumns(**fields | {"targets": target})).columns.endswith(
             f"; check the spelling in city: {pair} count as different categories"
         )
+
+
+@pytest.mark.parametrize("cell", ["\u22123.188", "\u2013.5", "1e\u22123"])
+def test_a_unicode_minus_is_to_be_replaced_and_not_removed(cell, tmp_path):
+    with pytest.raises(DataError, match=r'Replace its Unicode minus .* ASCII "-"'):
+        load(NamedColumns(**write_csv(tmp_path, f"{PLAIN}{cell},1,2\n3,1,2\n")))
