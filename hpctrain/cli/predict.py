@@ -21,8 +21,8 @@ def predict(
         str,
         typer.Argument(
             metavar="INPUT",
-            help="A table, an array (FILE.npy or FILE.h5:NAME) or a folder of images, like the "
-            "run's training data. It needs no targets.",
+            help="A table, a folder of images, or arrays (FILE, FILE:NAME or a pattern), like "
+            "the run's training data. It needs no targets.",
         ),
     ],
     out: Annotated[

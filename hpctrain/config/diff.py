@@ -14,7 +14,7 @@ _NON_TRAINING_SECTIONS = {"name", "checkpoint", "record", "watchdog"}
 """Sections and keys on which no training step depends."""
 _PLACEMENT_KEYS = {
     "data.root", "data.stage", "data.workers", "data.prefetch", "data.every_folder",
-    "data.codes_as_numbers",
+    "data.codes_as_numbers", "data.split_in_memory",
     "exchange.dense_backend", "exchange.gpu_kernel",
     "train.device", "train.share_gpus", "train.threads",
 }  # fmt: skip

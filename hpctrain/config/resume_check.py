@@ -13,6 +13,7 @@ from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
+from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
@@ -21,9 +22,8 @@ _RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
-_INFERRED_DATA_KEYS = tuple(
-    f"data.{key}" for key in ("mean", "std", "target_mean", "target_std", "classes", "words")
-)
+_STATISTICS = ("mean", "std", "target_mean", "target_std")
+_INFERRED_DATA_KEYS = tuple(f"data.{key}" for key in (*_STATISTICS, "classes", "words"))
 """Keys that a run infers from its data and saves, unless the configuration gives them."""
 
 
@@ -50,13 +50,13 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
 
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
-    """Adjust a configuration so that an older run keeps its class labels and categories. Local.
+    """Adjust a configuration so that a run keeps its classes, its reading and its split. Local.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
     as written. Up to 0.4.0, a code such as 01 in a table was read as the number 1.
     """
-    if run.data.kind not in ("images", "table"):
+    if not isinstance(run.data, ImageFolder | NamedColumns | ItemSource):
         return run
     try:
         saved = parse_toml(read_config_text(folder / "config.toml"), str(folder)).get("data")
@@ -65,7 +65,9 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
     if not isinstance(saved, dict):
         return run
     updates: dict[str, Any] = {}
-    if run.data.kind == "images":
+    if isinstance(run.data, ItemSource):
+        updates = _find_saved_reading(run.data, saved)
+    elif run.data.kind == "images":
         if saved.get("every_folder", saved.get("kind") == "images"):
             updates["every_folder"] = True
     else:
@@ -75,6 +77,21 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
             if not getattr(run.data, key) and _has_non_nfc_unicode(saved.get(key)):
                 updates[key] = saved[key]
     return run.model_copy(update={"data": run.data.model_copy(update=updates)}) if updates else run
+
+
+def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys of a run's saved [data] section that a resume takes over.
+
+    Up to 0.7.0, hpctrain split every dataset in memory and decoded no array, and had no such keys.
+    """
+    kept = {"split_in_memory": saved.get("split_in_memory", True)}
+    if isinstance(data, ArrayFiles) and saved.get("kind") == "arrays":
+        kept["decode"] = saved.get("decode", False)
+        if saved.get("standardize") == data.standardize:
+            kept |= {key: saved[key] for key in _STATISTICS if saved.get(key)}
+    # A file that `hpctrain config` has printed spells out the defaults, which are no request.
+    fields = type(data).model_fields
+    return {key: value for key, value in kept.items() if getattr(data, key) == fields[key].default}
 
 
 def _has_non_nfc_unicode(value: object) -> bool:
@@ -98,7 +115,8 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
         trained = load_config(run / "config.toml")
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
-    changed = diff_configs(trained.run, requested.run)
+    before = with_saved_class_labels(trained.run, run)
+    changed = diff_configs(before, with_saved_class_labels(requested.run, run))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
     if length_changed and not _has_trained_long_enough(status, requested.run.train):
         return False

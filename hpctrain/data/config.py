@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 Partition = Literal["iid", "shard", "dirichlet"]
 """Strategy for dividing the training samples among ranks; see `non_iid_partition.py`."""
 
+_ARRAY_KEYS = ("inputs", "targets", "test_inputs", "test_targets")
+
 
 class Source(Table):
     """Base class of the dataset configurations, the [data] section of the TOML file.
@@ -93,6 +95,13 @@ class Source(Table):
         """Return this dataset config, adapted to a model that needs (input, target) pairs. Local.
 
         This base version changes nothing; custom datasets convert their dictionary items.
+        """
+        return self
+
+    def with_inspected_files(self, comm: Communicator) -> Source:
+        """Return this dataset config with what rank 0 has found out about its files. Collective.
+
+        The other ranks then need not list or open them all. This base version changes nothing.
         """
         return self
 
@@ -174,6 +183,28 @@ class OnDisk(Source):
     Up-to-date files are not copied again, and files removed from the source are deleted from the
     copy. The copy is readable only by your user.
     """
+    _inspection: dict[str, Any] | None = PrivateAttr(default=None)
+
+    def _with_inspection(
+        self, comm: Communicator, inspect: Callable[[Any], dict[str, Any]]
+    ) -> OnDisk:
+        """Return a copy that holds the result of `inspect(self)` on rank 0. Collective."""
+        from hpctrain.data.shared_memory import run_on_local_rank_zero
+
+        if self._inspection is not None:
+            return self
+        source = self.model_copy()
+        source._inspection = run_on_local_rank_zero(comm, lambda: inspect(self))
+        return source
+
+    def get_inspection(self, node: Communicator) -> dict[str, Any]:
+        """Return what `with_inspected_files` has found, and call it if nobody has.
+
+        Collective over the node.
+        """
+        source = self.with_inspected_files(node)
+        assert isinstance(source, OnDisk)
+        return source._inspection or {}
 
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         """Return a copy of this dataset config that points to other data files. Local.
@@ -226,6 +257,25 @@ class ItemSource(Source):
     """Fraction held out for validation if the function returns one dataset; the split is the same
     for every seed.
     """
+    split_in_memory: bool = False
+    """Split more than ten million samples as hpctrain did up to 0.7.0, which takes 17 bytes per
+    sample on every rank. Runs started with those releases keep this behavior automatically.
+    """
+    _is_for_built_in_model: bool = PrivateAttr(default=False)
+
+    @property
+    def is_for_built_in_model(self) -> bool:
+        """True if this config is a result of `with_input_target_pairs`."""
+        return self._is_for_built_in_model
+
+    def with_input_target_pairs(self) -> Source:
+        """Return a copy of this config whose items suit a built-in model. Local.
+
+        Dictionaries become (input, target) pairs, and integer measurements become floats.
+        """
+        source = self.model_copy()
+        source._is_for_built_in_model = True
+        return source
 
     @abstractmethod
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
@@ -356,34 +406,103 @@ class ImageFolder(OnDisk, Images):
 class ArrayFiles(OnDisk, ItemSource):
     """[data] kind = "arrays": an input array and a target array, with one row per sample.
 
-    Give FILE.npy, FILE.npz:NAME or FILE.h5:PATH/IN/FILE. Rows are read on demand, except from .npz,
+    Give FILE.npy, or FILE:NAME for .npz, HDF5, NetCDF and Zarr. FILE may be a pattern such as
+    year*.nc, whose files are joined in natural order. Rows are read on demand, except from .npz,
     which each rank loads into memory.
     """
 
     kind: Literal["arrays"] = "arrays"
     """The dataset type."""
-    inputs: str
-    """Array (N, ...) of the inputs."""
-    targets: str
-    """Array (N, ...) of the targets."""
-    test_inputs: str = ""
+    inputs: str | list[str]
+    """Array (N, ...) of the inputs. A list of arrays, even of one, gives floats with a channel
+    axis.
+    """
+    targets: str | list[str]
+    """Array (N, ...) of the targets, or a list of arrays as for `inputs`."""
+    test_inputs: str | list[str] = ""
     """Array of the validation inputs; by default `test_fraction` of the rows is held out."""
-    test_targets: str = ""
+    test_targets: str | list[str] = ""
     """Array of the validation targets; required with `test_inputs`."""
     prefetch: int = Field(default=1, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none."""
+    lead: int = Field(default=0, ge=0)
+    """Number of rows by which a target lies ahead of its input, for forecasts. Pairs span files
+    only where the time coordinate continues, and the last pairs are held out for validation.
+    """
+    channels_last: bool | Literal["inputs", "targets"] = False
+    """Move the channels from the last axis to the first. True moves them in the inputs and the
+    targets, except in class labels and in arrays that have fewer axes than the others.
+    """
+    standardize: bool = False
+    """Scale each channel of the inputs and of regression targets to mean 0 and standard deviation
+    1. The statistics come from a sample of the training rows.
+    """
+    mean: list[float] = []
+    """Mean of each input channel, which also fills its gaps; by default measured."""
+    std: list[Annotated[float, Field(gt=0)]] = []
+    """Standard deviation of each input channel, for `standardize`; by default measured."""
+    target_mean: list[float] = []
+    """Mean of each target channel, for `standardize`; by default measured."""
+    target_std: list[Annotated[float, Field(gt=0)]] = []
+    """Standard deviation of each target channel, for `standardize`; by default measured."""
+    decode: bool = True
+    """Apply the attributes scale_factor, add_offset, _Unsigned, _FillValue and missing_value. If
+    false, the stored numbers are used. Runs started before 0.8.0 keep using them automatically.
+    """
+
+    @model_validator(mode="after")
+    def _check_arrays_and_statistics(self) -> ArrayFiles:
+        if not self.inputs or not self.targets:
+            raise ValueError('inputs and targets must each name an array, such as "data.h5:x"')
+        if not self.standardize and (self.std or self.target_mean or self.target_std):
+            raise ValueError("std, target_mean and target_std need standardize = true")
+        return self
+
+    def list_arrays(self) -> dict[str, str]:
+        """Return the name of each array by its key, such as "targets" or "inputs[1]". Local."""
+        arrays = {}
+        for key in _ARRAY_KEYS:
+            names = getattr(self, key)
+            if isinstance(names, list):
+                arrays.update({f"{key}[{index}]": name for index, name in enumerate(names)})
+            elif names:
+                arrays[key] = names
+        return arrays
+
+    def with_inspected_files(self, comm: Communicator) -> Source:
+        from hpctrain.data.arrays.source import inspect_arrays
+
+        return self._with_inspection(comm, inspect_arrays)
+
+    def load(self, node: Communicator, seed: int) -> DataSets:
+        """Open the arrays and start the data-loading processes. Collective over the node."""
+        from hpctrain.data.arrays.source import load_arrays
+
+        source = self.with_inspected_files(node)
+        assert isinstance(source, ArrayFiles)
+        return load_arrays(source, source.get_inspection(node), seed)
 
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return the function that opens the array files as datasets, and its arguments."""
-        from hpctrain.data.arrays.source import open_array_datasets
+        from hpctrain.data.arrays.source import describe_arrays, open_array_datasets
 
+        reading = self._inspection["reading"] if self._inspection else describe_arrays(self)
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
-        return open_array_datasets, (self.root, *names)
+        return open_array_datasets, (self.root, *names, reading)
 
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
-        suffixes = {key: "".join(getattr(self, key).partition(":")[1:]) for key in paths}
-        arrays = {key: path + suffixes[key] for key, path in paths.items()}
-        return super().with_data_file_paths(arrays)
+        def relocate(key: str, name: str) -> str:
+            file, colon, variable = name.partition(":")
+            return paths.get(key, file) + colon + variable
+
+        arrays: dict[str, Any] = {}
+        for key in _ARRAY_KEYS:
+            names = getattr(self, key)
+            if isinstance(names, list):
+                arrays[key] = [relocate(f"{key}[{n}]", name) for n, name in enumerate(names)]
+            else:
+                arrays[key] = relocate(key, names)
+        return self.model_copy(update=arrays)
 
 
 class NamedColumns(Source):
@@ -466,7 +585,7 @@ class Text(OnDisk):
     kind: Literal["text"] = "text"
     """The dataset type."""
     train: str
-    """Text file, plain or .gz, .bz2, .xz; or a file of token ids."""
+    """Text file, plain or .gz, .bz2, .xz; or token ids, as a file or a pattern of shards."""
     test: str = ""
     """Validation text file; by default the last part of the training file."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
@@ -538,6 +657,13 @@ class Text(OnDisk):
 
     def _has_class_labels(self) -> bool:
         return False
+
+    def with_inspected_files(self, comm: Communicator) -> Source:
+        if not self.has_token_ids:
+            return self
+        from hpctrain.data.sources.token_shards import inspect_token_shards
+
+        return self._with_inspection(comm, inspect_token_shards)
 
     def load(self, node: Communicator, seed: int) -> DataSets:
         """Load the text as token sequences for language modeling. Collective over the node."""
@@ -653,7 +779,6 @@ class CustomData(ItemSource):
     """
     targets: str | list[str] = ""
     """Required with `inputs`: the field to predict, or several scalar fields."""
-    _in_pairs: bool = PrivateAttr(default=False)
 
     @model_validator(mode="after")
     def _check_input_target_fields(self) -> CustomData:
@@ -665,16 +790,6 @@ class CustomData(ItemSource):
             )
         return self
 
-    def with_input_target_pairs(self) -> Source:
-        """Return a copy of this config that converts dict items to (input, target) pairs. Local.
-
-        Built-in models need such pairs. Nothing is converted with a custom `collate` function or
-        with task = "own".
-        """
-        source = self.model_copy()
-        source._in_pairs = self.collate is None and self.task != "own"
-        return source
-
     def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
         """Return a picklable function that creates the user's datasets, and its arguments.
 
@@ -682,7 +797,8 @@ class CustomData(ItemSource):
         """
         from hpctrain.data.sources.custom_dataset import call_dataset_function
 
-        arguments = (self.kind, self.args, self.inputs, self.targets, self._in_pairs)
+        in_pairs = self.is_for_built_in_model and self.collate is None and self.task != "own"
+        arguments = (self.kind, self.args, self.inputs, self.targets, in_pairs)
         return call_dataset_function, arguments
 
 

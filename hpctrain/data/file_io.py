@@ -19,6 +19,7 @@ from typing import IO, Any, NoReturn
 import numpy as np
 
 from hpctrain.data.dataset_registry import NOVELS, find_dataset_name_by_path
+from hpctrain.data.file_patterns import base_folder, list_matches
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
@@ -75,8 +76,28 @@ class DataSearchPath:
         )
 
     def first_existing_path(self, names: Sequence[str]) -> Path | None:
-        """Return the first of the file `names` that exists in a data folder, or None. Local."""
-        return next(filter(os.path.exists, self._candidate_paths(names)), None)
+        """Return the first of the file `names` that exists in a data folder, or None. Local.
+
+        A pattern exists if it has a match, and it is returned with its wildcards.
+        """
+        return next(filter(list_matches, self._candidate_paths(names)), None)
+
+    def find_base_folder(self, name: str, first_match: str) -> Path:
+        """Return this node's folder of the files that another rank has listed for `name`. Local.
+
+        It lists no folder, which would be slow on thousands of ranks.
+
+        Raises:
+            DataError: This node lacks the first file.
+        """
+        for path in self._candidate_paths([name]):
+            folder = base_folder(path)
+            if os.path.exists(folder / first_match):
+                return folder
+        raise DataError(
+            f"{name}: rank 0 has found {first_match}, but {os.uname().nodename} has no such file. "
+            "Put the data where all nodes can read them"
+        )
 
     def format_missing_file_hint(self, names: Sequence[str], key: str) -> str:
         """Return advice on how to get a missing file, with a download command if known. Local."""
@@ -206,9 +227,14 @@ def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]
     stats: dict[str, dict[str, str | int]] = {}
     for key, path in files.items():
         with suppress(OSError):
-            stat = path.stat()
-            written = datetime.fromtimestamp(stat.st_mtime, timezone.utc).isoformat()
-            stats[key] = {"file": str(path), "bytes": stat.st_size, "written": written}
+            folder = base_folder(path)
+            parts = [(folder / name).stat() for name in list_matches(path)]
+            if not parts:
+                continue
+            newest = max(part.st_mtime for part in parts)
+            written = datetime.fromtimestamp(newest, timezone.utc).isoformat()
+            size = sum(part.st_size for part in parts)
+            stats[key] = {"file": str(path), "bytes": size, "written": written}
     return stats
 
 

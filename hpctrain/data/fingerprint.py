@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpctrain.data import config
+from hpctrain.data.arrays.formats import ZARR_METADATA
 from hpctrain.data.file_io import DecompressingReader, detect_compression, read_spread_blocks
+from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.sources.image_folder import ImageFileDataset
 from hpctrain.data.spec import DataSets, Samples
@@ -89,6 +91,10 @@ def _find_files_if_present(source: config.Source) -> dict[str, Path]:
 
 def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _Fingerprint:
     """Return the fingerprint of a file, or of those files of a folder that the reader uses."""
+    is_zarr = isinstance(source, config.ArrayFiles) and path.is_dir()
+    if is_zarr or is_pattern(path):
+        folder = base_folder(path)
+        return _fingerprint_folder([_file_to_hash(folder / name) for name in list_matches(path)])
     if not path.is_dir():
         return _fingerprint_file(path)
     if isinstance(samples, ImageFileDataset):
@@ -101,6 +107,14 @@ def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _F
         folders[:] = [name for name in folders if not name.startswith((".", "_"))]
         parts += [os.path.join(parent, name) for name in names if not name.startswith((".", "_"))]
     return _fingerprint_folder(sorted(parts))
+
+
+def _file_to_hash(path: Path) -> str:
+    """Return a file itself, or the metadata of a Zarr store, whose chunks are too many to list."""
+    for name in ZARR_METADATA:
+        if (path / name).exists():
+            return str(path / name)
+    return str(path)
 
 
 def _fingerprint_file(path: Path) -> _Fingerprint:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-_CHUNK_ELEMENTS = 1 << 24
+_CHUNK_ELEMENTS = 1 << 20
 _FIRST_PASS_ROWS = 1000
 _MAX_INSPECTED = 1 << 20
 """Number of target values inspected for a wrong task; the first thousand usually decide."""
@@ -84,7 +84,8 @@ def diagnose_regression_targets(values: Any) -> str:
         values: (N, ...) floats, as an array, a tensor or an HDF5 dataset.
     """
     width = max(1, np.asarray(_to_numpy_compatible(values[:1])).size)
-    for count in (_FIRST_PASS_ROWS, max(_FIRST_PASS_ROWS, _MAX_INSPECTED // width)):
+    max_rows = max(1, _MAX_INSPECTED // width)
+    for count in (min(_FIRST_PASS_ROWS, max_rows), max_rows):
         part = np.asarray(_to_numpy_compatible(values[:count]))
         if part.dtype.kind != "f":
             return ""

@@ -21,6 +21,7 @@ from typing import Any
 
 from hpctrain.data.config import OnDisk
 from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.file_patterns import base_folder, list_matches
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -54,7 +55,9 @@ def stage_data_to_local_disk(source: Any, node: Communicator, log: Callable[[str
     def copy_all() -> dict[str, str]:
         folder = _resolve_stage_dir(source.stage)
         files = source.find_data_files()
-        return {key: str(_copy_to_stage_dir(path, folder, log)) for key, path in files.items()}
+        distinct = dict.fromkeys(files.values())  # several variables may be in the same files
+        copies = {path: _copy_to_stage_dir(path, folder, log) for path in distinct}
+        return {key: str(copies[path]) for key, path in files.items()}
 
     return source.with_data_file_paths(run_on_local_rank_zero(node, copy_all))
 
@@ -70,7 +73,7 @@ def _resolve_stage_dir(stage: str) -> Path:
 
 
 def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
-    """Copy a dataset file or folder to the node-local disk, and return the path of the copy.
+    """Copy a file, a folder or a pattern's files to the node's disk, and return the new path.
 
     The copy lies in a directory under `stage` that only this user can open.
     """
@@ -82,9 +85,9 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
     digest = hashlib.sha256(os.fsencode(source.absolute())).hexdigest()[:12]
     try:
         private = make_private_dir(stage, f"hpctrain-data-{digest}")
-        src, dst = source.parent, private / "files"
-        target = dst / source.name
-        listing = _list_files_by_folder(source) if source.is_dir() else {".": [source.name]}
+        src, dst = base_folder(source), private / "files"
+        target = dst / source.relative_to(src)
+        listing = _list_files_by_folder(src, list_matches(source))
         _prepare_stage_dir(dst, listing, private / "copied.jsonl")
         pairs = ((src / sub / n, dst / sub / n) for sub in listing for n in listing[sub])
         pending = [(a, b) for a, b in pairs if not _is_copy_up_to_date(a, b)]
@@ -113,14 +116,23 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
         elapsed = format_duration(time.monotonic() - started)
         log(f"data.stage: {len(pending)} file(s), {size}, copied to {target} in {elapsed}")
     except OSError as error:
-        raise DataError(f"data.stage: {source} cannot be copied to {target}: {error}") from error
+        raise DataError(f"data.stage: {source} cannot be copied to {stage}: {error}") from error
     return target
 
 
-def _list_files_by_folder(folder: Path) -> dict[str, list[str]]:
-    """Return the file names in each directory of a tree, keyed by path from the tree's parent."""
-    tree = walk_following_links(folder)
-    return {os.path.relpath(parent, folder.parent): names for parent, _, names in tree}
+def _list_files_by_folder(base: Path, matches: Sequence[str]) -> dict[str, list[str]]:
+    """Return the names of the matching files and of those in matching folders, by directory.
+
+    The matches and the directories are relative to `base`.
+    """
+    listing: dict[str, list[str]] = {}
+    for match in map(Path, matches):
+        if (base / match).is_dir():
+            for parent, _, names in walk_following_links(base / match):
+                listing[os.path.relpath(parent, base)] = names
+        else:
+            listing.setdefault(str(match.parent), []).append(match.name)
+    return listing
 
 
 def _prepare_stage_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from hpctrain.data import config
 from hpctrain.data.dataset_registry import find_dataset_name_by_path
 from hpctrain.data.file_io import COMPRESSED, DataSearchPath, compressed_name_variants
+from hpctrain.data.file_patterns import is_pattern
 from hpctrain.errors import DataError
 
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
@@ -33,7 +34,7 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
     root = DataSearchPath.resolve(source.root)
     try:
         required = _list_required_files(source)
-        return {key: root.find_file(*file, key=key) for key, file in required.items()}
+        files = {key: root.find_file(*file, key=key) for key, file in required.items()}
     except DataError as error:
         is_cifar = isinstance(source, config.CifarBinary)
         if is_cifar and (pickled := root.first_existing_path(_CIFAR_PICKLED)):
@@ -43,6 +44,14 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
                 f"{root.download_command('cifar10')}"
             ) from error
         raise
+    joins_files = isinstance(source, config.ArrayFiles) or getattr(source, "has_token_ids", False)
+    for key, path in files.items():
+        if is_pattern(path) and not joins_files:
+            raise DataError(
+                f"data.{key} is the pattern {path}, but only arrays and token ids can come from "
+                "several files. Join the files, or name one of them"
+            )
+    return files
 
 
 def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
@@ -79,7 +88,10 @@ def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
     if isinstance(source, config.Idx):
         keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
     elif isinstance(source, config.ArrayFiles):
-        keys = ["inputs", "targets", "test_inputs", "test_targets"]
+        return {
+            key: _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
+            for key, name in source.list_arrays().items()
+        }
     elif isinstance(source, config.ImageFolder | config.NamedColumns | config.Text | config.Libsvm):
         keys = list(_SPLITS)
     else:
@@ -94,8 +106,6 @@ def _describe_file(source: config.Source, key: str, name: str) -> _RequiredFile:
     if isinstance(source, config.Idx):
         paths = _idx_candidate_paths(source.folder, name)
         return _RequiredFile(f"the {key.replace('_', ' ')}", paths)
-    if isinstance(source, config.ArrayFiles):
-        return _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
     if isinstance(source, config.ImageFolder):
         return _RequiredFile(f"the {_SPLITS[key]} images", [name])
     if isinstance(source, config.NamedColumns):

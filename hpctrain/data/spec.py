@@ -36,12 +36,20 @@ class Spec:
     ignore_index: int | None = None
     """A class or token that the loss ignores."""
     target_mean: tuple[float, ...] = ()
-    """Mean of each standardized regression target: raw value = target_mean + target_std * target.
+    """Mean of each standardized regression target, or of each channel of a field.
+
+    raw value = target_mean + target_std * target
     """
     target_std: tuple[float, ...] = ()
     """Standard deviation by which each regression target was standardized."""
     form: str = field(default="", compare=False)
     """Description, for error messages, of items that are not tensor pairs, with a remedy."""
+    target_shape: tuple[int, ...] = field(default=(), compare=False)
+    """One sample's targets, if they come from arrays or a dataset function."""
+    has_gaps: bool = False
+    """True if NaN marks a missing regression target, which counts in neither loss nor rmse."""
+    channels_last: tuple[str, ...] = ()
+    """Holds "inputs" or "targets" if their channels were moved from the last axis to the first."""
 
 
 class Samples(Protocol):

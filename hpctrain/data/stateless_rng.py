@@ -24,6 +24,7 @@ class RngPurpose(IntEnum):
     EXAMPLES = 8
     PROBE = 9
     ITEM = 10
+    STATISTICS = 11
 
 
 def make_seeded_generator(purpose: RngPurpose, *key: int) -> np.random.Generator:

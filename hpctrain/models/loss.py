@@ -12,9 +12,11 @@ or per-token labels, or with ignored targets, a sample's loss is the sum over it
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
+from itertools import accumulate
 from typing import Any, TypeVar
 
 import torch
@@ -98,9 +100,12 @@ def per_sample_loss(
         return token_loss(outputs, targets, dtype)
     outputs = outputs.to(dtype)
     if spec.task == "regression":
+        _check_axis_order(outputs.shape[1:], targets.shape[1:])
         outputs = outputs.flatten(1) if outputs.ndim > 2 else outputs
         _check_output_shape(outputs, (len(inputs), spec.n_outputs), module)
         error_BK = outputs - targets.to(dtype).reshape(outputs.shape)
+        if spec.has_gaps:
+            error_BK = error_BK.masked_fill(targets.isnan().reshape(outputs.shape), 0)
         return error_BK.square().sum(1) / 2, torch.full_like(error_BK[:, 0].detach(), torch.nan)
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
         logit_B = outputs[:, 0]
@@ -175,13 +180,16 @@ def validation_loss(
     return loss_B.detach(), correct_B
 
 
-def regression_rmse(module: nn.Module, spec: Spec, loss: float) -> dict[str, float]:
+def regression_rmse(
+    module: nn.Module, spec: Spec, loss: float, gaps: float = 0.0
+) -> dict[str, float]:
     """Convert a regression's mean loss to the root mean squared error. Local.
 
     Args:
         module: The model.
         spec: The description of the data.
         loss: The mean loss over samples.
+        gaps: The mean number of missing targets in a sample.
 
     Returns:
         {"rmse": ...} over samples and outputs, in the targets' unit; for several standardized
@@ -190,7 +198,15 @@ def regression_rmse(module: nn.Module, spec: Spec, loss: float) -> dict[str, flo
     if spec.task != "regression" or hasattr(module, "per_sample_loss"):
         return {}
     unit = spec.target_std[0] if len(spec.target_std) == 1 else 1.0
-    return {"rmse": unit * math.sqrt(2 * loss / spec.n_outputs)}
+    n_values = spec.n_outputs - gaps
+    return {"rmse": unit * math.sqrt(2 * loss / n_values) if n_values else math.nan}
+
+
+def to_original_units(values: Tensor, spec: Spec) -> Tensor:
+    """Undo the standardization of outputs or targets (B, ...), whose channels come first. Local."""
+    mean_C, std_C = values.new_tensor([spec.target_mean, spec.target_std])
+    values_BCN = values.reshape(len(values), len(mean_C), -1)
+    return (mean_C[:, None] + std_C[:, None] * values_BCN).reshape(values.shape)
 
 
 def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
@@ -334,6 +350,23 @@ class LowMemoryCrossEntropy(torch.autograd.Function):
 def _gather_last_dim(values: Tensor, indices: Tensor) -> Tensor:
     """Select one element along the last dimension for each index: (..., V), (...) -> (...)."""
     return values.gather(-1, indices[..., None])[..., 0]
+
+
+def _check_axis_order(outputs: tuple[int, ...], targets: tuple[int, ...]) -> None:
+    """Raise ConfigError if flattening samples of these shapes would pair the wrong elements.
+
+    That is safe only if one shape merges neighboring axes of the other, as (2, 48) does (2, 6, 8).
+    """
+    if outputs == targets or math.prod(outputs) != math.prod(targets):
+        return  # another size gets its own error
+    output_cuts = set(accumulate(outputs, operator.mul, initial=1))
+    target_cuts = set(accumulate(targets, operator.mul, initial=1))
+    if not (output_cuts <= target_cuts or target_cuts <= output_cuts):
+        raise ConfigError(
+            f"the model returns the shape {tuple(outputs)} for a sample, but a target has the "
+            f"shape {tuple(targets)}. Give both the same order of axes; for arrays whose channels "
+            'come last, set data.channels_last to "targets" or true'
+        )
 
 
 def _check_output_shape(

@@ -18,6 +18,7 @@ from hpctrain.models.loss import (
     call_no_grad_if_possible,
     cast_inputs,
     custom_loss_args,
+    to_original_units,
 )
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
@@ -45,10 +46,8 @@ class CustomMetrics:
             with self._ctx.autocast():
                 outputs = _compute_model_outputs(self._ctx.flat.module, inputs, targets)
             pair = map_tensors([outputs, _unwrap_batch(targets)], _to_numpy_compatible)
-            if target_std := self._ctx.spec.target_std:  # undoes the standardization of the targets
-                scale = [self._ctx.spec.target_mean, target_std]
-                mean, std = torch.tensor(scale, dtype=torch.float32)
-                pair = map_tensors(pair, lambda tensor: mean + std * tensor)
+            if self._ctx.spec.target_std:
+                pair = map_tensors(pair, lambda tensor: to_original_units(tensor, self._ctx.spec))
             self._batches.append(pair)
 
     def concat_batches(self) -> list[Any]:

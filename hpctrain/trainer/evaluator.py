@@ -107,15 +107,18 @@ def compute_validation_metrics(
     """
     module, spec = ctx.flat.module, ctx.spec
     sums, count = torch.zeros(2, dtype=torch.float64, device=ctx.device), 0.0
+    gaps: torch.Tensor | int = 0
     for inputs, targets in validation_batches(ctx, comm, ctx.config.evaluate.batch):
         with ctx.autocast():
             losses = validation_loss(module, spec, inputs, targets, compiles=ctx.compiles_loss)
         sums += torch.stack([values.sum() for values in losses]).double()
         count += count_loss_targets(module, spec, inputs, targets)
+        if spec.has_gaps and isinstance(targets, torch.Tensor):
+            gaps += targets.isnan().sum()
         on_batch(inputs, targets)
-    totals = torch.tensor([*sums.tolist(), count], dtype=torch.float64)
+    totals = torch.tensor([*sums.tolist(), float(gaps), count], dtype=torch.float64)
     comm.allreduce(totals.numpy())
-    return build_eval_metrics(ctx, *(totals[:2] / totals[2]).tolist())
+    return build_eval_metrics(ctx, *(totals[:3] / totals[3]).tolist())
 
 
 def validation_batches(
@@ -131,9 +134,11 @@ def validation_batches(
         yield batch
 
 
-def build_eval_metrics(ctx: TrainingContext, loss: float, accuracy: float) -> dict[str, float]:
+def build_eval_metrics(
+    ctx: TrainingContext, loss: float, accuracy: float, gaps: float = 0.0
+) -> dict[str, float]:
     """Return the metrics of an evaluation by name; `accuracy` is NaN if the task has none."""
-    metrics = {"loss": loss} | regression_rmse(ctx.flat.module, ctx.spec, loss)
+    metrics = {"loss": loss} | regression_rmse(ctx.flat.module, ctx.spec, loss, gaps)
     return metrics | ({} if math.isnan(accuracy) else {"accuracy": accuracy})
 
 

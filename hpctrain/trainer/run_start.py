@@ -7,7 +7,11 @@ from pathlib import Path
 
 from hpctrain.config.diff import diff_configs
 from hpctrain.config.loader import LoadedConfig
-from hpctrain.config.resume_check import check_completed_run_settings, load_checkpoint_config
+from hpctrain.config.resume_check import (
+    check_completed_run_settings,
+    load_checkpoint_config,
+    with_saved_class_labels,
+)
 from hpctrain.config.run_config import Run
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
@@ -69,7 +73,9 @@ def log_run_start(
     finished = False
     if claimed_run and checkpoint:
         before = load_checkpoint_config(claimed_run.folder.path, trainer.checkpoint_config_toml)
-        changed = diff_configs(before, resolved) if before else []
+        if before:
+            before = with_saved_class_labels(before, claimed_run.folder.path)
+            changed = diff_configs(before, resolved)
         if clock.done or trainer.evaluator.early_stopping.should_stop:
             check_completed_run_settings(claimed_run.folder.path, changed)
             status = read_status(claimed_run.folder.path)

@@ -67,7 +67,7 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
         return
     present = []
     for samples in (data.train, data.test):
-        if isinstance(samples, TorchDatasetAdapter) and not samples.has_label_array:
+        if isinstance(samples, TorchDatasetAdapter) and not samples.has_cheap_labels:
             return
         labels = samples.labels()
         assert labels is not None

@@ -208,7 +208,7 @@ class StepRunner(ABC):
         bad_loss = ctx.control_plane.gather_ranks_where(not math.isfinite(local_loss))
         has_bad_data = False
         if micro:
-            has_bad_data = not micro.is_finite()
+            has_bad_data = not micro.is_finite(has_gaps=ctx.spec.has_gaps)
         bad_data = ctx.control_plane.gather_ranks_where(has_bad_data)
         ctx.run_manager.wait_for_checkpoint(ctx.clock)
         if bad_data:
@@ -219,6 +219,8 @@ class StepRunner(ABC):
         problem = f"the loss of step {step} is inf or NaN on rank(s) {bad_loss}"
         if not bad_loss:
             problem = f"a gradient of step {step} is inf or NaN (the losses are finite)"
+        if ctx.spec.has_gaps and hasattr(ctx.flat.module, "per_sample_loss"):
+            problem += "; note that gaps in the targets are NaN, which per_sample_loss must mask"
         raise NonFinite(
             f"{problem}; stopped before the update. Lower lr.base, lengthen lr.warmup_epochs, set "
             "optimizer.clip_norm, or check the data; --resume auto starts again from the last "

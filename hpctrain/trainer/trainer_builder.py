@@ -253,7 +253,7 @@ def load_data(run: Run, comm: Communicator) -> DataSets:
             run.data if isinstance(run.model, CustomModel) else run.data.with_input_target_pairs()
         )
         source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
-        data: DataSets = source.load(node, run.seed)
+        data: DataSets = source.with_inspected_files(comm).load(node, run.seed)
         check_equal_sample_counts(data, comm)
     return data
 

@@ -13,16 +13,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.analysis.predict.array_inputs import iter_array_batches
 from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.data.array_dataset import normalize_images
-from hpctrain.data.arrays.source import open_array
-from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
+from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, tabular
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.errors import DataError, UsageError, warn_user
-from hpctrain.models.config import CustomModel
 from hpctrain.runs.data_description import DataDescription
 
 _MAX_LISTED = 12
@@ -55,12 +54,13 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
     config = model.run.data
     if keep and not isinstance(config, NamedColumns):
         raise UsageError(f'--keep copies columns of a table, and data.kind is "{config.kind}"')
-    if isinstance(config, ArrayFiles) and not config.collate:
+    if isinstance(config, ItemSource) and not config.collate and not model.data.spec.form:
         return _read_array(model, source)
     if not isinstance(config, NamedColumns | ImageFolder):
         raise UsageError(
-            'predict needs a run with data.kind = "table", "images", or "arrays" without collate, '
-            f'and this one has "{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
+            'predict needs a run with data.kind = "table" or "images", or with arrays or a '
+            "dataset function that give pairs of tensors without collate, and this one has "
+            f'"{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
         )
     path = Path(source).expanduser()
     if not path.exists():
@@ -71,21 +71,10 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
 
 
 def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
-    array, spec = open_array(os.curdir, source, "inputs"), model.data.spec
-    kinds = {"float32": "biuf", "int64": "biu", "complex64": "biufc"}[spec.input_dtype]
-    shape, is_custom = array.shape[1:], isinstance(model.run.model, CustomModel)
-    fits = shape == spec.input_shape or (is_custom and len(shape) == len(spec.input_shape))
-    if not array.shape or not fits or array.dtype.kind not in kinds:
-        raise DataError(
-            f"{source} is {array.dtype} of shape {array.shape}, and the run was trained on samples "
-            f"of {spec.input_dtype} {spec.input_shape}; give an array with one in each row"
-        )
-    dtype = np.dtype(spec.input_dtype)
-    if model.run.train.dtype == "float64" and dtype.kind != "i":
-        dtype = np.promote_types(dtype, np.float64)
-    for start in range(0, len(array), size := model.run.evaluate.batch):
-        values = np.array(array[start : start + size], bool if array.dtype == bool else dtype)
-        yield InputBatch([*range(start + 1, start + len(values) + 1)], torch.from_numpy(values))
+    first_row = 1
+    for values in iter_array_batches(model, source):
+        yield InputBatch([*range(first_row, first_row + len(values))], torch.from_numpy(values))
+        first_row += len(values)
 
 
 def _read_images(config: ImageFolder, path: Path, size: int) -> Iterator[InputBatch]:

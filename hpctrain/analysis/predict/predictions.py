@@ -20,9 +20,9 @@ from hpctrain.analysis.predict.trained_model import (
     load_trained_model,
 )
 from hpctrain.config.loader import load_config
-from hpctrain.data.config import ArrayFiles, ImageFolder, NamedColumns
+from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
 from hpctrain.errors import DataError, UsageError
-from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
+from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs, to_original_units
 from hpctrain.runs.run_folder import make_write_error
 from hpctrain.runs.text_escaping import escape_csv_cell
 
@@ -44,8 +44,8 @@ def predict(
     Args:
         run: The run folder. Its configuration may name code to run, so use only runs that you
             trust.
-        source: A table, an array (FILE.npy or FILE.h5:NAME) or a folder of images, like the run's
-            training data.
+        source: A table, a folder of images, or arrays (FILE, FILE:NAME or a pattern), like the
+            run's training data.
         weights: "last" or "best", as for `load`.
         keep: Columns of a table to copy to the result as text, such as an id.
         check: Compare the model with the trained one, as `load` does.
@@ -68,7 +68,7 @@ def predict(
     model = load_trained_model(folder, config, weights, check=check)
     source = os.fspath(source)
     results = _predict_batches(model, source, read_inputs(model, source, keep))
-    if isinstance(config.data, ArrayFiles):
+    if isinstance(config.data, ItemSource):
         return np.concatenate([values for _, values, _ in results])
     return [row for result in results for row in _make_rows(model, result)]
 
@@ -95,7 +95,7 @@ def write_predictions(
         WriteError: The file cannot be written.
     """
     batches = read_inputs(model, source, keep)
-    suffixes = [".csv", *[".npy"] * isinstance(model.run.data, ArrayFiles)]
+    suffixes = [".csv", *[".npy"] * isinstance(model.run.data, ItemSource)]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
     if out.resolve() == Path(source).expanduser().resolve():
@@ -143,10 +143,7 @@ def _predict(
     parts = batch.inputs.split(model.run.evaluate.batch)
     outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
     if spec.task in ("regression", "own"):
-        values = outputs.numpy()
-        if spec.target_std:
-            values = values.reshape(len(values), -1) * spec.target_std + spec.target_mean
-        return values, None
+        return _restore_targets(model, outputs).numpy(), None
     is_finite_B = outputs.reshape(len(outputs), -1).isfinite().all(1).tolist()
     for position, key in enumerate(batch.keys):
         if not is_finite_B[position] and position not in batch.unusable:
@@ -157,6 +154,20 @@ def _predict(
         outputs = torch.cat([torch.zeros_like(outputs), outputs], 1)
     probabilities, classes = outputs.softmax(1).max(1)
     return classes.numpy(), probabilities.numpy()
+
+
+def _restore_targets(model: TrainedModel, outputs: Tensor) -> Tensor:
+    """Return a regression's outputs in the units of the stored targets, and their order of axes."""
+    spec = model.data.spec
+    if spec.target_std:
+        if isinstance(model.run.data, NamedColumns):
+            outputs = outputs.double().reshape(len(outputs), -1)
+        outputs = to_original_units(outputs, spec)
+    if "targets" in spec.channels_last:
+        if outputs.ndim <= len(spec.target_shape):  # the model has merged axes, as an MLP does
+            outputs = outputs.reshape(len(outputs), *spec.target_shape)
+        outputs = outputs.movedim(1, -1)
+    return outputs
 
 
 def _forward(model: TrainedModel, inputs: Tensor) -> Tensor:

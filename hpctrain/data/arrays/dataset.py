@@ -1,44 +1,88 @@
-"""A map-style dataset that reads rows on demand from NumPy or HDF5 arrays on disk."""
+"""A map-style dataset that pairs rows of the inputs with rows of the targets."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.data.file_io import check_memmap_not_truncated
+from hpctrain.data.arrays.channels import ChannelArray
+from hpctrain.data.arrays.joined_array import OpenFiles
+from hpctrain.errors import DataError
 
 
 class OnDiskArrayDataset:
-    """A map-style dataset of (input row, target row) pairs from two NumPy or HDF5 arrays."""
+    """The pairs (inputs[row], targets[row + lead]), which are read on demand. Local.
 
-    def __init__(self, inputs: Any, targets: Any) -> None:
-        self._inputs = inputs
-        self.targets = targets
+    No pair spans an interruption of the time coordinate.
+    """
+
+    def __init__(
+        self, inputs: ChannelArray, targets: ChannelArray, lead: int, files: OpenFiles
+    ) -> None:
+        self.input_array = inputs
+        self.target_array = targets
+        self.lead = lead
+        self.files = files
+        arrays = inputs.arrays + targets.arrays
+        self.interruptions = sorted({row for a in arrays for row in a.variable.interruptions})
+        self._first_rows = np.array([0, *self.interruptions])
+        lengths = np.diff([*self._first_rows, inputs.n_rows])
+        self._first_pairs = np.cumsum([0, *np.maximum(lengths - lead, 0)])
+        if not len(self):
+            raise DataError(
+                f"data.lead = {lead} leaves no pair, because {arrays[0].name} has at most "
+                f"{lengths.max():,} consecutive row(s). Lower it, or give the files a time "
+                "coordinate that continues from each to the next"
+            )
 
     def __len__(self) -> int:
-        return len(self._inputs)
+        return int(self._first_pairs[-1])
 
-    def __getitem__(self, row: int) -> tuple[np.ndarray, np.ndarray]:
-        return _to_native_byte_order(self._inputs[row]), _to_native_byte_order(self.targets[row])
+    def __getitem__(self, index: int) -> tuple[np.ndarray, np.ndarray]:
+        return self.__getitems__([range(len(self))[index]])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[tuple[np.ndarray, np.ndarray]]:
+        inputs, targets = self.read_batch(indices)
+        return list(zip(inputs.numpy(), targets.numpy(), strict=True))
+
+    @property
+    def targets(self) -> _Targets:
+        """The targets of all pairs, under the name that torchvision's datasets have for them."""
+        return _Targets(self)
+
+    def find_input_rows(self, indices: Sequence[int] | np.ndarray) -> np.ndarray:
+        """Return the row of each pair's input."""
+        rows = np.asarray(indices, np.int64)
+        if self.interruptions:
+            stretch = np.searchsorted(self._first_pairs, rows, side="right") - 1
+            rows = rows - self._first_pairs[stretch] + self._first_rows[stretch]
+        return rows
 
     def read_batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Read the given rows of the input and target arrays as a pair of tensors. Local.
-
-        One indexing call per array is about 10 times faster than reading the rows singly.
-        """
-        check_memmap_not_truncated(self._inputs)
-        check_memmap_not_truncated(self.targets)
-        ordered, inverse = np.unique(rows, return_inverse=True)  # HDF5 needs sorted indices
-        inputs = _to_native_byte_order(self._inputs[ordered])[inverse]
-        targets = _to_native_byte_order(self.targets[ordered])[inverse]
+        """Read the pairs with the given indices as (inputs, targets)."""
+        input_rows = self.find_input_rows(rows)
+        inputs = self.input_array.read(input_rows)
+        targets = self.target_array.read(input_rows + self.lead)
         return torch.from_numpy(inputs), torch.from_numpy(targets)
 
 
-def _to_native_byte_order(rows: Any) -> np.ndarray:
-    """Return a copy of the array in native byte order, the only one that torch supports."""
-    copy = np.array(rows)
-    return copy.astype(copy.dtype.newbyteorder("="), copy=False)
+@dataclass(frozen=True)
+class _Targets:
+    """A dataset's targets as an array that is read when it is sliced."""
+
+    dataset: OnDiskArrayDataset
+
+    def __len__(self) -> int:
+        return len(self.dataset)
+
+    def __getitem__(self, where: slice) -> np.ndarray:
+        rows = self.dataset.find_input_rows(np.arange(*where.indices(len(self))))
+        return self.dataset.target_array.read(rows + self.dataset.lead)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return np.asarray(self[:], dtype)

@@ -1,115 +1,225 @@
-"""Opens input and target arrays stored in NumPy (.npy, .npz) or HDF5 files."""
+"""Loads `data.kind = "arrays"`: rank 0 decides how the files are read, and all ranks follow."""
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
-import numpy as np
+from pydantic import TypeAdapter
 
+from hpctrain.data.arrays import preprocessing
+from hpctrain.data.arrays.channels import ChannelArray, Preprocessing
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
-from hpctrain.data.file_io import DataSearchPath, check_regular_file
-from hpctrain.errors import BackendError, DataError, HpctrainError
+from hpctrain.data.arrays.inspection import (
+    Names,
+    Variable,
+    as_list,
+    check_equal_lengths,
+    inspect_variables,
+)
+from hpctrain.data.arrays.joined_array import OpenFiles
+from hpctrain.data.arrays.statistics import Statistics, sample_input_rows
+from hpctrain.data.loading.validation_split import split_rows
+from hpctrain.data.sources.custom_dataset import infer_spec, wrap_datasets
+from hpctrain.data.spec import DataSets, Spec
+from hpctrain.errors import DataError
 
-HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
+if TYPE_CHECKING:
+    from hpctrain.data.config import ArrayFiles
+
+_READ_OVERHEAD_BYTES = 8 << 10
+"""The fixed cost of one read, as the bytes that could be decompressed in that time."""
+_CHUNK_CACHE_BYTES = 1 << 20
+
+
+@dataclass
+class _Reading:
+    """Everything that a rank or a data worker needs to read samples. It travels as JSON."""
+
+    variables: dict[str, list[Variable]]
+    """The arrays of each key, such as "test_inputs"."""
+    decode: bool = True
+    lead: int = 0
+    inputs: Preprocessing = field(default_factory=Preprocessing)
+    targets: Preprocessing = field(default_factory=Preprocessing)
 
 
 def open_array_datasets(
-    root: str, inputs: str, targets: str, test_inputs: str, test_targets: str
+    root: str,
+    inputs: Names,
+    targets: Names,
+    test_inputs: Names,
+    test_targets: Names,
+    reading: dict[str, Any] | None = None,
 ) -> tuple[OnDiskArrayDataset, OnDiskArrayDataset | None]:
     """Open the array files and return (training set, validation set or None). Local.
 
+    `reading` comes from `describe_arrays` or `inspect_arrays`. Without it, values are only decoded.
+
     Raises:
-        DataError: a file or array is missing or holds no numbers, or two differ in length.
-        BackendError: h5py is not installed.
+        DataError: A file or array is missing or holds no numbers, or two differ in length.
+        BackendError: The library for a format is not installed.
     """
-    if bool(test_inputs) != bool(test_targets):
-        raise DataError("data.test_inputs and data.test_targets: give both or neither")
-    train = _open_split(root, inputs, targets, "")
+    names = _names_by_key(inputs, targets, test_inputs, test_targets)
+    if reading is None:
+        plan = _Reading(inspect_variables(root, names, decode=True, needs_time=False))
+    else:
+        plan = TypeAdapter(_Reading).validate_python(reading)
+    all_names = [name for key in names for name in as_list(names[key])]
+    files = OpenFiles(root, all_names, decode=plan.decode)
+
+    def open_split(input_key: str, target_key: str) -> OnDiskArrayDataset:
+        check_equal_lengths(
+            as_list(names[input_key]) + as_list(names[target_key]),
+            plan.variables[input_key] + plan.variables[target_key],
+        )
+        return OnDiskArrayDataset(
+            ChannelArray(names[input_key], plan.variables[input_key], files, plan.inputs),
+            ChannelArray(names[target_key], plan.variables[target_key], files, plan.targets),
+            plan.lead,
+            files,
+        )
+
+    train = open_split("inputs", "targets")
     if (test_inputs, test_targets) == (inputs, targets):
         return train, train
-    return train, _open_split(root, test_inputs, test_targets, "test_") if test_inputs else None
+    return train, open_split("test_inputs", "test_targets") if test_inputs else None
 
 
-def _open_split(root: str, inputs: str, targets: str, prefix: str) -> OnDiskArrayDataset:
-    """Open and validate the input and target arrays of the training or the validation set."""
-    names = ((inputs, "inputs"), (targets, "targets"))
-    arrays = [open_array(root, name, prefix + key) for name, key in names]
-    for array, (name, _) in zip(arrays, names, strict=True):
-        if array.dtype.kind not in "biufc":
-            raise DataError(f"{name} is an array of {array.dtype}; it must hold numbers")
-        if not array.shape:
-            raise DataError(f"{name} is a single number; it must hold a row for each sample")
-        if array.dtype.char in "gG":  # longdouble
+def _names_by_key(
+    inputs: Names, targets: Names, test_inputs: Names, test_targets: Names
+) -> dict[str, Names]:
+    if bool(test_inputs) != bool(test_targets):
+        raise DataError("data.test_inputs and data.test_targets: give both or neither")
+    names = {"inputs": inputs, "targets": targets}
+    if not test_inputs:
+        return names
+    for key, held_out in (("inputs", test_inputs), ("targets", test_targets)):
+        trained = names[key]
+        if type(held_out) is not type(trained) or len(as_list(held_out)) != len(as_list(trained)):
             raise DataError(
-                f"{name} is an array of {array.dtype}, which torch does not know; save it as "
-                'float64: array.astype("float64")'
+                f"data.test_{key} is {held_out!r}, but data.{key} is {trained!r}. Give both as a "
+                "plain name, or as lists of equal length"
             )
-    if len(arrays[0]) != len(arrays[1]):
-        raise DataError(
-            f"{inputs} has {len(arrays[0]):,} rows and {targets} {len(arrays[1]):,}: they must be "
-            "of the same samples"
-        )
-    return OnDiskArrayDataset(*arrays)
+        names[f"test_{key}"] = held_out
+    return names
 
 
-def open_array(root: str, name: str, key: str) -> Any:
-    """Open an array in a NumPy or HDF5 file, memory-mapped where the format allows. Local.
-
-    `name` is FILE, or FILE:NAME for one of several arrays in the file.
-    """
-    file, _, member = name.partition(":")
-    path = DataSearchPath.resolve(root).find_file(f"the array of data.{key}", [file], key=key)
-    check_regular_file(path)
-    if path.suffix not in HDF5_SUFFIXES:
-        _check_is_numpy_file(path)
-    try:
-        if path.suffix in HDF5_SUFFIXES:
-            return _get_named_array(_open_hdf5(path), member, path, key)
-        loaded = np.load(path, mmap_mode="r", allow_pickle=False)
-        if path.suffix != ".npz":
-            return loaded
-        with loaded:
-            return _get_named_array(loaded, member, path, key)
-    except HpctrainError:
-        raise
-    except Exception as error:  # NumPy reads a header as Python text, and h5py raises what it likes
-        if "allow_pickle" in str(error):
-            raise DataError(
-                f"{name} is an array of Python objects, which may be programs, and it must hold "
-                "numbers; save it with a type, such as array.astype(float)"
-            ) from None
-        raise DataError(f"{path}: cannot be read as arrays: {error}") from None
+def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
+    """Return the `reading` of `open_array_datasets` as far as the files' headers tell. Local."""
+    names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
+    needs_time = config.lead > 0
+    variables = inspect_variables(config.root, names, decode=config.decode, needs_time=needs_time)
+    moved = preprocessing.find_channels_last(config, variables)
+    inputs = Preprocessing(channels_last="inputs" in moved)
+    targets = Preprocessing(channels_last="targets" in moved)
+    return asdict(_Reading(variables, config.decode, config.lead, inputs, targets))
 
 
-def _get_named_array(archive: Any, name: str, path: Path, key: str) -> Any:
-    """Return the named array of an .npz or HDF5 file, or raise with the names that exist."""
-    if name not in archive or not hasattr(array := archive[name], "shape"):
-        names = ", ".join(list(archive)[:10])
-        raise DataError(
-            f'{path}: no array "{name}"; write data.{key} = "{path.name}:NAME" with one of {names}'
-        )
-    return array
+def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
+    """Read the headers and a sample of the values, and return what `load_arrays` needs. Local."""
+    factory, arguments = config.get_dataset_factory()
+    train, test = factory(*arguments)
+    splits = [train] if test is None else [train, test]
+    inputs = [dataset.input_array for dataset in splits]
+    targets = [dataset.target_array for dataset in splits]
+    training_pairs, _ = split_rows(config, train, test, holds_out_last=config.lead > 0)
+    rows = sample_input_rows(train, training_pairs)
+    with closing(train.files):
+        measured = {
+            "input": preprocessing.plan_inputs(config, inputs, rows),
+            "target": preprocessing.plan_targets(config, targets, rows + config.lead),
+        }
+        spec, question = _infer_spec(config, train, targets)
+    steps = {"inputs": asdict(inputs[0].steps), "targets": asdict(targets[0].steps)}
+    notes = [question, *_describe_gaps(measured, len(rows))]
+    return {
+        "reading": arguments[-1] | steps,
+        "spec": asdict(spec),
+        "question": "; ".join(filter(None, notes)),
+        "warnings": [*filter(None, [_warn_of_interruptions(splits), _warn_of_slow_reads(train)])],
+    }
 
 
-def _open_hdf5(path: Path) -> Any:
-    try:
-        import h5py
-    except ImportError:
-        raise BackendError(f"{path}: needs h5py: pip install h5py") from None
-    # The file is only read, and some file systems do not support locks.
-    return h5py.File(path, "r", locking=False)
+def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) -> DataSets:
+    """Open the inspected arrays on this rank, and start its data-loading processes. Local."""
+    factory, arguments = config.get_dataset_factory()
+    train, test = factory(*arguments)
+    rows = split_rows(config, train, test, holds_out_last=config.lead > 0)
+    spec = TypeAdapter(Spec).validate_python(inspection["spec"])
+    data = wrap_datasets(config, train, test, rows, spec, inspection["question"], seed)
+    data.windows = [*data.windows, train.files]
+    data.warnings = inspection["warnings"]
+    statistics = {
+        "mean": train.input_array.steps.mean,
+        "std": train.input_array.steps.std,
+        "target_mean": train.target_array.steps.mean,
+        "target_std": train.target_array.steps.std,
+    }
+    data.found = {key: values for key, values in statistics.items() if values}
+    return data
 
 
-def _check_is_numpy_file(path: Path) -> None:
-    """Check that a file is .npy or .npz: NumPy treats any other file as an unsafe pickle."""
-    try:
-        with open(path, "rb") as file:
-            start = file.read(6)
-    except OSError as error:
-        raise DataError(f"{path}: cannot be read: {error.strerror}") from None
-    if not start.startswith((b"\x93NUMPY", b"PK")):
-        raise DataError(
-            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5_SUFFIXES)}). Tables of text "
-            '(CSV) are read by data.kind = "table"'
-        )
+def _infer_spec(
+    config: ArrayFiles, train: OnDiskArrayDataset, targets: list[ChannelArray]
+) -> tuple[Spec, str]:
+    steps = train.target_array.steps
+    are_labels = steps.gap_label is not None
+    # An ignored label changes the model for two classes, so a mere declaration is not enough.
+    if are_labels and any(map(preprocessing.may_have_unlabeled_samples, targets)):
+        config = config.model_copy(update={"ignore_index": steps.gap_label})
+    spec, question = infer_spec(config, train)
+    sides = {"inputs": train.input_array, "targets": train.target_array}
+    spec = replace(
+        spec,
+        target_mean=tuple(steps.mean),
+        target_std=tuple(steps.std),
+        has_gaps=not are_labels and any(array.declares_gaps for array in targets),
+        channels_last=tuple(key for key, array in sides.items() if array.steps.channels_last),
+    )
+    return spec, question
+
+
+def _describe_gaps(measured: Mapping[str, Statistics | None], n_rows: int) -> Iterator[str]:
+    for side, statistics in measured.items():
+        if statistics and statistics.n_gaps:
+            share = 100 * statistics.n_gaps / statistics.n_values
+            yield f"{statistics.n_gaps:,} gaps ({share:.3g} %) in {n_rows:,} training {side}s"
+
+
+def _warn_of_interruptions(splits: list[OnDiskArrayDataset]) -> str:
+    for dataset in splits:
+        for array in dataset.input_array.arrays + dataset.target_array.arrays:
+            if rows := array.variable.interruptions:
+                return (
+                    f"{array.name}: the time coordinate is missing or does not continue at the "
+                    f"start of {len(rows):,} file(s), first in {array.find_file(rows[0])}. No pair "
+                    "of data.lead spans these places"
+                )
+    return ""
+
+
+def _warn_of_slow_reads(train: OnDiskArrayDataset) -> str:
+    """Return a warning if a shuffled sample costs ten times the reading of its own values."""
+    arrays = train.input_array.arrays + train.target_array.arrays
+    sample_bytes = sum(array.variable.row_bytes + _READ_OVERHEAD_BYTES for array in arrays)
+    chunk_bytes = {}
+    for array in arrays:
+        variable = array.variable
+        if variable.files[0].endswith(".npz") and len(variable.files) > train.files.share:
+            return (
+                f"{array.name}: shuffled reading is slow, because most samples load a whole .npz "
+                "file. Save the arrays as .npy or HDF5"
+            )
+        if sum(variable.rows) * variable.row_bytes > _CHUNK_CACHE_BYTES:
+            chunk_bytes[array] = variable.rows_per_chunk * variable.row_bytes
+    if sum(chunk_bytes.values()) < 10 * sample_bytes:
+        return ""
+    worst = max(chunk_bytes, key=chunk_bytes.__getitem__)
+    return (
+        f"{worst.name}: shuffled reading is slow, because each sample reads chunks of "
+        f"{worst.variable.rows_per_chunk:,} rows. Save it with chunks of "
+        f"{(1, *worst.variable.shape)}, for example by h5repack -l, nccopy -c or xarray's encoding"
+    )

@@ -20,7 +20,11 @@ class IndexPermutation:
         self._keys = rng.integers(2**64, size=_ROUNDS, dtype=np.uint64)
 
     def __getitem__(self, where: slice) -> np.ndarray:
-        values = self._permute(np.arange(*where.indices(self._n), dtype=np.uint64))
+        return self.take(np.arange(*where.indices(self._n)))
+
+    def take(self, positions: np.ndarray) -> np.ndarray:
+        """Return the entries at the given positions, as int64."""
+        values = self._permute(positions.astype(np.uint64))
         while len(outside := np.flatnonzero(values >= self._n)):
             values[outside] = self._permute(values[outside])
         return values.astype(np.int64)

@@ -65,9 +65,12 @@ class MicroBatches:
         rows = slice(*shard_bounds(len(self.targets), index, len(self)))
         return self.inputs[rows], self.targets[rows]
 
-    def is_finite(self) -> bool:
-        """Return True if no input or target contains inf or NaN. Local."""
-        trees = [p.tree if isinstance(p, NestedBatch) else p for p in (self.inputs, self.targets)]
+    def is_finite(self, *, has_gaps: bool = False) -> bool:
+        """Return True if the batch has no inf or NaN, apart from gaps in its targets. Local."""
+        targets = self.targets
+        if has_gaps and isinstance(targets, torch.Tensor):
+            targets = targets[~targets.isnan()]
+        trees = [p.tree if isinstance(p, NestedBatch) else p for p in (self.inputs, targets)]
         return all(bool(tensor.isfinite().all()) for tensor in iter_leaves(trees))
 
     def as_two_micro_batches(self) -> MicroBatches:

@@ -15,6 +15,7 @@ from torch.utils.data import Dataset, default_collate
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.loading.validation_split import MAX_LISTED_ROWS, Rows
 from hpctrain.data.loading.worker_processes import DataWorkerPool
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
@@ -41,8 +42,7 @@ class BatchCollator:
             DataError: The items cannot be collated into tensors, or a file cannot be read.
         """
         items: list[Any] = []
-        is_array = isinstance(dataset, OnDiskArrayDataset)
-        batched = is_array or hasattr(unwrap_subset(dataset), "__getitems__")
+        batched = hasattr(unwrap_subset(dataset), "__getitems__")
         with self.lock:
             try:
                 if isinstance(dataset, OnDiskArrayDataset) and not self.collate:
@@ -100,7 +100,7 @@ class TorchDatasetAdapter:
     """
 
     dataset: Dataset[Any]
-    rows: np.ndarray
+    rows: Rows
     spec: Spec
     reader: BatchCollator
     name: str
@@ -131,7 +131,13 @@ class TorchDatasetAdapter:
         prefix = f'data.kind = "{self.reader.kind}"'
         if isinstance(targets, NestedBatch):
             raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0")
+        is_integer = isinstance(inputs, Tensor) and inputs.dtype in (torch.int64, torch.bool)
+        if is_integer and spec.input_dtype == "float32":
+            assert isinstance(inputs, Tensor)
+            inputs = inputs.float()
         if spec.task == "regression":
+            if targets.dtype in (torch.int64, torch.bool):
+                targets = targets.double()
             if targets.numel() != len(rows) * spec.n_outputs:
                 raise DataError(
                     f"{prefix}: items {rows[0]} to {rows[-1]} of the {self.name} set have "
@@ -168,14 +174,20 @@ class TorchDatasetAdapter:
         """True if the dataset stores all targets, so labels are known without reading items."""
         return get_dataset_targets(self.dataset) is not None
 
+    @property
+    def has_cheap_labels(self) -> bool:
+        """True if `labels` takes little enough time and memory to be used for a hint."""
+        return self.has_label_array and len(get_dataset_targets(self.dataset)) <= MAX_LISTED_ROWS
+
     def labels(self) -> np.ndarray | None:
         """Return each sample's class from the dataset's `targets`, or by reading all items."""
         if self.spec.task != "classification" or self.spec.many_labels:
             return None
+        rows = self.rows[np.arange(len(self))]
         if self.has_label_array:
-            labels: np.ndarray = np.asarray(get_dataset_targets(self.dataset))[self.rows]
+            labels: np.ndarray = np.asarray(get_dataset_targets(self.dataset))[rows]
         else:
-            labels = np.array([np.asarray(self.dataset[row][1]) for row in self.rows.tolist()])
+            labels = np.array([np.asarray(self.dataset[row][1]) for row in rows.tolist()])
         if labels.dtype.kind == "f":
             classes = to_class_indices(labels, self.spec.ignore_index)
             labels = labels if classes is None else classes

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
@@ -25,8 +25,8 @@ from hpctrain.data.loading.map_dataset import (
 )
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.validation_split import Rows, split_rows
 from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
-from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -53,24 +53,34 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
         DataError: items make no batch.
     """
     factory, arguments = config.get_dataset_factory()
-    reader = _make_batch_collator(config.kind, config.collate)
     with temporary_seed(_FACTORY_SEED):
         train, test = factory(*arguments)
-        spec, question = _infer_spec(config, train, reader)
-    if test is None:
-        remedy = "provide a separate validation set"
-        train_rows, test_rows = train_test_split(None, len(train), config.test_fraction, remedy)
-        rows = [(train, train_rows), (train, test_rows)]
-    else:
-        rows = [(train, np.arange(len(train))), (test, np.arange(len(test)))]
+        spec, question = infer_spec(config, train)
+    return wrap_datasets(config, train, test, split_rows(config, train, test), spec, question, seed)
+
+
+def wrap_datasets(
+    config: ItemSource,
+    train: Any,
+    test: Any,
+    rows: tuple[Rows, Rows],
+    spec: Spec,
+    question: str,
+    seed: int,
+) -> DataSets:
+    """Make map-style datasets readable in batches, and start the data-loading processes. Local.
+
+    `rows` comes from `split_rows`, and `spec` and `question` come from `infer_spec`.
+    """
+    reader = _make_batch_collator(config.kind, config.collate)
     workers = None
     if config.workers:
-        args = (config.kind, factory, arguments, config.collate)
+        args = (config.kind, *config.get_dataset_factory(), config.collate)
         workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
-    limits = {"training": config.limit_train, "validation": config.limit_test}
+    held_out = train if test is None else test
     splits = [
-        TorchDatasetAdapter(dataset, indices[: limits[name]], spec, reader, name, workers)
-        for (dataset, indices), name in zip(rows, limits, strict=True)
+        TorchDatasetAdapter(train, rows[0], spec, reader, "training", workers),
+        TorchDatasetAdapter(held_out, rows[1], spec, reader, "validation", workers),
     ]
     for samples in splits:
         if not len(samples):
@@ -94,7 +104,7 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     )
 
 
-def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tuple[Spec, str]:
+def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
     """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
@@ -102,6 +112,7 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
     """
     if len(dataset) == 0:
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
+    reader = _make_batch_collator(config.kind, config.collate)
     inputs, targets = reader.read_batch(dataset, [0])
     dataset = unwrap_subset(dataset)
     shape, dtype = _infer_input_shape_and_dtype(inputs)
@@ -121,6 +132,8 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
         getattr(dataset, "targets", None) if config.collate else get_dataset_targets(dataset)
     )
     task, targets, n_outputs = _infer_task(config, inputs, targets)
+    if config.is_for_built_in_model and dtype == "int64" and task != "language":
+        dtype = "float32"  # only a language model or a user's embedding takes integers as ids
     question = ""
     if task == "regression":
         if all_targets is not None and not config.collate:
@@ -130,7 +143,8 @@ def _infer_spec(config: ItemSource, dataset: Any, reader: BatchCollator) -> tupl
     elif n_outputs is None:
         n_outputs, question = _count_classes(config, task, dataset, reader, targets, all_targets)
     many_labels = task == "classification" and targets.ndim > 1
-    return Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index), question  # type: ignore[arg-type]
+    spec = Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index)  # type: ignore[arg-type]
+    return replace(spec, target_shape=tuple(targets.shape[1:])), question
 
 
 def _infer_input_shape_and_dtype(inputs: BatchData) -> tuple[tuple[int, ...], str]:
@@ -152,7 +166,7 @@ def _infer_task(
         The task, the targets in the form that its loss takes, and the number of outputs if the
         configuration or the width of one-hot labels gives it.
     """
-    is_float = targets.is_floating_point()
+    is_float = targets.is_floating_point() or config.task == "regression"
     n_outputs = config.n_outputs
     float_labels = is_float and config.task == "classification"
     classes = _targets_to_class_indices(config, targets) if float_labels else None

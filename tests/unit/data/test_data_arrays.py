@@ -249,12 +249,7 @@ def test_inputs_keep_their_values(held_as, folder, tmp_path):
         ("none.npy", "x.npy", "the array of data.inputs not found"),
         ("x.npy", "short.npy", "x.npy has 30 rows and short.npy 5"),
         ("classes.npy", "both.npz:g", 'no array "g"'),
-        pytest.param(
-            "cut.npz:x",
-            "x.npy",
-            "cut.npz: cannot be read as arrays: File is not a zip file",
-            marks=pytest.mark.filterwarnings("ignore:.*unclosed|Exception ignored"),  # by NumPy
-        ),
+        ("cut.npz:x", "x.npy", "cut.npz: cannot be read as arrays: File is not a zip file"),
         ("odd.npz:objects", "x.npy", "odd.npz:objects is an array of Python objects"),
         ("table.csv", "x.npy", r'table.csv: is not a NumPy .* read by data.kind = "table"'),
         ("one.npy", "x.npy", "one.npy is a single number"),

@@ -1,0 +1,88 @@
+"""Reads the rows of an array that is spread over many files, and keeps few of them open."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+import numpy as np
+
+from hpctrain.data.arrays.formats import ArrayFile, open_array_file
+from hpctrain.data.arrays.inspection import Variable
+from hpctrain.data.arrays.stored_array import StoredArray, float_dtype
+from hpctrain.data.file_io import DataSearchPath
+from hpctrain.errors import DataError
+
+MAX_OPEN_FILES = 48
+
+
+class OpenFiles:
+    """The open files of the arrays `names`. Each pattern has an equal share. Not thread-safe."""
+
+    def __init__(self, root: str, names: Iterable[str], *, decode: bool) -> None:
+        self.search_path = DataSearchPath.resolve(root)
+        self.decode = decode
+        self._files: dict[str, dict[str, ArrayFile]] = {n.partition(":")[0]: {} for n in names}
+        self.share = max(1, MAX_OPEN_FILES // len(self._files))
+
+    def open(self, pattern: str, folder: Path, match: str) -> ArrayFile:
+        """Return one of a pattern's files, which is valid until the next call."""
+        files = self._files[pattern]
+        if match not in files:
+            if len(files) == self.share:
+                # Each batch goes through the files in order, so the oldest are needed soonest.
+                _, newest = files.popitem()
+                newest.close()
+            files[match] = open_array_file(folder / match)
+        return files[match]
+
+    def close(self) -> None:
+        """Close all files."""
+        for files in self._files.values():
+            for file in files.values():
+                file.close()
+            files.clear()
+
+
+class JoinedArray:
+    """The array FILE:NAME, joined along the first axis over the files of its pattern. Local."""
+
+    def __init__(self, name: str, variable: Variable, files: OpenFiles) -> None:
+        self.name = name
+        self.variable = variable
+        self._files = files
+        self._pattern, _, self._member = name.partition(":")
+        self._folder = files.search_path.find_base_folder(self._pattern, variable.files[0])
+        self._starts = np.cumsum([0, *variable.rows])
+        self._dtype = np.dtype(variable.dtype)
+        if variable.declares_gaps:
+            self._dtype = float_dtype(self._dtype)
+        self._open(0)  # a node with another copy of the data fails now, and not during training
+
+    def read(self, rows: np.ndarray) -> np.ndarray:
+        """Return the values of ascending, distinct rows, with NaN for gaps."""
+        if len(self.variable.files) == 1:
+            return self._open(0).read(rows).astype(self._dtype, copy=False)
+        values = np.empty((len(rows), *self.variable.shape), self._dtype)
+        file_of_row = np.searchsorted(self._starts, rows, side="right") - 1
+        indices, firsts = np.unique(file_of_row, return_index=True)
+        for index, start, stop in zip(indices, firsts, [*firsts[1:], len(rows)], strict=True):
+            values[start:stop] = self._open(index).read(rows[start:stop] - self._starts[index])
+        return values
+
+    def find_file(self, row: int) -> str:
+        """Return the name of the file that holds a row."""
+        return self.variable.files[np.searchsorted(self._starts, row, side="right") - 1]
+
+    def _open(self, index: int) -> StoredArray:
+        file = self._files.open(self._pattern, self._folder, self.variable.files[index])
+        array = file.get_array(self._member, decode=self._files.decode)
+        expected = (self.variable.rows[index], *self.variable.shape)
+        if array.shape != expected:
+            raise DataError(
+                f"{array.name} has the shape {array.shape} on {os.uname().nodename}, but rank 0 "
+                f"found {expected} at the start. All nodes need the same files, and these must "
+                "not change during a run"
+            )
+        return array

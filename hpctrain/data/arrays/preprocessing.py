@@ -1,0 +1,133 @@
+"""Decides from [data] and from the values how inputs and targets are preprocessed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from hpctrain.data.arrays.channels import ChannelArray
+from hpctrain.data.arrays.inspection import Variable
+from hpctrain.data.arrays.statistics import Statistics, measure_statistics
+from hpctrain.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hpctrain.data.config import ArrayFiles
+
+_LABELS_PER_READ = 1 << 20
+
+
+def has_class_labels(config: ArrayFiles, targets: list[Variable]) -> bool:
+    """Return True if the targets are classes or tokens, and not quantities. Local."""
+    if config.task not in (None, "own"):
+        return config.task != "regression"
+    return isinstance(config.targets, str) and np.dtype(targets[0].dtype).kind in "biu"
+
+
+def find_channels_last(config: ArrayFiles, variables: Mapping[str, list[Variable]]) -> list[str]:
+    """Return those of "inputs" and "targets" to which `data.channels_last` applies. Local.
+
+    Raises:
+        ConfigError: There is no axis to move.
+    """
+    if not config.channels_last:
+        return []
+    keys = ["inputs", "targets"]
+    if isinstance(config.channels_last, str):
+        keys = [config.channels_last]
+    elif has_class_labels(config, variables["targets"]):
+        keys = ["inputs"]
+    axes = {key: max(len(variable.shape) for variable in variables[key]) for key in keys}
+    if max(axes.values()) < 2:
+        raise ConfigError(
+            "data.channels_last needs rows with at least two axes, but those of "
+            f"data.{keys[0]} have the shape {variables[keys[0]][0].shape}; remove the key"
+        )
+    return [key for key in keys if axes[key] == max(axes.values())]
+
+
+def plan_inputs(
+    config: ArrayFiles, splits: list[ChannelArray], rows: np.ndarray
+) -> Statistics | None:
+    """Set the preprocessing of the inputs, and return their statistics if it needs any. Local.
+
+    Args:
+        config: The [data] section.
+        splits: The training inputs, and any validation inputs. They share their `steps`.
+        rows: The training rows to measure.
+    """
+    train = splits[0]
+    has_gaps = any(array.declares_gaps for array in splits)
+    if not has_gaps and not config.standardize:
+        return None
+    measured = _measure(train, rows)
+    steps = train.steps
+    steps.mean = _given_or_measured(config, "mean", measured.mean)
+    if config.standardize:
+        steps.std = _given_or_measured(config, "std", measured.std)
+    if has_gaps:
+        steps.fill = steps.mean
+        # The ids of an embedding may declare a fill value without using it.
+        may_be_ids = all(array.dtype.kind in "iu" for array in splits) and not measured.n_gaps
+        steps.keeps_integers = may_be_ids and not config.standardize
+    return measured
+
+
+def plan_targets(
+    config: ArrayFiles, splits: list[ChannelArray], rows: np.ndarray
+) -> Statistics | None:
+    """Set the preprocessing of the targets, like `plan_inputs`. Local."""
+    train = splits[0]
+    has_gaps = any(array.declares_gaps for array in splits)
+    are_labels = has_class_labels(config, [array.variable for array in train.arrays])
+    standardizes = config.standardize and not are_labels
+    if not has_gaps and not standardizes:
+        return None
+    measured = _measure(train, rows)
+    if standardizes:
+        train.steps.mean = _given_or_measured(config, "target_mean", measured.mean)
+        train.steps.std = _given_or_measured(config, "target_std", measured.std)
+    elif are_labels:
+        train.steps.gap_label = _choose_gap_label(config, splits)
+    return measured
+
+
+def _choose_gap_label(config: ArrayFiles, splits: list[ChannelArray]) -> int:
+    """Return the label that marks a gap: the fill value if possible, as a custom loss expects."""
+    if config.ignore_index is not None:
+        return config.ignore_index
+    first, *others = {array.arrays[0].variable.integer_fill_value for array in splits}
+    return -100 if first is None or others else first
+
+
+def may_have_unlabeled_samples(targets: ChannelArray) -> bool:
+    """Return True if labels have gaps. Label maps are not read, so a declaration counts. Local."""
+    if not targets.declares_gaps:
+        return False
+    if targets.shape not in ((), (1,)):
+        return targets.dtype.kind in "iu"  # floats are one-hot rows
+    for start in range(0, targets.n_rows, _LABELS_PER_READ):
+        rows = np.arange(start, min(start + _LABELS_PER_READ, targets.n_rows))
+        if np.isnan(targets.read_decoded(rows)).any():
+            return True
+    return False
+
+
+def _measure(array: ChannelArray, rows: np.ndarray) -> Statistics:
+    if array.dtype.kind == "c":
+        raise ConfigError(
+            f"{array.arrays[0].name} is complex, but data.standardize needs real numbers. Remove "
+            "the key, or list the real and the imaginary part as two arrays"
+        )
+    return measure_statistics(array, rows)
+
+
+def _given_or_measured(config: ArrayFiles, key: str, measured: list[float]) -> list[float]:
+    given: list[float] = getattr(config, key)
+    if given and len(given) != len(measured):
+        raise ConfigError(
+            f"data.{key} has {len(given)} value(s), but the data have {len(measured)} channel(s). "
+            "Give one for each channel, or remove the key to have them measured"
+        )
+    return given or measured

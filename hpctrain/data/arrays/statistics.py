@@ -1,0 +1,81 @@
+"""Measures each channel's mean, standard deviation and gaps on a bounded sample of rows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from hpctrain.data.arrays.channels import ChannelArray, make_nan_error
+from hpctrain.data.arrays.dataset import OnDiskArrayDataset
+from hpctrain.data.loading.index_permutation import IndexPermutation
+from hpctrain.data.loading.validation_split import Rows
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
+
+_SAMPLE_VALUES = 1 << 26
+_MIN_ROWS = 8
+_MAX_ROWS = 2048
+_BLOCK_VALUES = 1 << 20
+
+
+class Statistics(NamedTuple):
+    """The moments of each channel, and the gaps of all channels."""
+
+    mean: list[float]
+    std: list[float]
+    """1 for a constant channel, so that it can be divided by."""
+    n_gaps: int
+    n_values: int
+
+
+def sample_input_rows(dataset: OnDiskArrayDataset, training: Rows) -> np.ndarray:
+    """Return the ascending input rows of some training pairs, the same for every seed. Local.
+
+    They are random, because evenly spaced rows could all fall into one season.
+    """
+    row_values = max(math.prod(dataset.input_array.shape), math.prod(dataset.target_array.shape), 1)
+    count = min(max(_SAMPLE_VALUES // row_values, _MIN_ROWS), _MAX_ROWS)
+    order = IndexPermutation(len(training), make_seeded_generator(RngPurpose.STATISTICS))
+    return dataset.find_input_rows(np.sort(training[order[:count]]))
+
+
+def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
+    """Measure ascending rows, leaving out their gaps. Local.
+
+    Blocks are merged as in Chan, Golub and LeVeque (1979), which keeps the variance accurate
+    where the mean is large.
+
+    Raises:
+        DataError: The rows hold inf, or NaN that is not declared as a gap.
+    """
+    count_C, mean_C, squares_C = np.zeros((3, array.n_channels))
+    for block_CN in _iter_blocks(array, rows):
+        is_valid_CN = ~np.isnan(block_CN)
+        if np.isinf(block_CN).any() or not (array.declares_gaps or is_valid_CN.all()):
+            raise make_nan_error(" or ".join(part.name for part in array.arrays))
+        added_C = is_valid_CN.sum(1)
+        block_mean_C = np.nansum(block_CN, 1) / np.maximum(added_C, 1)
+        shift_C = block_mean_C - mean_C
+        weight_C = added_C / np.maximum(count_C + added_C, 1)
+        squares_C += np.nansum((block_CN - block_mean_C[:, None]) ** 2, 1)
+        squares_C += shift_C**2 * count_C * weight_C
+        mean_C += shift_C * weight_C
+        count_C += added_C
+    std_C = np.sqrt(squares_C / np.maximum(count_C, 1))
+    std_C[std_C <= 1e-12 * np.abs(mean_C)] = 1
+    n_values = len(rows) * math.prod(array.shape)
+    return Statistics(mean_C.tolist(), std_C.tolist(), n_values - int(count_C.sum()), n_values)
+
+
+def _iter_blocks(array: ChannelArray, rows: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the values as small float64 blocks (channels, n), even if a row is large."""
+    n_channels = array.n_channels
+    rows_per_read = max(1, _BLOCK_VALUES // math.prod(array.shape))
+    for start in range(0, len(rows), rows_per_read):
+        values = array.read_decoded(rows[start : start + rows_per_read])
+        values_CBN = values.reshape(len(values), n_channels, -1).swapaxes(0, 1)
+        values_CN = values_CBN.reshape(n_channels, -1)
+        for block_CN in np.array_split(values_CN, math.ceil(values.size / _BLOCK_VALUES), axis=1):
+            yield block_CN.astype(np.float64)

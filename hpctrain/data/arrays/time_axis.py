@@ -1,0 +1,85 @@
+"""Tells where the time coordinate continues from one file to the next, for `data.lead`."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpctrain.data.arrays.formats import ArrayFile
+from hpctrain.data.arrays.stored_array import import_reader
+from hpctrain.errors import DataError
+
+_STEP_TOLERANCE = 0.2
+"""The fraction by which time steps may differ, as months of 28 and 31 days do."""
+
+
+class TimeSpan(NamedTuple):
+    """The first two and the last two times of a file, or fewer if it has fewer rows."""
+
+    times: np.ndarray
+    units: str
+    calendar: str
+
+
+def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
+    """Read the coordinate of an array's first axis, or else an array "time" beside it. Local.
+
+    Raises:
+        DataError: Time is another axis than the first.
+    """
+    dimensions = file.list_dimensions(name)
+    axes = [posixpath.basename(dimension) for dimension in dimensions]
+    if "time" in [axis.lower() for axis in axes[1:]]:
+        raise DataError(
+            f"{file.path}:{name} has the axes {', '.join(axes)}, but data.lead counts along the "
+            'first. Transpose it, or see the recipe for trajectories in the guide "Scientific data"'
+        )
+    if not name:  # the file is a single array
+        return None
+    n_rows = file.get_array(name).shape[0]
+    for candidate in [*dimensions[:1], "time"]:
+        place = posixpath.join(posixpath.dirname(name), candidate)
+        if not file.has_array(place):
+            continue
+        array = file.get_array(place)
+        # NetCDF-4 stores a dimension without a coordinate as zeros, under this name.
+        is_placeholder = "not a netCDF variable" in array.get_attribute("NAME", "")
+        if array.shape == (n_rows,) and array.dtype.kind in "iuf" and not is_placeholder:
+            rows = np.unique(np.clip([0, 1, n_rows - 2, n_rows - 1], 0, n_rows - 1))
+            units = array.get_attribute("units", "")
+            calendar = array.get_attribute("calendar", "standard")
+            return TimeSpan(array.read(rows).astype(float), units, calendar)
+    return None
+
+
+def find_interruptions(spans: Sequence[TimeSpan | None]) -> list[int]:
+    """Return the indices of the files that do not begin one time step after their predecessor."""
+    units = next((span.units for span in spans if span), "")
+    times = [_convert(span, units) for span in spans]
+    jumps = [after[0] - before[-1] for before, after in zip(times, times[1:], strict=False)]
+    forward = sorted(jump for jump in jumps if jump > 0)
+    usual_jump = forward[(len(forward) - 1) // 2] if forward else np.nan
+    interruptions = []
+    for index, jump in enumerate(jumps, start=1):
+        # Between files of one row each, only the other jumps tell the time step.
+        steps = [*np.diff(times[index - 1][-2:]), *np.diff(times[index][:2])] or [usual_jump]
+        if not all(abs(jump - step) < _STEP_TOLERANCE * step for step in steps):
+            interruptions.append(index)
+    return interruptions
+
+
+def _convert(span: TimeSpan | None, units: str) -> np.ndarray:
+    """Return the times in other units, such as "days since 2000-01-01", or NaN if unknown."""
+    if span is None:
+        return np.array([np.nan])
+    if span.units == units:
+        return span.times
+    cftime = import_reader("cftime", f'a time coordinate in "{span.units}"')
+    try:
+        dates = cftime.num2date(span.times, span.units, span.calendar)
+        return np.asarray(cftime.date2num(dates, units, span.calendar), float)
+    except (ValueError, OverflowError):
+        return np.array([np.nan])
