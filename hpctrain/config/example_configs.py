@@ -20,6 +20,7 @@ EXAMPLES_DIR = Path(__file__).with_name("examples")
 STARTING_POINTS = {
     "digits": "a first run, with no download",
     "csv-table": "predict one column of your CSV or Parquet file",
+    "fields": "forecast a field of your NetCDF, HDF5 or Zarr files with a U-Net",
     "image-folder": "classify your images, in one folder for each class",
     "image-folder-resnet50": "fine-tune a pretrained ResNet-50 on your images",
     "fashion-cnn": "classify images with a dense all-reduce",

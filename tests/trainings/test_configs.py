@@ -9,6 +9,8 @@ import math
 from dataclasses import replace
 from pathlib import Path
 
+import h5py
+import numpy as np
 import pytest
 from PIL import Image
 
@@ -80,6 +82,10 @@ def test_config_trains_three_steps(path, tmp_path, request):
         write_houses_and_photos(tmp_path)
         overrides.append(f"data.root={tmp_path}")
         overrides += ["data.side=8", "data.workers=0"] * (run.data.kind == "images")
+    elif run.data.kind == "arrays":
+        with h5py.File(tmp_path / "ostia_monthly.nc", "w") as file:
+            file["surface_temperature"] = np.random.default_rng(0).normal(300, 2, (30, 5, 7))
+        overrides.append(f"data.root={tmp_path}")
     elif run.data.kind not in BUILTIN_DATA:
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
     if getattr(run.data, "tokenizer", None):

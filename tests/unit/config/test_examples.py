@@ -48,7 +48,9 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert comments <= set(text.splitlines())
 
     name = example_dataset_name(run.data)
-    assert (name is None) == (run.data.kind in ("digits", "synthetic", "table", "images"))
+    assert (name is None) == (run.data.kind in ("digits", "synthetic", "table", "images", "arrays"))
+    if run.data.kind == "arrays":
+        touch("ostia_monthly.nc")
     if run.data.kind in ("table", "images"):
         touch(run.data.train)
     if name:

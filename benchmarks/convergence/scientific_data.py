@@ -1,0 +1,186 @@
+"""Does a TOML file alone train on scientific files as well as a plain PyTorch loop?
+
+    ostia   configs/fields.toml forecasts next month's sea surface temperature with the U-Net.
+    darcy   The FNO of neuraloperator solves Darcy flow on a 16x16 grid.
+
+hpctrain trains on 2 ranks, once without a stop, and once with SIGUSR1 and a resume. The plain loop
+has the same model, optimizer, schedule and split, and reads the files by itself. Each run appends
+its validation rmse to benchmarks/results/scientific_data.jsonl.
+
+The data folder holds ostia_monthly.nc of SciTools/iris-sample-data, and darcy_train_16.npz and
+darcy_test_16.npz, which are the tensors x and y of neuraloperator's .pt files of these names.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import math
+import signal
+import subprocess
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import xarray
+from matplotlib.figure import Figure
+from safetensors.numpy import load_file
+from torch import Tensor
+from torch.utils.data import DataLoader, TensorDataset
+
+import hpctrain
+from benchmarks.machine import describe_machine
+from hpctrain.config.loader import load_config
+from hpctrain.data.spec import Spec
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks/results/scientific_data.jsonl"
+CONFIGS = {"ostia": ROOT / "configs/fields.toml", "darcy": Path(__file__).with_name("darcy.toml")}
+RUNS = ["hpctrain", "resumed", "plain-0", "plain-1", "plain-2"]
+STOP_STEP = 100
+EXIT_STOPPED = 75
+
+
+def read_ostia(data: Path) -> xarray.DataArray:
+    return xarray.load_dataset(data / "ostia_monthly.nc")["surface_temperature"]
+
+
+def read_pairs(task: str, data: Path) -> tuple[Tensor, Tensor, int]:
+    """Return the inputs and targets (N, 1, H, W), and how many of the first are for training."""
+    if task == "ostia":
+        fields = torch.tensor(read_ostia(data).values).unsqueeze(1)
+        pairs = len(fields) - 1
+        held_out = round(load_config(CONFIGS[task]).run.data.test_fraction * pairs)
+        return fields[:-1], fields[1:], pairs - held_out
+    train, test = (np.load(data / f"darcy_{split}_16.npz") for split in ("train", "test"))
+    inputs, targets = (torch.tensor(np.concatenate([train[key], test[key]])) for key in "xy")
+    return inputs.float().unsqueeze(1), targets.float().unsqueeze(1), len(train["x"])
+
+
+def standardize(fields: Tensor, n_train: int) -> tuple[Tensor, float]:
+    values = fields[:n_train].double().numpy()
+    std = float(np.nanstd(values))
+    return (fields - float(np.nanmean(values))) / std, std
+
+
+def rmse(predicted: Tensor, targets: Tensor) -> float:
+    return (predicted - targets)[targets.isfinite()].square().mean().sqrt().item()
+
+
+def train_plain(task: str, data: Path, seed: int) -> dict[str, Any]:
+    run = load_config(CONFIGS[task]).run
+    inputs, targets, n_train = read_pairs(task, data)
+    inputs = standardize(inputs, n_train)[0].nan_to_num()
+    targets, unit = standardize(targets, n_train)
+    shape = tuple(inputs.shape[1:])
+    spec = Spec("regression", shape, "float32", math.prod(shape), target_shape=shape)
+    torch.manual_seed(seed)
+    model = run.model.build(spec)
+    groups = [
+        {"params": [p for p in model.parameters() if p.ndim > 1]},
+        {"params": [p for p in model.parameters() if p.ndim <= 1], "weight_decay": 0.0},
+    ]
+    optimizer = torch.optim.AdamW(groups, lr=run.lr.base)
+    dataset = TensorDataset(inputs[:n_train], targets[:n_train])
+    loader = DataLoader(dataset, run.batch.batch_global, shuffle=True)
+    epochs = int(run.train.epochs)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
+    for _ in range(epochs):
+        for x, y in loader:
+            errors = (model(x) - y)[y.isfinite()]
+            loss = errors.square().sum() / (2 * len(x))
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            schedule.step()
+    with torch.no_grad():
+        predicted = model.eval()(inputs[n_train:])
+    return {"rmse": unit * rmse(predicted, targets[n_train:]), "steps": schedule.last_epoch}
+
+
+def read_last_line(folder: Path, kind: str) -> dict[str, Any]:
+    """Return the newest complete line of this kind in a run's metrics, or {}."""
+    file = folder / "metrics.jsonl"
+    lines = file.read_text().split("\n")[:-1] if file.exists() else []
+    return next((line for line in map(json.loads, reversed(lines)) if line["kind"] == kind), {})
+
+
+def train_hpctrain(task: str, data: Path, folder: Path, *, stops: bool) -> dict[str, Any]:
+    command = ["mpirun", "-n", "2", "hpctrain", "train", str(CONFIGS[task]), f"--out={folder}"]
+    command.append(f"--set=data.root={data}")
+    result = {}
+    if stops:
+        with subprocess.Popen(command) as job:
+            while job.poll() is None and read_last_line(folder, "step").get("step", 0) < STOP_STEP:
+                time.sleep(0.1)
+            job.send_signal(signal.SIGUSR1)
+        if job.returncode != EXIT_STOPPED:
+            raise SystemExit(f"the stopped run exited with {job.returncode}, not {EXIT_STOPPED}")
+        result["stopped_at"] = read_last_line(folder, "checkpoint")["step"]
+        command.append("--resume=auto")
+    subprocess.run(command, check=True)
+    weights = load_file(folder / "model.safetensors")
+    digest = hashlib.sha256(b"".join(weights[name].tobytes() for name in sorted(weights)))
+    last = read_last_line(folder, "eval")
+    return result | {"rmse": last["rmse"], "steps": last["step"], "weights": digest.hexdigest()}
+
+
+def check_forecast(data: Path, folder: Path) -> dict[str, float]:
+    """Score `predict` and the repetition of last month, and draw the last forecast."""
+    inputs, targets, n_train = read_pairs("ostia", data)
+    predicted = torch.tensor(hpctrain.predict(folder, data / "ostia_monthly.nc"))[:-1]
+    draw_forecast(read_ostia(data)[-1], predicted[-1, 0].numpy())
+    return {
+        "predict_rmse": rmse(predicted[n_train:], targets[n_train:]),
+        "last_month_rmse": rmse(inputs[n_train:], targets[n_train:]),
+    }
+
+
+def draw_forecast(truth: xarray.DataArray, predicted: np.ndarray) -> None:
+    month = truth.time.dt.strftime("%B %Y").item()
+    panels = {
+        "Predicted from the month before": np.where(truth.isnull(), np.nan, predicted),
+        f"True sea surface temperature, {month}": truth.values,
+    }
+    limits = {"vmin": float(truth.min()), "vmax": float(truth.max())}
+    figure = Figure(figsize=(8, 3), layout="constrained")
+    axes = figure.subplots(2, sharex=True)
+    for axis, (title, field) in zip(axes, panels.items(), strict=True):
+        mesh = axis.pcolormesh(truth.longitude, truth.latitude, field, cmap="inferno", **limits)
+        axis.set(title=title, ylabel="Latitude (°N)", facecolor="lightgray")
+    axes[-1].set_xlabel("Longitude (°E)")
+    figure.colorbar(mesh, ax=axes, label="Kelvin", pad=0.02)
+    figure.savefig(ROOT / "docs/figures/ostia_prediction.png", dpi=100)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("data", type=Path, help="the folder of the data files")
+    parser.add_argument("--out", type=Path, default=Path("runs/scientific-data"))
+    parser.add_argument("--tasks", nargs="+", choices=CONFIGS, default=list(CONFIGS))
+    parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS)
+    args = parser.parse_args()
+    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    commit = subprocess.check_output(describe, cwd=ROOT, text=True).strip()
+    for task in args.tasks:
+        for run in args.runs:
+            row = {"task": task, "run": run, "commit": commit}
+            folder = args.out / f"{task}-{run}"
+            if run.startswith("plain-"):
+                row |= train_plain(task, args.data, seed=int(run.removeprefix("plain-")))
+            else:
+                row |= train_hpctrain(task, args.data, folder, stops=run == "resumed")
+            if (task, run) == ("ostia", "hpctrain"):
+                row |= check_forecast(args.data, folder)
+            print(row, flush=True)
+            with RESULTS.open("a") as file:
+                print(json.dumps(row | {"machine": describe_machine()}), file=file)
+
+
+if __name__ == "__main__":
+    main()
