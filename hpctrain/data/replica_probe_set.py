@@ -25,6 +25,7 @@ class Subset:
 
     def __init__(self, base: Samples, rows: np.ndarray) -> None:
         self._base, self._rows = base, rows
+        self.is_opaque = getattr(base, "is_opaque", False)
 
     @property
     def nbytes(self) -> int:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.data.loading.nested_batch import BatchData
+from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.spec import Samples, Spec
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.models.loss import per_sample_loss
@@ -159,10 +160,18 @@ def _iter_per_sample_grads(
     device: torch.device,
 ) -> Iterator[PerSampleGradients]:
     """Yield the per-sample gradients of the samples at `indices`, one chunk at a time."""
+
+    def read(rows: np.ndarray) -> list[BatchData]:
+        return [part.to(device) for part in samples.batch(rows, epoch)]
+
     size = chunk or per_sample.chunk()
     for start in range(0, len(indices), size):
-        inputs, targets = samples.batch(indices[start : start + size], epoch)
-        yield per_sample.gradients(inputs.to(device), targets.to(device))
+        rows = indices[start : start + size]
+        inputs, targets = read(rows)
+        if isinstance(inputs, OpaqueBatch):
+            yield per_sample.gradients_in_turn(map(read, rows[:, None]))
+        else:
+            yield per_sample.gradients(inputs, targets)
 
 
 def _make_per_sample_loss_fn(spec: Spec) -> SampleLoss:

@@ -22,7 +22,7 @@ head.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -133,6 +133,17 @@ class PerSample:
                 f"on values, no buffer changed in place). torch says: {error}"
             ) from error
         return PerSampleGradients({name: view_as_real_if_complex(g) for name, g in parts.items()})
+
+    @torch.enable_grad()
+    def gradients_in_turn(self, batches: Iterable[Iterable[BatchData]]) -> PerSampleGradients:
+        """Compute the gradients of batches (inputs, targets) of one sample each, without `vmap`."""
+        parameters = list(self._trainable_parameters().values())
+        by_sample = [
+            torch.autograd.grad(self._module_with_loss(*batch), parameters, materialize_grads=True)
+            for batch in batches
+        ]
+        stacked = (view_as_real_if_complex(torch.stack(g)) for g in zip(*by_sample, strict=True))
+        return PerSampleGradients(dict(zip(self._names, stacked, strict=True)))
 
     def chunks(
         self, inputs: BatchData, targets: BatchData, chunk: int | None = None

@@ -13,6 +13,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config_base import import_user_function
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import (
     call_no_grad_if_possible,
@@ -45,7 +46,7 @@ class CustomMetrics:
         if self._function_name:
             with self._ctx.autocast():
                 outputs = _compute_model_outputs(self._ctx.flat.module, inputs, targets)
-            pair = map_tensors([outputs, _unwrap_batch(targets)], _to_numpy_compatible)
+            pair = map_tensors([outputs, _select_targets(targets)], _to_numpy_compatible)
             if self._ctx.spec.target_std:
                 pair = map_tensors(pair, lambda tensor: to_original_units(tensor, self._ctx.spec))
             self._batches.append(pair)
@@ -107,6 +108,13 @@ def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: 
         if predict or hasattr(module, "per_sample_loss")
         else getattr(outputs, "logits", outputs)
     )
+
+
+def _select_targets(targets: BatchData) -> Any:
+    """Return the targets for the metric function; of an opaque batch, only a tensor is passed."""
+    if isinstance(targets, OpaqueBatch) and not isinstance(targets.tree, Tensor):
+        return None
+    return _unwrap_batch(targets)
 
 
 def _unwrap_batch(part: BatchData) -> Any:

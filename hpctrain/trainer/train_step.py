@@ -440,7 +440,8 @@ def _normalize_by_token_count(ctx: TrainingContext, batch: RankBatch) -> RankBat
         return batch
     n_targets = 0.0
     if micro:  # a rank without samples still takes part in the all-reduce
-        n_targets = count_loss_targets(module, ctx.spec, micro.inputs, micro.targets)
+        for inputs, targets in micro.host_batches():
+            n_targets += count_loss_targets(module, ctx.spec, inputs, targets)
     total = np.array([n_targets])
     ctx.replicas.replica_comm.allreduce(total)
     if not total[0]:

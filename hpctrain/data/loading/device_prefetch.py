@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from hpctrain.data.loading.nested_batch import BatchData
+from hpctrain.data.loading.opaque_batch import OpaqueBatch
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,26 @@ class PendingGpuCopy:
         return self.inputs, self.targets
 
 
+@dataclass(frozen=True)
+class DeferredGpuCopy:
+    """An opaque micro-batch, which is copied on the stream that computes with it.
+
+    Its objects may hide tensors from `record_stream`, so a side stream would not be safe.
+    """
+
+    inputs: BatchData
+    targets: BatchData
+    device: torch.device
+
+    def wait(self) -> tuple[BatchData, BatchData]:
+        """Enqueue the copy on the current CUDA stream, and return (inputs, targets)."""
+        inputs = self.inputs.to(self.device, non_blocking=True)
+        return inputs, self.targets.to(self.device, non_blocking=True)
+
+
+GpuCopy = PendingGpuCopy | DeferredGpuCopy
+
+
 class AsyncGpuCopier:
     """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread. Local.
 
@@ -51,8 +72,10 @@ class AsyncGpuCopier:
         """
         torch.cuda.set_device(self._device)
 
-    def start_copy_to_gpu(self, inputs: BatchData, targets: BatchData) -> PendingGpuCopy:
+    def start_copy_to_gpu(self, inputs: BatchData, targets: BatchData) -> GpuCopy:
         """Enqueue a non-blocking copy of a micro-batch from pinned memory to the GPU."""
+        if isinstance(inputs, OpaqueBatch):
+            return DeferredGpuCopy(inputs, targets, self._device)
         self.set_current_cuda_device()
         with torch.cuda.stream(self._stream):
             inputs = inputs.to(self._device, non_blocking=True)

@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 import torch
 
-from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, PendingGpuCopy
+from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, GpuCopy
 from hpctrain.data.loading.loader import map_with_prefetch
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.spec import CompactDataset, Samples
@@ -42,7 +42,7 @@ def iter_eval_batches(
 
     copier, pending = AsyncGpuCopier(device, expand), None
     for inputs, targets in map_with_prefetch(read_pinned, parts, processes):
-        following: PendingGpuCopy = copier.start_copy_to_gpu(inputs, targets)
+        following: GpuCopy = copier.start_copy_to_gpu(inputs, targets)
         if pending is not None:
             yield pending.wait()
         pending = following

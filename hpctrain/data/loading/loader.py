@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, PendingGpuCopy
-from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves
+from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, GpuCopy
+from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
+from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.loading.sampler import GlobalBatchRange, GlobalBatchSampler
 from hpctrain.data.spec import CompactDataset, Samples
 from hpctrain.state import State, shard_bounds
@@ -37,7 +38,7 @@ class MicroBatches:
     """Maximum number of samples per micro-batch."""
     copier: AsyncGpuCopier | None = None
     """Copies micro-batches to the GPU; None leaves them on the host."""
-    first_transfer: PendingGpuCopy | None = None
+    first_transfer: GpuCopy | None = None
     """The first micro-batch's copy to the GPU, once started."""
 
     def __len__(self) -> int:
@@ -54,7 +55,7 @@ class MicroBatches:
             pending = following
         yield pending.wait()
 
-    def prefetch_first_to_gpu(self) -> PendingGpuCopy:
+    def prefetch_first_to_gpu(self) -> GpuCopy:
         """Start copying the first micro-batch to the GPU, unless already started. Local."""
         if self.first_transfer is None:
             assert self.copier is not None
@@ -65,17 +66,45 @@ class MicroBatches:
         rows = slice(*shard_bounds(len(self.targets), index, len(self)))
         return self.inputs[rows], self.targets[rows]
 
+    def host_batches(self) -> list[tuple[BatchData, BatchData]]:
+        """Return all samples in host memory, in as few (inputs, targets) as possible. Local."""
+        return [(self.inputs, self.targets)]
+
     def is_finite(self, *, has_gaps: bool = False) -> bool:
         """Return True if the batch has no inf or NaN, apart from gaps in its targets. Local."""
-        targets = self.targets
-        if has_gaps and isinstance(targets, torch.Tensor):
-            targets = targets[~targets.isnan()]
-        trees = [p.tree if isinstance(p, NestedBatch) else p for p in (self.inputs, targets)]
-        return all(bool(tensor.isfinite().all()) for tensor in iter_leaves(trees))
+        tensors: list[torch.Tensor] = []
+        for inputs, targets in self.host_batches():
+            if has_gaps and isinstance(targets, torch.Tensor):
+                targets = targets[~targets.isnan()]
+            for part in (inputs, targets):
+                tensors += part.dense_tensors() if isinstance(part, NestedBatch) else [part]
+        return all(bool(tensor.isfinite().all()) for tensor in tensors)
 
     def as_two_micro_batches(self) -> MicroBatches:
         """Return the same batch, divided into two micro-batches of about equal size. Local."""
         return replace(self, size=-(-len(self.targets) // 2), first_transfer=None)
+
+
+@dataclass(kw_only=True)
+class OpaqueMicroBatches(MicroBatches):
+    """Micro-batches that are read and collated separately, since their batch cannot be sliced.
+
+    `inputs` and `targets` only give the number of samples. `as_two_micro_batches` reads the samples
+    again.
+    """
+
+    read: Callable[[slice], tuple[BatchData, BatchData]]
+    """Reads and collates a range of the batch's samples."""
+
+    def __post_init__(self) -> None:
+        bounds = (shard_bounds(len(self.targets), index, len(self)) for index in range(len(self)))
+        self._parts = [self.read(slice(start, stop)) for start, stop in bounds]
+
+    def _get_micro_batch(self, index: int) -> tuple[BatchData, BatchData]:
+        return self._parts[index]
+
+    def host_batches(self) -> list[tuple[BatchData, BatchData]]:
+        return self._parts
 
 
 @dataclass(frozen=True)
@@ -153,6 +182,7 @@ class PrefetchingLoader:
         self._sampler, self._micro_batch = sampler, micro_batch
         self._depth = prefetch = max(prefetch, 2 * processes)
         self._read = samples.batch
+        self._is_opaque = getattr(samples, "is_opaque", False)
         self._copier: AsyncGpuCopier | None = None
         if device is not None and device.type == "cuda":
             expand = None
@@ -272,14 +302,23 @@ class PrefetchingLoader:
         local = self._sampler.indices_for_this_rank(step)
         count = len(local.indices)
         micro_batches: MicroBatches | tuple[()] = ()
+
+        def read(rows: slice) -> tuple[BatchData, BatchData]:
+            inputs, targets = self._read(local.indices[rows], local.epoch)
+            if self._copier is None:
+                return inputs, targets
+            return inputs.pin_memory(), targets.pin_memory()
+
         if count:
-            inputs, targets = self._read(local.indices, local.epoch)
-            if self._copier is not None:
-                inputs, targets = inputs.pin_memory(), targets.pin_memory()
             size = min(self._micro_batch or count, count)
             if self._sampler.never_single and -(-count // size) > count // 2:
                 size = min(3, count)
-            micro_batches = MicroBatches(inputs, targets, size, self._copier)
+            whole = None if self._is_opaque else read(slice(count))
+            if whole is None or isinstance(whole[0], OpaqueBatch):
+                empty = NestedBatch(None, count)
+                micro_batches = OpaqueMicroBatches(empty, empty, size, self._copier, read=read)
+            else:
+                micro_batches = MicroBatches(*whole, size, self._copier)
             if self._copier is not None and step == self._next_step:
                 micro_batches.prefetch_first_to_gpu()
         sizes = local.batch_global, local.batch_replica, count

@@ -15,6 +15,7 @@ from torch.utils.data import Dataset, default_collate
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
+from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
 from hpctrain.data.loading.validation_split import MAX_LISTED_ROWS, Rows
 from hpctrain.data.loading.worker_processes import DataWorkerPool
 from hpctrain.data.spec import Spec
@@ -28,6 +29,8 @@ class BatchCollator:
     kind: str
     """The value of `data.kind`, for error messages."""
     collate: Callable[[list[Any]], Any] | None
+    is_opaque: bool = False
+    """True if a batch is opaque even where its tensors happen to have one row for each item."""
     lock: Lock = field(default_factory=Lock)
     """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
     """
@@ -71,25 +74,29 @@ class BatchCollator:
                 "items must hold numbers, arrays or tensors of one shape, or data.collate must "
                 "name a function that makes a batch of them"
             ) from error
-        if isinstance(batch, list | tuple) and len(batch) == 2:
-            return self._validate_and_cast(batch[0], rows), self._validate_and_cast(batch[1], rows)
-        return self._validate_and_cast(batch, rows), NestedBatch(None, len(rows))
+        size = len(rows)
+        is_pair = isinstance(batch, list | tuple) and len(batch) == 2
+        if self.collate and (self.is_opaque or _find_unstacked_leaf(batch, size) is not None):
+            if is_pair and size == 2:  # it could be a list with one entry for each item
+                is_pair = len(self.collate(items[:1])) == 2
+            parts = batch if is_pair else (batch, None)
+            return OpaqueBatch(parts[0], size), OpaqueBatch(parts[1], size)
+        if not self.collate:
+            self._check_stacked(batch, size)
+        if is_pair:
+            return _cast_batch(batch[0], size), _cast_batch(batch[1], size)
+        return _cast_batch(batch, size), NestedBatch(None, size)
 
-    def _validate_and_cast(self, batch: Any, rows: Sequence[int]) -> BatchData:
-        """Check that each tensor of a collated batch has one row per sample, and fix its dtype.
-
-        Integers become int64 and half precision becomes float32.
-        """
-        for leaf in iter_leaves(batch):
-            if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) != len(rows):
-                kind = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
-                raise DataError(
-                    f'data.kind = "{self.kind}": a batch of {len(rows)} items holds {kind}; it '
-                    "must hold tensors with one entry for each item"
-                )
-        if isinstance(batch, Tensor):
-            return _cast_to_training_dtype(batch)
-        return NestedBatch(map_tensors(batch, _cast_to_training_dtype), len(rows))
+    def _check_stacked(self, batch: Any, size: int) -> None:
+        """Raise DataError unless the batch consists of tensors with one row for each sample."""
+        leaf = _find_unstacked_leaf(batch, size)
+        if leaf is not None:
+            kind = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
+            raise DataError(
+                f'data.kind = "{self.kind}": a batch of {size} items holds {kind}; it must hold '
+                "tensors with one entry for each item, or data.collate must name a function that "
+                "makes the batch"
+            )
 
 
 @dataclass(frozen=True)
@@ -115,6 +122,11 @@ class TorchDatasetAdapter:
         """Memory used by the dataset in bytes; always 0, as it is unknown for a custom dataset."""
         return 0
 
+    @property
+    def is_opaque(self) -> bool:
+        """True if the batches cannot be sliced, so that each micro-batch must be read by itself."""
+        return self.reader.is_opaque
+
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[BatchData, BatchData]:
         """Read the samples at `indices` and return them as a batch (inputs, targets).
 
@@ -130,7 +142,10 @@ class TorchDatasetAdapter:
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'
         if isinstance(targets, NestedBatch):
-            raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0")
+            raise DataError(
+                f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0; a model "
+                'with a loss of its own takes them with task = "own"'
+            )
         is_integer = isinstance(inputs, Tensor) and inputs.dtype in (torch.int64, torch.bool)
         if is_integer and spec.input_dtype == "float32":
             assert isinstance(inputs, Tensor)
@@ -199,6 +214,8 @@ def describe_non_pair_items(inputs: BatchData, targets: BatchData) -> str:
 
     The text says what they are instead and which setting converts them. It is "" for such pairs.
     """
+    if isinstance(inputs, OpaqueBatch):
+        return OPAQUE_FORM
     tree = inputs.tree if isinstance(inputs, NestedBatch) else None
     if isinstance(tree, Mapping) and isinstance(targets, NestedBatch):
         return (
@@ -214,6 +231,21 @@ def describe_non_pair_items(inputs: BatchData, targets: BatchData) -> str:
     else:
         form = "inputs without a target" if targets.tree is None else "pairs whose target has parts"
     return f"{form}: data.collate names a function that makes a batch (inputs, targets) of a list"
+
+
+def _find_unstacked_leaf(batch: Any, size: int) -> Any:
+    """Return the first leaf of a batch that is not a tensor with `size` rows, or None."""
+    for leaf in iter_leaves(batch):
+        if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) != size:
+            return leaf
+    return None
+
+
+def _cast_batch(batch: Any, size: int) -> BatchData:
+    """Cast the tensors of a batch with one row for each sample to the dtypes of training."""
+    if isinstance(batch, Tensor):
+        return _cast_to_training_dtype(batch)
+    return NestedBatch(map_tensors(batch, _cast_to_training_dtype), size)
 
 
 def _has_pil_image(item: Any) -> bool:

@@ -58,6 +58,18 @@ class NestedBatch:
         """The device of the batch's first tensor; the CPU if it has none."""
         return next((tensor.device for tensor in iter_leaves(self.tree)), torch.device("cpu"))
 
+    def dense_tensors(self) -> list[Tensor]:
+        """Return all tensors of the batch except the sparse ones."""
+        tensors: list[Tensor] = []
+
+        def collect(tensor: Tensor) -> Tensor:
+            if tensor.layout == torch.strided:
+                tensors.append(tensor)
+            return tensor
+
+        self._apply_to_tensors(collect)
+        return tensors
+
     def _apply_to_tensors(self, transform: Callable[[Tensor], Tensor]) -> NestedBatch:
         return NestedBatch(map_tensors(self.tree, transform), self._size)
 

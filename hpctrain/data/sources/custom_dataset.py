@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,7 @@ from hpctrain.data.loading.map_dataset import (
     describe_non_pair_items,
 )
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
+from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.loading.validation_split import Rows, split_rows
 from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
@@ -38,6 +40,8 @@ _FACTORY_SEED = 0
 """Seed of the global RNGs while the user's function builds the dataset, so that a random split is
 the same on all ranks, at every launch and for every run seed.
 """
+_TRIAL_ITEMS = 7
+"""Number of items that are collated at start-up to see if batches can be sliced by sample."""
 _MAX_LABEL_SCAN = 10_000
 """Size of the largest dataset that is read in full at start-up to count its classes."""
 
@@ -72,10 +76,11 @@ def wrap_datasets(
 
     `rows` comes from `split_rows`, and `spec` and `question` come from `infer_spec`.
     """
-    reader = _make_batch_collator(config.kind, config.collate)
+    is_opaque = spec.form == OPAQUE_FORM
+    reader = _make_batch_collator(config.kind, config.collate, is_opaque)
     workers = None
     if config.workers:
-        args = (config.kind, *config.get_dataset_factory(), config.collate)
+        args = (config.kind, *config.get_dataset_factory(), config.collate, is_opaque)
         workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
     held_out = train if test is None else test
     splits = [
@@ -114,6 +119,8 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
     reader = _make_batch_collator(config.kind, config.collate)
     inputs, targets = reader.read_batch(dataset, [0])
+    if config.collate and not config.is_for_built_in_model and _has_opaque_batch(dataset, reader):
+        inputs = OpaqueBatch(None, 1)
     dataset = unwrap_subset(dataset)
     shape, dtype = _infer_input_shape_and_dtype(inputs)
     task = config.task
@@ -145,6 +152,18 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
     many_labels = task == "classification" and targets.ndim > 1
     spec = Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index)  # type: ignore[arg-type]
     return replace(spec, target_shape=tuple(targets.shape[1:])), question
+
+
+def _has_opaque_batch(dataset: Any, reader: BatchCollator) -> bool:
+    """Return True if a few items from all over the dataset are collated into an opaque batch.
+
+    The first item alone can mislead: a graph with a single node has one row, too.
+    """
+    rows = [index * len(dataset) // _TRIAL_ITEMS for index in range(_TRIAL_ITEMS)]
+    # An error recurs in training if it matters; the function may only be meant for batches of one.
+    with temporary_seed(_FACTORY_SEED), suppress(Exception):
+        return isinstance(reader.read_batch(dataset, rows)[0], OpaqueBatch)
+    return False
 
 
 def _infer_input_shape_and_dtype(inputs: BatchData) -> tuple[tuple[int, ...], str]:
@@ -292,17 +311,21 @@ def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:
     return (named["train"], named[others[0]]) if others else named["train"]
 
 
-def _make_batch_collator(kind: str, collate: str | None) -> BatchCollator:
+def _make_batch_collator(kind: str, collate: str | None, is_opaque: bool = False) -> BatchCollator:
     function = import_user_function("data.collate", collate, []) if collate else None
-    return BatchCollator(kind, function)
+    return BatchCollator(kind, function, is_opaque)
 
 
 def _make_worker_reader(
-    kind: str, make: Callable[..., tuple[Any, Any]], arguments: tuple[Any, ...], collate: str | None
+    kind: str,
+    make: Callable[..., tuple[Any, Any]],
+    arguments: tuple[Any, ...],
+    collate: str | None,
+    is_opaque: bool,
 ) -> BatchReader:
     """Recreate the datasets in a data-loading process, and return a function that reads batches."""
     with temporary_seed(_FACTORY_SEED):
         train, test = make(*arguments)
     splits = (train, train if test is None else test)
-    reader = _make_batch_collator(kind, collate)
+    reader = _make_batch_collator(kind, collate, is_opaque)
     return lambda split, rows, epoch: reader.read_batch(splits[split], rows)
