@@ -12,7 +12,9 @@ from collections.abc import Iterator
 
 import pytest
 
-LASTING_THREADS = ("kernels_", "autograd_", "tqdm_monitor", "Dummy-", "hpctrain-loader")
+LASTING_THREADS = (
+    "kernels_", "autograd_", "tqdm_monitor", "Dummy-", "zarr_io", "asyncio_", "hpctrain-loader",
+)  # fmt: skip
 """Prefixes of the threads that may outlive a test.
 
 All but the last serve the whole process. A training that fails does not close its loader.

@@ -65,6 +65,10 @@ class StoredArray:
         return list(dict.fromkeys(values))
 
     @cached_property
+    def _fill_numbers(self) -> list[Any]:
+        return [value for value in self.fill_values if not np.isnan(value)]
+
+    @cached_property
     def _packing(self) -> dict[str, Any]:
         """The attributes by which the values differ from the stored numbers."""
         packing = {}
@@ -96,17 +100,19 @@ class StoredArray:
         # torch supports only the native byte order.
         stored = np.require(stored, stored.dtype.newbyteorder("="), ["C", "W"])
         values = self._unpack(stored)
-        for fill_value in self.fill_values:
-            if not np.isnan(fill_value):
-                values = values.astype(float_dtype(values.dtype), copy=False)
-                np.putmask(values, stored == fill_value, np.nan)
+        for fill_value in self._fill_numbers:
+            values = values.astype(float_dtype(values.dtype), copy=False)
+            np.putmask(values, stored == fill_value, np.nan)
         return values
 
     def _unpack(self, stored: np.ndarray) -> np.ndarray:
         if not self._packing:
             return stored
         xarray = import_reader("xarray", f"{self.name} has {' and '.join(self._packing)}")
-        packed = xarray.Variable(["element"], stored.ravel(), self._packing)
+        attributes = dict(self._packing)
+        if self._fill_numbers and attributes.keys() & _NEUTRAL_PACKING.keys():
+            attributes["_FillValue"] = self._fill_numbers[0]  # affects xarray's precision
+        packed = xarray.Variable(["element"], stored.ravel(), attributes)
         values: np.ndarray = xarray.conventions.decode_cf_variable(self.name, packed).values
         return values.reshape(stored.shape)
 

@@ -71,7 +71,7 @@ def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
         tree = {
             "data": {
                 "kind": "arrays", "inputs": str(folder / "flow.h5:fields/u"),
-                "targets": str(folder / "flow.h5:force"), "workers": workers,
+                "targets": str(folder / "flow.h5:force"), "workers": workers, "standardize": True,
             },
             "model": {"kind": "mlp", "widths": [8]}, "lr": {"base": 0.05},
             "batch": {"batch_global": 6}, "train": {"epochs": 3, "dtype": "float64"},

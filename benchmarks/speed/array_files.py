@@ -1,0 +1,183 @@
+"""Measure how fast array files are read, and what a start on large ones costs.
+
+    python -m benchmarks.speed.array_files reading
+    python -m benchmarks.speed.array_files start-up    # needs strace
+
+Each run is appended to benchmarks/results/array_files.jsonl.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import h5py
+import numpy as np
+
+from benchmarks.machine import describe_machine
+
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = ROOT / "benchmarks/results/array_files.jsonl"
+SHAPE = (4000, 64, 64)
+ONE_ROW = (1, *SHAPE[1:])
+BATCH = 64
+TURNS = 5
+PACKED = {"dtype": "i2", "scale_factor": 0.001, "_FillValue": -32767}
+STORAGE = {
+    "contiguous.h5": {},
+    "chunked.h5": {"chunks": ONE_ROW},
+    "compressed.h5": {"chunks": ONE_ROW, "compression": "gzip"},
+    "long-chunks.h5": {"chunks": True, "compression": "gzip"},
+    "classic.nc": {},
+    "contiguous.nc": {},
+    "chunked.nc": {"chunksizes": ONE_ROW},
+    "compressed.nc": {"chunksizes": ONE_ROW, "zlib": True, **PACKED},
+    "chunked.zarr": {"chunks": ONE_ROW, "compressors": None},
+    "compressed.zarr": {"chunks": ONE_ROW},
+}
+
+
+class Pairs:
+    """The dataset that one would write by hand, on arrays that stay open."""
+
+    def __init__(self, file):
+        self.inputs = file["x"]
+        self.targets = file["y"]
+
+    def __getitem__(self, row):
+        return np.asarray(self.inputs[row]), np.asarray(self.targets[row])
+
+
+def write_and_open(name, inputs):
+    """Write a file, and open it with the format's own library, which is faster than xarray."""
+    import netCDF4
+    import xarray
+    import zarr
+
+    targets = inputs.mean((1, 2))
+    if name.endswith(".h5"):
+        with h5py.File(name, "w") as file:
+            file.create_dataset("x", data=inputs, **STORAGE[name])
+            file["y"] = targets
+        return h5py.File(name, locking=False)
+    dataset = xarray.Dataset({"x": (["n", "h", "w"], inputs), "y": ("n", targets)})
+    encoding = {"x": STORAGE[name]}
+    if name.endswith(".zarr"):
+        dataset.to_zarr(name, encoding=encoding, consolidated=False)
+        return zarr.open(name, mode="r")
+    form = "NETCDF3_64BIT" if name == "classic.nc" else "NETCDF4"
+    dataset.to_netcdf(name, format=form, encoding=encoding)
+    return netCDF4.Dataset(name)
+
+
+def samples_per_second(batches):
+    started = time.perf_counter()
+    count = 0
+    for inputs, _ in batches:
+        count += len(inputs)
+        if time.perf_counter() - started > 0.3:
+            break
+    return count / (time.perf_counter() - started)
+
+
+def measure_reading():
+    from torch.utils.data import DataLoader
+
+    from hpctrain.data import ArrayFiles
+    from hpctrain.transport.threads import run_threads
+
+    rng = np.random.default_rng(0)
+    inputs = rng.standard_normal(SHAPE, "f4").round(2)
+    for name in STORAGE:
+        plain = Pairs(write_and_open(name, inputs))
+        config = ArrayFiles(inputs=f"{name}:x", targets=f"{name}:y")
+        (data,) = run_threads(1, lambda comm, config=config: config.load(comm, 0))
+        rates = {"hpctrain": [], "DataLoader": []}
+        for _ in range(TURNS):
+            batches = rng.permutation(len(data.train)).reshape(-1, BATCH)
+            loader = DataLoader(plain, batch_sampler=data.train.rows[batches].tolist())
+            rates["hpctrain"].append(samples_per_second(data.train.batch(b, 0) for b in batches))
+            rates["DataLoader"].append(samples_per_second(loader))
+        medians = {reader: round(statistics.median(found)) for reader, found in rates.items()}
+        yield {"file": name, **medians, "warnings": len(data.warnings)}
+
+
+START = """
+import json, resource, sys, hpctrain
+from hpctrain.data.loading.loader import PrefetchingLoader
+
+def report_and_read(*arguments, read=PrefetchingLoader.next_batch):
+    report("started")
+    return read(*arguments)
+
+def report(phase):
+    print(f"{phase}={resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024}\\n", end="")
+
+PrefetchingLoader.next_batch = report_and_read
+hpctrain.train(json.loads(sys.argv[1]))
+report("trained")
+"""
+
+
+def start(name, ranks, *, counts_opens=False):
+    """Train for one step, and return the peak memory of any rank before it and at the end."""
+    arrays = {"inputs": f"{name}:x", "targets": f"{name}:x", "standardize": True}
+    config = {
+        "data": {"kind": "arrays", "limit_test": ranks, **arrays},
+        "model": {"kind": "torch.nn:PReLU"},
+        "lr": {"base": 1e-9},
+        "batch": {"batch_global": ranks},
+        "evaluate": {"batch": 1},
+        "train": {"steps": 1},
+    }
+    command = [ROOT / "tools/launch", str(ranks), "--", sys.executable, "-c", START]
+    if counts_opens:
+        command = ["strace", "-f", "--seccomp-bpf", "-e", "openat", "-o", "opens", *command]
+    output = subprocess.check_output([*command, json.dumps(config)], text=True)
+    result = {"file": name, "ranks": ranks}
+    for phase in ("started", "trained"):
+        result[f"{phase}_mb"] = max(map(int, re.findall(rf"{phase}=(\d+)", output))) // 10**6
+    if counts_opens:
+        result["opens"] = Path("opens").read_text().count('.h5"')
+    return result
+
+
+def measure_start_up():
+    shapes = {"tiny.h5": (100, 1), "rows.h5": (10**8, 1), "fields.h5": (1000, 20, 1000, 1000)}
+    for name, shape in shapes.items():
+        with h5py.File(name, "w") as file:
+            file.create_dataset("x", shape, "f4")[0] = 0.5  # the rest is a hole in the file
+        yield start(name, 2)
+    for number in range(10_000):
+        with h5py.File(f"part{number}.h5", "w") as file:
+            file["x"] = np.full((4, 1), number + 0.5, "f4")
+    for ranks in (1, 4):
+        yield start("part*.h5", ranks, counts_opens=True)
+
+
+def main():
+    measurements = {"reading": measure_reading, "start-up": measure_start_up}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("measurement", choices=measurements)
+    name = parser.parse_args().measurement
+    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True)
+    run = {"measurement": name, "commit": commit.strip(), "machine": describe_machine(), "rows": []}
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        for row in measurements[name]():
+            print(row, flush=True)
+            run["rows"].append(row)
+    with RESULTS.open("a") as file:
+        print(json.dumps(run), file=file)
+
+
+if __name__ == "__main__":
+    main()
