@@ -57,7 +57,7 @@ class Pairs:
 
 
 def write_and_open(name, inputs):
-    """Write a file, and open it with the format's own library, which is faster than xarray."""
+    """Write a file, and open it with each library that returns its decoded values."""
     import netCDF4
     import xarray
     import zarr
@@ -67,15 +67,20 @@ def write_and_open(name, inputs):
         with h5py.File(name, "w") as file:
             file.create_dataset("x", data=inputs, **STORAGE[name])
             file["y"] = targets
-        return h5py.File(name, locking=False)
+        return {"h5py": h5py.File(name, locking=False)}
     dataset = xarray.Dataset({"x": (["n", "h", "w"], inputs), "y": ("n", targets)})
     encoding = {"x": STORAGE[name]}
     if name.endswith(".zarr"):
         dataset.to_zarr(name, encoding=encoding, consolidated=False)
-        return zarr.open(name, mode="r")
+        return {"zarr": zarr.open(name, mode="r")}
     form = "NETCDF3_64BIT" if name == "classic.nc" else "NETCDF4"
     dataset.to_netcdf(name, format=form, encoding=encoding)
-    return netCDF4.Dataset(name)
+    readers = {"xarray": xarray.open_dataset(name, cache=False).variables}
+    if form == "NETCDF4" and "scale_factor" not in STORAGE[name]:
+        readers["h5py"] = h5py.File(name, locking=False)
+    readers["netCDF4"] = netCDF4.Dataset(name)
+    readers["netCDF4"].set_auto_mask(False)
+    return readers
 
 
 def samples_per_second(batches):
@@ -97,15 +102,16 @@ def measure_reading():
     rng = np.random.default_rng(0)
     inputs = rng.standard_normal(SHAPE, "f4").round(2)
     for name in STORAGE:
-        plain = Pairs(write_and_open(name, inputs))
+        peers = write_and_open(name, inputs)
         config = ArrayFiles(inputs=f"{name}:x", targets=f"{name}:y")
         (data,) = run_threads(1, lambda comm, config=config: config.load(comm, 0))
-        rates = {"hpctrain": [], "DataLoader": []}
+        rates = {reader: [] for reader in ("hpctrain", *peers)}
         for _ in range(TURNS):
             batches = rng.permutation(len(data.train)).reshape(-1, BATCH)
-            loader = DataLoader(plain, batch_sampler=data.train.rows[batches].tolist())
             rates["hpctrain"].append(samples_per_second(data.train.batch(b, 0) for b in batches))
-            rates["DataLoader"].append(samples_per_second(loader))
+            for reader, file in peers.items():
+                loader = DataLoader(Pairs(file), batch_sampler=data.train.rows[batches].tolist())
+                rates[reader].append(samples_per_second(loader))
         medians = {reader: round(statistics.median(found)) for reader, found in rates.items()}
         yield {"file": name, **medians, "warnings": len(data.warnings)}
 

@@ -110,8 +110,9 @@ class StoredArray:
             return stored
         xarray = import_reader("xarray", f"{self.name} has {' and '.join(self._packing)}")
         attributes = dict(self._packing)
-        if self._fill_numbers and attributes.keys() & _NEUTRAL_PACKING.keys():
-            attributes["_FillValue"] = self._fill_numbers[0]  # affects xarray's precision
+        if self.fill_values and attributes.keys() & _NEUTRAL_PACKING.keys():
+            # The precision that xarray chooses depends on it.
+            attributes["_FillValue"] = (self._fill_numbers or self.fill_values)[0]
         packed = xarray.Variable(["element"], stored.ravel(), attributes)
         values: np.ndarray = xarray.conventions.decode_cf_variable(self.name, packed).values
         return values.reshape(stored.shape)
