@@ -5,7 +5,8 @@
 
 hpctrain trains on 2 ranks, once without a stop, and once with SIGUSR1 and a resume. The plain loop
 has the same model, optimizer, schedule and split, and reads the files by itself. Each run appends
-its validation rmse to benchmarks/results/scientific_data.jsonl.
+its validation rmse to benchmarks/results/scientific_data.jsonl. The run "same-order" is the plain
+loop with the seed and the sample order of hpctrain.
 
 The data folder holds ostia_monthly.nc of SciTools/iris-sample-data, and darcy_train_16.npz and
 darcy_test_16.npz, which are the tensors x and y of neuraloperator's .pt files of these names.
@@ -35,11 +36,12 @@ import hpctrain
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config
 from hpctrain.data.spec import Spec
+from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks/results/scientific_data.jsonl"
 CONFIGS = {"ostia": ROOT / "configs/fields.toml", "darcy": Path(__file__).with_name("darcy.toml")}
-RUNS = ["hpctrain", "resumed", "plain-0", "plain-1", "plain-2"]
+RUNS = ["hpctrain", "resumed", "plain-0", "plain-1", "plain-2", "same-order"]
 STOP_STEP = 100
 EXIT_STOPPED = 75
 
@@ -70,7 +72,7 @@ def rmse(predicted: Tensor, targets: Tensor) -> float:
     return (predicted - targets)[targets.isfinite()].square().mean().sqrt().item()
 
 
-def train_plain(task: str, data: Path, seed: int) -> dict[str, Any]:
+def train_plain(task: str, data: Path, seed: int, *, same_order: bool = False) -> dict[str, Any]:
     run = load_config(CONFIGS[task]).run
     inputs, targets, n_train = read_pairs(task, data)
     inputs = standardize(inputs, n_train)[0].nan_to_num()
@@ -88,7 +90,10 @@ def train_plain(task: str, data: Path, seed: int) -> dict[str, Any]:
     loader = DataLoader(dataset, run.batch.batch_global, shuffle=True)
     epochs = int(run.train.epochs)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
-    for _ in range(epochs):
+    for epoch in range(epochs):
+        if same_order:
+            order = make_seeded_generator(RngPurpose.ORDER, seed, epoch).permutation(n_train)
+            loader = DataLoader(dataset, run.batch.batch_global, sampler=order)
         for x, y in loader:
             errors = (model(x) - y)[y.isfinite()]
             loss = errors.square().sum() / (2 * len(x))
@@ -173,6 +178,8 @@ def main() -> None:
             folder = args.out / f"{task}-{run}"
             if run.startswith("plain-"):
                 row |= train_plain(task, args.data, seed=int(run.removeprefix("plain-")))
+            elif run == "same-order":
+                row |= train_plain(task, args.data, seed=0, same_order=True)
             else:
                 row |= train_hpctrain(task, args.data, folder, stops=run == "resumed")
             if (task, run) == ("ostia", "hpctrain"):
