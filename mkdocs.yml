@@ -36,6 +36,7 @@ nav:
   - Configurations:
       - Configuration files: guides/configuration.md
       - Datasets and models: guides/data-and-models.md
+      - Scientific data: guides/scientific-data.md
   - Python scripts:
       - Training scripts: guides/training-scripts.md
       - Programs with their own checkpoints: guides/existing-programs.md
@@ -68,6 +69,7 @@ nav:
       - Slow networks: benchmarks/slow-networks.md
       - Batch size: benchmarks/batch-size.md
       - Overhead: benchmarks/overhead.md
+      - Scientific data: benchmarks/scientific-data.md
       - Fault injection: benchmarks/fault-injection.md
       - Studies of papers: repository/studies/README.md
   - Development:

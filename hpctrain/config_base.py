@@ -164,7 +164,9 @@ class Evaluate(Table):
     every_steps: int | None = Field(default=None, ge=1)
     """Also evaluate every this many steps."""
     batch: int = Field(default=250, ge=1)
-    """Number of validation samples per forward pass on each rank."""
+    """Number of validation samples per forward pass on each rank. The default shrinks for large
+    samples, so that a batch takes at most 256 MiB.
+    """
     replicas: Literal["never", "end", "always"] = "end"
     """With a [[sync]] section, when to evaluate each replica separately, in addition to the
     averaged model. Every replica processes the whole validation set.
@@ -187,6 +189,13 @@ class Evaluate(Table):
         if self.patience and not self.keep_best:
             raise ValueError('patience needs keep_best, such as "loss"')
         return self
+
+    def batch_for(self, sample_values: int) -> int:
+        """Return the batch size for samples of this many input and target values. Local."""
+        if self.batch != type(self).model_fields["batch"].default:
+            return self.batch
+        max_values = 2**26  # 256 MiB in float32
+        return max(1, min(self.batch, max_values // sample_values))
 
 
 class WatchdogConfig(Table):
@@ -272,7 +281,7 @@ def import_user_function(
             (os:system), or the arguments do not match.
     """
     setting = f'{_dotted_kind_key(table)} = "{kind}"'
-    function = _import_user_object(setting, kind)
+    function = import_user_object(setting, kind)
     if not callable(function):
         raise ConfigError(f"{setting} is {function!r}, not a function")
     try:
@@ -288,7 +297,7 @@ def import_user_function(
     return function  # type: ignore[no-any-return] # whatever the user's function is
 
 
-def _import_user_object(setting: str, kind: str) -> Any:
+def import_user_object(setting: str, kind: str) -> Any:
     """Import a user's function or class from its "package.module:name" path. Local.
 
     Raises:
@@ -430,7 +439,7 @@ class TaggedConfigUnion:
         """
         setting = f'{self.table}.kind = "{kind}"'
         try:
-            target = _import_user_object(setting, kind)
+            target = import_user_object(setting, kind)
         except ConfigError as error:
             if function and function.model_fields.keys() >= value.keys():
                 return function  # the import fails again, and is reported, when training starts

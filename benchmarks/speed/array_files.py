@@ -137,11 +137,10 @@ def start(name, ranks, *, counts_opens=False):
     """Train for one step, and return the peak memory of any rank before it and at the end."""
     arrays = {"inputs": f"{name}:x", "targets": f"{name}:x", "standardize": True}
     config = {
-        "data": {"kind": "arrays", "limit_test": ranks, **arrays},
+        "data": {"kind": "arrays", "limit_test": 4 * ranks, **arrays},
         "model": {"kind": "torch.nn:PReLU"},
         "lr": {"base": 1e-9},
         "batch": {"batch_global": ranks},
-        "evaluate": {"batch": 1},
         "train": {"steps": 1},
     }
     command = [ROOT / "tools/launch", str(ranks), "--", sys.executable, "-c", START]

@@ -114,7 +114,7 @@ class Source(Table):
         texts = [
             f"{name} = {json.dumps(value, default=str)}"
             for name, value in self
-            if name in explicit and isinstance(value, str | dict)
+            if name in explicit and isinstance(value, str | dict | list)
         ]
         return shorten(", ".join(texts), 200, placeholder=" ...")
 
@@ -234,7 +234,8 @@ class ItemSource(Source):
     """
     collate: Annotated[str, Field(pattern=IMPORT_PATH_RE)] | None = None
     """Function that turns a list of items into a batch, like a DataLoader's `collate_fn`, for
-    example to pad sequences. By default items are stacked.
+    example to pad sequences. By default items are stacked. A batch other than tensors with one row
+    per item is collated for each micro-batch, and needs a model with `per_sample_loss`.
     """
     task: Task | None = None
     """The learning task, which determines the loss. The default is "regression" for float targets,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
@@ -50,6 +51,11 @@ class Spec:
     """True if NaN marks a missing regression target, which counts in neither loss nor rmse."""
     channels_last: tuple[str, ...] = ()
     """Holds "inputs" or "targets" if their channels were moved from the last axis to the first."""
+
+    @property
+    def sample_values(self) -> int:
+        """The number of values in a sample's inputs and targets, as far as it is known."""
+        return math.prod(self.input_shape) + math.prod(self.target_shape)
 
 
 class Samples(Protocol):

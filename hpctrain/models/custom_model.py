@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, get_origin
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain.config_base import _import_user_object, import_user_function
+from hpctrain.config_base import import_user_function, import_user_object
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.hugging_face import find_hf_models
@@ -38,7 +38,7 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
     else:
-        target = _import_user_object(f'model.kind = "{config.kind}"', config.kind)
+        target = import_user_object(f'model.kind = "{config.kind}"', config.kind)
         positional = [spec] if _takes_spec(target, config.args) else []
         build = import_user_function("model", config.kind, *positional, **config.args)
         module = build(*positional, **config.args)

@@ -204,7 +204,8 @@ def regression_rmse(
 
 def to_original_units(values: Tensor, spec: Spec) -> Tensor:
     """Undo the standardization of outputs or targets (B, ...), whose channels come first. Local."""
-    mean_C, std_C = values.new_tensor([spec.target_mean, spec.target_std])
+    mean_C = values.new_tensor(spec.target_mean)
+    std_C = values.new_tensor(spec.target_std)
     values_BCN = values.reshape(len(values), len(mean_C), -1)
     return (mean_C[:, None] + std_C[:, None] * values_BCN).reshape(values.shape)
 

@@ -31,7 +31,7 @@ from hpctrain.units import parse_duration_option
 Result = TypeVar("Result")
 _NEW_INPUTS = {
     "table": "NEW.csv --out predictions.csv",
-    "arrays": "NEW.npy --out predictions.npy",
+    "arrays": "FILE --out predictions.npy",
     "images": "FOLDER --out predictions.csv",
 }
 """The arguments of `hpctrain predict`, by `data.kind`."""

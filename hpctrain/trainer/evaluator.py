@@ -126,6 +126,7 @@ def validation_batches(
 ) -> Iterator[tuple[BatchData, BatchData]]:
     """Yield this rank's contiguous share of the validation set as (inputs, targets). Local."""
     samples, never_single = ctx.data.test, ctx.eval_needs_two_samples
+    batch_size = min(batch_size, ctx.config.evaluate.batch_for(ctx.spec.sample_values))
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )

@@ -42,7 +42,7 @@ def iter_array_batches(model: TrainedModel, source: str) -> Iterator[np.ndarray]
         if array.declares_gaps:
             steps.fill = config.mean
             steps.keeps_integers = dtype.kind == "i"
-        size = model.run.evaluate.batch
+        size = model.run.evaluate.batch_for(spec.sample_values)
         for start in range(0, array.n_rows, size):
             values = array.read(np.arange(start, min(start + size, array.n_rows)))
             if array.declares_gaps and np.isnan(values).any():

@@ -82,7 +82,8 @@ class ChannelArray:
         steps = self.steps
         if steps.gap_label is not None:
             # Float labels, such as one-hot rows, are converted and checked later.
-            labels = np.nan_to_num(values).astype(float if self.dtype.kind == "f" else np.int64)
+            dtype = float if self.dtype.kind == "f" else np.int64
+            labels: np.ndarray = np.nan_to_num(values).astype(dtype)
             labels[np.isnan(values)] = steps.gap_label
             return labels
         if not steps.fill and not steps.std:

@@ -73,7 +73,7 @@ class JoinedArray:
 
     def find_file(self, row: int) -> str:
         """Return the name of the file that holds a row."""
-        return self.variable.files[np.searchsorted(self._starts, row, side="right") - 1]
+        return self.variable.files[int(np.searchsorted(self._starts, row, side="right")) - 1]
 
     def _open(self, index: int) -> StoredArray:
         file = self._files.open(self._pattern, self._folder, self.variable.files[index])

@@ -135,6 +135,9 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
         spec, question = _infer_spec(config, train, targets)
     steps = {"inputs": asdict(inputs[0].steps), "targets": asdict(targets[0].steps)}
     notes = [question, *_describe_gaps(measured, len(rows))]
+    shape = spec.input_shape
+    if len(shape) >= 3 and 4 * shape[-1] <= min(shape[-3:-1]) and not config.channels_last:
+        notes.append(f"inputs are {shape}: channels last? then data.channels_last = true")
     return {
         "reading": arguments[-1] | steps,
         "spec": asdict(spec),

@@ -33,7 +33,10 @@ def inspect_token_shards(config: Text) -> dict[str, Any]:
     Raises:
         DataError: A file is missing or unreadable, or does not hold the configured ids.
     """
-    n_tokens = config.vocabulary_size or vocabulary_size(load_tokenizer(config.tokenizer))
+    n_tokens = config.vocabulary_size
+    if n_tokens is None:
+        assert config.tokenizer is not None
+        n_tokens = vocabulary_size(load_tokenizer(config.tokenizer))
     shards: dict[str, list[Any]] = {}
     for key, pattern in config.find_data_files().items():
         folder = base_folder(pattern)

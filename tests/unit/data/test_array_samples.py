@@ -53,6 +53,19 @@ def test_lists_and_channels_last_put_the_channels_first(keys, input_shape, targe
     assert (spec.input_shape, spec.target_shape) == (input_shape, target_shape)
 
 
+def test_a_short_last_axis_gets_a_hint():
+    write_hdf5("a.h5", x=normal(9, 8, 8, 2), y=normal(9))
+    assert "data.channels_last = true" in load_arrays(**PLAIN).question
+    assert not load_arrays(**PLAIN, channels_last=True).question
+
+
+def test_only_the_default_validation_batch_shrinks_for_large_fields():
+    default = load_config(None).run.evaluate
+    assert default.batch_for(3 * 224 * 224) == 250
+    assert default.batch_for(2 * 21 * 721 * 1440) == 1
+    assert default.model_copy(update={"batch": 8}).batch_for(10**9) == 8
+
+
 def test_the_loss_refuses_another_order_of_axes_but_not_merged_axes():
     spec = Spec("regression", (2, 6, 8), "float32", 96)
     values = torch.arange(96.0).reshape(1, 2, 6, 8)
