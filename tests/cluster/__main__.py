@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.cluster import mpi_environments
 from tests.cluster.cluster import Cluster, ClusterError
 from tests.cluster.plan import HEAD
 from tests.cluster.slurm import Slurm
@@ -36,6 +37,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     up.add_argument("--rate", default="1gbit", help="1gbit, 100mbit, ...; none: not limited")
     up.add_argument("--switches", type=int, default=1, help="with as many nodes on each")
     up.add_argument("--uplink", default="none", help="rate between switches, as --rate")
+    up.add_argument("--mpi", choices=mpi_environments.NAMES, help="default: the MPI on PATH")
     up.add_argument("--share", type=Path, action="append", default=[], metavar="FOLDER",
                     help="a folder below /tmp that all nodes see; may be repeated")  # fmt: skip
     up.add_argument("--slurm", action="store_true", help="slurmctld on the head, slurmd on nodes")
@@ -80,6 +82,7 @@ def _run_subcommand(args: argparse.Namespace) -> int:
             args.rate,
             switches=args.switches,
             uplink=args.uplink,
+            mpi=args.mpi or "",
             folder=folder,
             shared=args.share,
             lasting=True,

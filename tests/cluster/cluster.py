@@ -19,7 +19,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.cluster import launchers, links
+from tests.cluster import launchers, links, mpi_environments
 from tests.cluster.inside import UNSHARE
 from tests.cluster.plan import HEAD, Plan
 
@@ -63,6 +63,7 @@ class Cluster:
         switches: int = 1,
         uplink: str = "none",
         data_rate: str = "",
+        mpi: str = "",
         folder: Path | None = None,
         shared: Sequence[Path] = (),
         lasting: bool = False,
@@ -76,6 +77,8 @@ class Cluster:
             switches: on how many the nodes hang, as many consecutive ones on each.
             uplink: rate of the link between each switch and the others, in each direction.
             data_rate: of a second link of each node, for data alone; see `Plan`.
+            mpi: "mpich" or "intel", which is installed if need be; empty: the MPI on PATH.
+                Commands must then name `python`, because `sys.executable` keeps its own MPI.
             folder: keeps the cluster's state; a fresh one below /tmp by default.
             shared: folders below /tmp that all nodes see; the checkout and the Python environment
                 always are. Everything that is not below /tmp is shared anyway.
@@ -89,12 +92,25 @@ class Cluster:
         reason = missing()
         if reason:
             raise ClusterError(reason)
+        mpi_folder = ""
+        if mpi:
+            mpi_folder = str(mpi_environments.install(mpi))
+            shared = [*shared, Path(mpi_folder)]
         home = folder or Path(tempfile.mkdtemp(prefix="cluster.", dir="/tmp"))
         for part in ("pids", "tmp"):
             (home / part).mkdir(parents=True, exist_ok=True)
         home.chmod(0o755)
         visible = (ROOT, Path(sys.prefix), Path(sys.base_prefix), Path.cwd(), *shared)
-        plan = Plan(str(home), nodes, rate, switches, uplink, data_rate, tuple(map(str, visible)))
+        plan = Plan(
+            str(home),
+            nodes,
+            rate,
+            switches,
+            uplink,
+            data_rate,
+            tuple(map(str, visible)),
+            mpi_folder,
+        )
         plan.save()
         plan.path("hosts").write_text(plan.hosts_text())
         agent = plan.path("agent")
@@ -167,7 +183,7 @@ class Cluster:
 
     def environment(self, extra: Mapping[str, str] = {}) -> dict[str, str]:  # noqa: B006
         """Return the login environment of this cluster, which configures MPI and SLURM."""
-        variables = {**os.environ, **launchers.environment(self.plan), **extra}
+        variables = {**launchers.login(self.plan), **launchers.environment(self.plan), **extra}
         if self.plan.slurm_conf.exists():
             variables |= {"SLURM_CONF": str(self.plan.slurm_conf)}
             # Each node numbers its processes on its own, and SLURM's PMIx was built with munge.

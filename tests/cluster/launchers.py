@@ -1,31 +1,88 @@
-"""Environment variables and options for Open MPI's mpirun (4.1 or 5) on the virtual cluster."""
+"""Environment variables and options for the mpirun of Open MPI (4.1 or 5), MPICH and Intel MPI."""
 
 from __future__ import annotations
 
 import functools
+import os
 import re
 import shutil
 import subprocess
+from pathlib import Path
+from typing import NamedTuple
 
+from tests.cluster import mpi_environments
 from tests.cluster.plan import NETWORK, Plan
+
+_VERSION_PATTERNS = {
+    "openmpi": r"Open MPI\)? (\d+)\.",
+    "mpich": r"HYDRA build details:\s+Version:\s+(\d+)",
+    "intel": r"Intel\(R\) MPI .*Version (\d+)",
+}
+
+
+class Launcher(NamedTuple):
+    """An mpirun, with the family and the major version of its MPI."""
+
+    path: str
+    family: str
+    major: int
+
+
+def login(plan: Plan) -> dict[str, str]:
+    """Return this process's environment, with the cluster's MPI activated."""
+    if not plan.mpi_folder:
+        return dict(os.environ)
+    return os.environ | mpi_environments.activation(Path(plan.mpi_folder))
 
 
 @functools.cache
-def mpirun() -> tuple[str, int]:
-    """Path and major version of the mpirun on PATH, which has to be Open MPI's."""
-    path = shutil.which("mpirun")
+def mpirun(plan: Plan) -> Launcher:
+    """Return the mpirun of a cluster."""
+    variables = login(plan)
+    path = shutil.which("mpirun", path=variables["PATH"])
     if not path:
         raise RuntimeError("no mpirun on PATH: activate the environment that `make setup` made")
-    text = subprocess.run([path, "--version"], capture_output=True, text=True).stdout
-    match = re.search(r"Open MPI\)? (\d+)\.", text)
-    if not match:
-        raise RuntimeError(f"{path} is not Open MPI's; the virtual cluster knows no other launcher")
-    return path, int(match[1])
+    text = subprocess.run([path, "--version"], env=variables, capture_output=True, text=True).stdout
+    for family, pattern in _VERSION_PATTERNS.items():
+        if match := re.search(pattern, text):
+            return Launcher(path, family, int(match[1]))
+    raise RuntimeError(f"{path} is not of Open MPI, MPICH or Intel MPI: put one of them on PATH")
 
 
-def environment(plan: Plan) -> dict[str, str]:
-    """Variables that a site's MPI would have built in: the network, the agent, root allowed."""
-    agent = str(plan.path("agent"))
+def environment(plan: Plan, agent: Path | None = None) -> dict[str, str]:
+    """Variables that a site's MPI would have built in: the network, and what stands for ssh."""
+    ssh = str(agent or plan.path("agent"))
+    common = {"OMP_NUM_THREADS": "1", "TMPDIR": "/tmp"}
+    _, family, major = mpirun(plan)
+    if family == "mpich":
+        return common | _mpich_environment(ssh)
+    if family == "intel":
+        return common | _intel_environment(ssh)
+    return common | _openmpi_environment(ssh, major)
+
+
+def _mpich_environment(agent: str) -> dict[str, str]:
+    return {
+        "HYDRA_LAUNCHER": "rsh",  # "ssh" would pass options to the agent
+        "HYDRA_LAUNCHER_EXEC": agent,
+        "MPIR_CVAR_POLLS_BEFORE_YIELD": "1",
+    }
+
+
+def _intel_environment(agent: str) -> dict[str, str]:
+    return {
+        "I_MPI_HYDRA_BOOTSTRAP": "rsh",
+        "I_MPI_HYDRA_BOOTSTRAP_EXEC": agent,
+        "FI_PROVIDER": "tcp",
+        "FI_TCP_IFACE": "eth0",
+        # All nodes share this machine's cores, so ranks neither spin nor keep to one core.
+        "I_MPI_PIN": "0",
+        "I_MPI_SPIN_COUNT": "1",
+        "I_MPI_THREAD_YIELD": "2",
+    }
+
+
+def _openmpi_environment(agent: str, major: int) -> dict[str, str]:
     network = {
         "pml": "ob1",
         "btl_tcp_if_include": NETWORK,
@@ -34,7 +91,6 @@ def environment(plan: Plan) -> dict[str, str]:
         # Ranks that spin take the cores from those that work: all nodes share this machine's.
         "mpi_yield_when_idle": "1",
     }
-    _, major = mpirun()
     network["btl"] = "tcp,vader,self" if major < 5 else "tcp,sm,self"
     return {
         **{f"OMPI_MCA_{name}": value for name, value in network.items()},
@@ -44,8 +100,6 @@ def environment(plan: Plan) -> dict[str, str]:
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_ALLOW_RUN_AS_ROOT": "1",
         "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-        "OMP_NUM_THREADS": "1",
-        "TMPDIR": "/tmp",
     }
 
 
@@ -55,7 +109,17 @@ def mpirun_argv(plan: Plan, ranks: int, per_node: int | None = None) -> list[str
     used = -(-ranks // per_host)
     if used > plan.nodes:
         raise ValueError(f"{ranks} ranks, {per_host} per node, need {used} nodes of {plan.nodes}")
-    path, major = mpirun()
+    path, family, major = mpirun(plan)
+    if family != "openmpi":
+        return [
+            path,
+            "-n",
+            str(ranks),
+            "-hosts",
+            ",".join(plan.names[:used]),
+            "-ppn",
+            str(per_host),
+        ]
     hosts = ",".join(f"{name}:{per_host}" for name in plan.names[:used])
     mapping = f"ppr:{per_host}:node" + ("" if major < 5 else ":OVERSUBSCRIBE")
     spread = ["--map-by", mapping, *(["--oversubscribe"] if major < 5 else [])]

@@ -50,7 +50,10 @@ class OpenPbs:
         if reason := OpenPbs.missing():
             raise ClusterError(reason)
         self.cluster = cluster
-        path = f"{PREFIX}/bin:{Path(sys.executable).parent}:/usr/bin:/bin"
+        programs = str(Path(sys.executable).parent)
+        if mpi_folder := cluster.plan.mpi_folder:
+            programs = f"{mpi_folder}/mpi/bin:{mpi_folder}/venv/bin"
+        path = f"{PREFIX}/bin:{programs}:/usr/bin:/bin"
         self._environment = {"PBS_CONF_FILE": _CONF, "PATH": path}
         self._agent = cluster.plan.path("pbs-agent")
         self._agent.write_text(_AGENT)
@@ -113,8 +116,7 @@ class OpenPbs:
         server = int(node == HEAD)
         conf = {"PBS_EXEC": PREFIX, "PBS_HOME": _HOME, "PBS_SERVER": HEAD, "PBS_START_MOM": 0}
         conf |= {f"PBS_START_{daemon}": server for daemon in ("SERVER", "SCHED", "COMM")}
-        of_jobs = {**launchers.environment(self.cluster.plan), "PBS_CONF_FILE": _CONF}
-        of_jobs |= dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), self._agent)
+        of_jobs = {**launchers.environment(self.cluster.plan, self._agent), "PBS_CONF_FILE": _CONF}
         self._start(
             node,
             f"""

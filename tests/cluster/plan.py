@@ -51,6 +51,8 @@ class Plan:
     """
     shared: tuple[str, ...] = field(default=())
     """Folders below /tmp that all nodes see; all else below /tmp is private to each node."""
+    mpi_folder: str = ""
+    """Folder of an environment of `mpi_environments`; empty: the MPI on PATH."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.nodes <= 64:
