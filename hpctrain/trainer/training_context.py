@@ -7,7 +7,7 @@ chooses the components here, so the training loop does not depend on which metho
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
@@ -94,11 +94,16 @@ class TrainingContext:
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
         self.device = flat.params_P.device
         scopes = RankGroupResolver(comm, config.topology.groups)
-        self._bucket_sizing = self._choose_bucket_sizing(scopes(config.exchange.scope))
+        self._choose_buckets_and_groups(scopes)
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config, comm, flat, scopes, self._bucket_sizing, self.exchange_connections
+                config,
+                comm,
+                flat,
+                self._scopes["exchange"],
+                self._bucket_sizing,
+                self.exchange_connections,
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
@@ -112,7 +117,7 @@ class TrainingContext:
             self.collectives = CollectivesPool(comm, self.device, allows_nccl=allows_nccl)
             self.sync_rules = build_sync_rules(
                 config.sync,
-                scopes,
+                self._scopes["sync"],
                 self.replicas,
                 comm,
                 self.collectives,
@@ -218,6 +223,8 @@ class TrainingContext:
         for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
             states[name] = self.replicas.mark_state_per_replica(states[name])
         states["exchange"] = self._bucket_sizing.add_to(states["exchange"])
+        for name, scopes in self._scopes.items():
+            states[name].counters |= scopes.counters
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -254,13 +261,16 @@ class TrainingContext:
             "random": self.rng,
         }
 
-    def _choose_bucket_sizing(self, replica_of_rank: Sequence[int]) -> BucketSizing:
-        """Size the gradient buckets for these ranks, or as the resumed run did. Local."""
-        sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
+    def _choose_buckets_and_groups(self, scopes: RankGroupResolver) -> None:
+        """Size the buckets and form the groups for these ranks, or as the resumed run did."""
+        replica_of_rank = scopes(self.config.exchange.scope)
+        self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
+        self._scopes = {"exchange": scopes, "sync": scopes}
         if checkpoint := self.run_manager.resume_checkpoint:
             stored = load_checkpoint_scalars(checkpoint.path)
-            return sizing.resumed_from(stored.get("exchange", State()))
-        return sizing
+            self._bucket_sizing = self._bucket_sizing.resumed_from(stored.get("exchange", State()))
+            for name in self._scopes.keys() & stored.keys():
+                self._scopes[name] = scopes.resumed_from(stored[name].counters)
 
     def _bind_rule_context(self) -> partial[RuleContext]:
         """Return the constructor of a rule's context, with what all rules of this run share."""

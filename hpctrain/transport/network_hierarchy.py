@@ -13,9 +13,12 @@ its last part is this rank's node, the ranks of a node agree, and no two nodes s
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import re
+import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
@@ -34,6 +37,13 @@ _ADDRESS_ENV = "SLURM_TOPOLOGY_ADDR"
 _PATTERN_ENV = "SLURM_TOPOLOGY_ADDR_PATTERN"
 _NODE_ENV = "SLURMD_NODENAME"
 _POSITIVE_INTEGER = r"0*[1-9]\d{0,8}"
+
+MERGE_FROM_NODES = 16
+"""In a smaller job, merging would often leave one group, and thus no slice leaders."""
+MIN_GROUP_NODES = 4
+"""The nodes of a group share one more residual of top-k, so each holds about a quarter at most."""
+GROUPS_CHECKSUM_KEY = "groups_checksum"
+_MERGES_KEY = "merges_groups"
 
 
 @dataclass(frozen=True)
@@ -269,7 +279,8 @@ class HardwareHierarchy:
         Args:
             rule: "node", "numa", "switch" (the leaf switch), "world", "auto", "size:N" or
                 "nodes:N". The last two group N consecutive ranks or nodes, and the last group takes
-                the rest. "auto" means the switches, or else about √M equal groups of the M nodes.
+                the rest. "auto" means the switches, of which a large job merges those with few
+                nodes, or else about √M equal groups of the M nodes.
 
         Raises:
             UsageError: There is no such rule, or that level of the hierarchy is unknown.
@@ -281,8 +292,10 @@ class HardwareHierarchy:
             return (0,) * topology.size
         if rule == "numa":
             return group_ranks_by_numa(self.domains, topology)
-        if rule == "switch" or (rule == "auto" and self.knows_switches):
+        if rule == "switch":
             return self._group_ranks_by_switch()
+        if rule == "auto" and self.knows_switches:
+            return self._merge_small_switches()
         if rule == "auto":
             # This size gives a node the fewest peers: √M in its group, and √M in the others.
             n_groups = round(math.sqrt(topology.n_nodes))
@@ -309,6 +322,32 @@ class HardwareHierarchy:
         # Two ranks share their leaf switch if their whole paths from the top are equal.
         return labels_to_dense_ids(paths)
 
+    def _merge_small_switches(self) -> tuple[int, ...]:
+        """Return each rank's group of whole neighboring switches, of at least `MIN_GROUP_NODES`."""
+        paths = self.switches.paths
+        assert paths is not None
+        nodes_left = self.topology.n_nodes
+        nodes_below = Counter(paths[ranks[0]] for ranks in self.topology.ranks_by_node)
+        # If no two nodes share an uplink, leaders save nothing, and the exchange stays flat.
+        if nodes_left < MERGE_FROM_NODES or len(nodes_below) == nodes_left:
+            return labels_to_dense_ids(paths)
+
+        group_of = {}
+        group = group_nodes = 0
+        for path, nodes in sorted(nodes_below.items()):  # switches with one parent are adjacent
+            if min(group_nodes, nodes_left) >= MIN_GROUP_NODES:
+                group += 1
+                group_nodes = 0
+            group_of[path] = group
+            group_nodes += nodes
+            nodes_left -= nodes
+        return labels_to_dense_ids([group_of[path] for path in paths])
+
+
+def checksum_groups(group_of_rank: tuple[int, ...]) -> int:
+    """Return the number by which a checkpoint of top-k identifies its groups. Local, pure."""
+    return zlib.crc32(str(group_of_rank).encode())
+
 
 class RankGroupResolver:
     """Divides a running job's ranks into groups by a scope. Collective to create.
@@ -326,6 +365,28 @@ class RankGroupResolver:
     def __call__(self, scope: str) -> tuple[int, ...]:
         """Return each rank's group number; see `HardwareHierarchy.group_id_per_rank`. Local."""
         return self._hierarchy.group_id_per_rank(scope, self.groups)
+
+    @property
+    def counters(self) -> dict[str, bool]:
+        """What a method adds to its checkpoint for `resumed_from`."""
+        return {_MERGES_KEY: True} if self.groups == "auto" else {}
+
+    def resumed_from(self, counters: Mapping[str, object]) -> RankGroupResolver:
+        """Return the resolver for a method that has saved these counters: usually this one. Local.
+
+        Release 0.7.0 merged no switches, and its runs keep their groups. Only top-k can tell that
+        it has moved to other switches, and only its memory depends on merging them.
+        """
+        if self.groups != "auto" or _MERGES_KEY in counters or not self._hierarchy.knows_switches:
+            return self
+        switches = self("switch")
+        is_topk = "gives" in counters
+        has_moved = is_topk and counters.get(GROUPS_CHECKSUM_KEY) != checksum_groups(switches)
+        if has_moved or switches == self("group"):
+            return self
+        unmerged = copy.copy(self)
+        unmerged.groups = "switch"
+        return unmerged
 
     def describe_source(self) -> str:
         """Say for the log where the groups of the scope "group" come from. Local."""

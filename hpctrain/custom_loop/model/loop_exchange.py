@@ -116,9 +116,6 @@ class LoopExchange:
         self._checks_momentum = (scopes or comm).rank == 0
         """True on the job's rank 0, until the first update."""
         self._names_groups = scopes is not None and scopes.groups != "node"
-        self._network_group = None
-        if scopes and config.sums_inside_groups:
-            self._network_group = scopes("group")[scopes.rank]
         self._aux_comm = comm.duplicate()
         self._config = config
         self._pool = LazyCollectivesPool(comm)
@@ -156,7 +153,7 @@ class LoopExchange:
             self.exchange.remove_hooks()
 
     def restore_buckets(self, saved: State) -> None:
-        """Adopt the buckets of the run that is resumed, before its residual is read. Collective.
+        """Adopt the resumed run's buckets and groups, before its residual is read. Collective.
 
         A script builds its exchange before the run folder is known, so it may have to be rebuilt.
         """
@@ -164,9 +161,12 @@ class LoopExchange:
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
         may_lose_leaders = self._names_groups and self._bucket_sizing.version != before.version
-        if may_lose_leaders or self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
+        scopes = self._scopes and self._scopes.resumed_from(saved.counters)
+        regroups = may_lose_leaders or scopes is not self._scopes
+        self._scopes = scopes
+        if regroups or self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
             self.exchange.close()
-            self._build_exchange(self.flat, **self._build_options, prints=may_lose_leaders)
+            self._build_exchange(self.flat, **self._build_options, prints=regroups)
 
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
         """Return the parameter of the script's model that one of the flat vector stands for."""
@@ -195,6 +195,9 @@ class LoopExchange:
             "torch_ranks": torch_ranks,
             "script_groups": script_groups,
         }
+        network_group = None
+        if self._scopes and self._config.sums_inside_groups:
+            network_group = self._scopes("group")[self._scopes.rank]
         reducers = partial(
             make_dense_reducer,
             comm=self.comm,
@@ -214,7 +217,7 @@ class LoopExchange:
                 reducers,
                 divisor=divisor,
                 run_sizing=self._bucket_sizing,
-                group=self._network_group,
+                group=network_group,
                 pool=self._pool,
                 scopes=self._scopes,
             )
@@ -338,6 +341,8 @@ class LoopExchange:
         snapshot = self.clipping.state() if self.clipping else self.exchange.committed_state()
         assert self._bucket_sizing is not None
         state = self._bucket_sizing.add_to(self._rollback.without_unapplied(snapshot))
+        if self._scopes:
+            state.counters |= self._scopes.counters
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
     def load_error_feedback_state(self, state: State) -> None:

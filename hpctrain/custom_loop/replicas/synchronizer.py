@@ -31,11 +31,13 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, RuleTable
-from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
+from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
+from hpctrain.sync.rule_chain import RuleChain
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import CollectivesPool
 
 
@@ -66,7 +68,7 @@ class ReplicaSynchronizer:
         flat: FlatModel | FsdpShards,
         comm: Communicator,
         replicas: ReplicaLayout,
-        scopes: ScopeResolver,
+        scopes: RankGroupResolver,
         shard_comm: Communicator | None = None,
         *,
         pool: CollectivesPool | None = None,
@@ -90,8 +92,9 @@ class ReplicaSynchronizer:
             optimizer_groups=lambda: optimizer.param_groups,
         )
         self.collectives = pool = pool or CollectivesPool(comm, flat.device)
-        with warn_on_numba_fallback(comm):
-            self.rules = build_sync_rules(
+
+        def build_rules(scopes: RankGroupResolver) -> RuleChain:
+            chain = build_sync_rules(
                 rules,
                 scopes,
                 replicas,
@@ -103,6 +106,14 @@ class ReplicaSynchronizer:
                 None,
                 shard_comm,
             )
+            chain.after_outermost_round = self._rates.compare
+            chain.borrow_parameters = flat.borrow_parameters
+            return chain
+
+        self._build_rules = build_rules
+        self._scopes = scopes
+        with warn_on_numba_fallback(comm):
+            self.rules = build_rules(scopes)
         for member in multi_optimizer.unwrap_optimizers(optimizer):
             self.rules.guard.add_optimizer(member)
         by_rule = self.rules.sync_group_indices
@@ -114,8 +125,6 @@ class ReplicaSynchronizer:
         self._norm: GradientNormTracker | None = None
         if not has_scaler and any(rule.may_have_need("reads_gradient_norm") for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
-        self.rules.after_outermost_round = self._rates.compare
-        self.rules.borrow_parameters = flat.borrow_parameters
         needs_rebuild = any(rule.may_have_need("needs_rebuild") for rule in rules)
         if self._positions and (self.rules.keeps_weights or needs_rebuild):
             vector_P = None if isinstance(flat, FsdpShards) or flat.has_bfloat16 else flat.params_P
@@ -228,6 +237,7 @@ class ReplicaSynchronizer:
         self.rules.finish_pending()
         state = self.rules.state()
         state.counters["own_loop.step"] = self.step
+        state.counters |= self._scopes.counters
         watched = self.rules.watcher.state() if self.rules.watcher else State()
         own = State.nested({"own_loop.lr": self._rates.state(), "own_loop.weights": watched})
         return State(state.tensors | own.tensors, state.counters | own.counters)
@@ -241,6 +251,13 @@ class ReplicaSynchronizer:
             if self.step == 0:
                 self._initial_checksums = self._checksum_weights()
         with torch.no_grad(), self._flat.borrow_parameters():
+            scopes = self._scopes.resumed_from(state.counters)
+            if scopes is not self._scopes:  # the rules were built before the run folder was known
+                rules = self._build_rules(scopes)
+                rules.guard = self.rules.guard
+                rules.watcher = self.rules.watcher
+                self.rules = rules
+                self._scopes = scopes
             if not state.tensors and any(map(is_dtensor, self._positions)):
                 state = self._restart_sharded_rules(state)
             self.rules.load_state(state)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -12,12 +11,11 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.state import State
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
+from hpctrain.transport.network_hierarchy import GROUPS_CHECKSUM_KEY, checksum_groups
 from hpctrain.transport.topology import labels_to_dense_ids
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
-
-_CHECKSUM_KEY = "groups_checksum"
 
 
 class GroupRouting:
@@ -60,7 +58,7 @@ class GroupRouting:
         has_leaders = 1 < len(sizes) < senders.count
         # Counters are equal on all ranks of the job, and another replica may have leaders.
         if has_leaders or config.scope != "world":
-            self.counters[_CHECKSUM_KEY] = zlib.crc32(str(group_of_rank).encode())
+            self.counters[GROUPS_CHECKSUM_KEY] = checksum_groups(group_of_rank)
         if not has_leaders:
             self.note = f"flat: slice leaders would save nothing in groups of {groups}"
             return
@@ -76,7 +74,8 @@ class GroupRouting:
 
     def warn_if_regrouped(self, saved: State) -> None:
         """Tell the user once if a checkpoint was written with other groups. Local."""
-        if self._warns and saved.counters.get(_CHECKSUM_KEY) != self.counters.get(_CHECKSUM_KEY):
+        before = saved.counters.get(GROUPS_CHECKSUM_KEY)
+        if self._warns and before != self.counters.get(GROUPS_CHECKSUM_KEY):
             self._warns = False
             warn_user(
                 "top-k resumes in other groups. All residuals are kept, but the run will not be "
