@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -53,8 +54,8 @@ def container_command_group() -> None:
 def build(
     out: Annotated[Path, typer.Argument(metavar="OUT.sif", help="The image to build.")],
     mpi: Annotated[
-        MpiFamily, _contents(help="MPI family; must match the host's launcher.")
-    ] = MpiFamily.openmpi,
+        MpiFamily | None, _contents(help="MPI family. Default: that of the host.")
+    ] = None,
     cuda: Annotated[
         bool,
         _contents("--cuda", help="Build an image for NVIDIA GPUs, in which Horovod uses NCCL."),
@@ -100,7 +101,7 @@ def build(
         apptainer.check_builder_version(runtime)
     gpu_args = definitions.ROCM_ARGS_FILE if rocm else definitions.CUDA_ARGS_FILE
     argv = apptainer.apptainer_build_argv(
-        definitions.DEFINITION_FILES[mpi.value],
+        definitions.DEFINITION_FILES[mpi.value if mpi else _detect_host_mpi()],
         str(out.absolute()),
         program=runtime,
         arguments=[*files.build_args, *packages, *(build_arg or [])],
@@ -109,6 +110,20 @@ def build(
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
     _print_and_exec_command(argv, apptainer.container_cache_dir_env(runtime), dry_run, files.folder)
+
+
+def _detect_host_mpi() -> MpiFamilyName:
+    """Return the family of the host's mpirun, or else of its MPI library, and print the choice."""
+    from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, parse_mpi_family
+    from hpctrain.launch.job_mpi import query_mpi_library
+
+    family = detect_mpi_family("mpirun") if shutil.which("mpirun") else None
+    family = family or parse_mpi_family(query_mpi_library(os.environ))
+    if family is None:
+        print_to_stderr("warning: the host's MPI is unknown, so the image gets --mpi openmpi")
+        return "openmpi"
+    print_to_stderr(f"the image gets the host's MPI family: --mpi {family}")
+    return family
 
 
 @app.command(cls=SectionedHelpCommand)

@@ -63,6 +63,7 @@ def submit(
         text = launch.render_job_script(job, profile)
         print_escaped(text, end="", flush=True)
         print_to_stderr(f"the job would request {resources}")
+        print_to_stderr(f"it is written for {launch.format_job_mpi(profile)}")
         _print_warnings(job.warnings)
         if message := scheduler.validate_job_script(text):
             print_to_stderr(message)
@@ -71,6 +72,7 @@ def submit(
     duplicate = launch.duplicate_job_warning(job, profile)
     _print_warnings(job.warnings)
     print_escaped(f"requested   {resources}")
+    print_escaped(f"MPI         {launch.format_job_mpi(profile)}")
     print_escaped(f"script      {job.script}")
     if job.code:
         print_escaped(f"code        {job.code}: the job runs this copy of the project's .py files")

@@ -19,6 +19,17 @@ read_run_code() { # print the exit code in status.json, if this attempt has writ
     [[ $status != "$status_before" && $status == *"\"job_id\": \"$job_id\""* ]] &&
         sed -nE 's/.*"exit_code": *([^,}]*).*/\1/p' <<<"$status"
 }
+signal_launcher() { # the launcher itself, since a script around it would not pass the signal on
+    local pids=("$launcher_pid") i name children
+    for ((i = 0; i < ${#pids[@]}; i++)); do
+        name='' children=()
+        read -rd '' name <"/proc/${pids[i]}/cmdline"
+        case ${name##*/} in srun* | mpirun* | mpiexec* | orterun | prte*) break ;; esac
+        read -ra children <"/proc/${pids[i]}/task/${pids[i]}/children"
+        pids+=("${children[@]}")
+    done 2>/dev/null
+    kill "-$1" "${pids[i]:-$launcher_pid}" 2>/dev/null
+}
 kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner near the limit)
     for ((overdue = 0; overdue < 30; )); do
         sleep 3
@@ -27,7 +38,7 @@ kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner 
             75) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;
         esac
     done
-    kill -KILL "$launcher_pid"
+    signal_launcher KILL
 }
 STALL_WATCHDOG
 run_attempt() {
@@ -39,7 +50,7 @@ run_attempt() {
     build_launch "${active[@]}"
     "${launch[@]}" "${train[@]}" "${walltime[@]}" "${arguments[@]}" &
     launcher_pid=$!
-    [ -z "$terminated" ] || kill -KILL "$launcher_pid"  # SIGTERM came just before the launch
+    [ -z "$terminated" ] || signal_launcher KILL  # SIGTERM came just before the launch
     watchdog_pids=()
     for watchdog in WATCHDOGS; do
         "$watchdog" &>/dev/null &
@@ -50,6 +61,7 @@ run_attempt() {
     # bash can miss an exit that coincides with a signal, and would wait for all its other children.
     if jobs -pr | grep -qx "$launcher_pid"; then (exit 143); else wait "$launcher_pid"; fi
     launcher_code=$? launcher_pid='' stalled=no
+    AFTER_LAUNCH
     rm "$reports.stalled" 2>/dev/null && stalled=yes launcher_code=71
     run_code=$(read_run_code)
 }
@@ -67,9 +79,9 @@ end_silent_program() { # for --stall, until tracked ranks write status.json and 
         [[ -n $checkpoints || -z $(read_run_code) ]] || return
     done
     touch "$reports.stalled"
-    kill -USR2 "$launcher_pid"  # srun and Open MPI pass it on, and Python ranks print their stacks
+    signal_launcher USR2  # srun and Open MPI pass it on, and Python ranks print their stacks
     sleep 3
-    kill -KILL "$launcher_pid"
+    signal_launcher KILL
 }
 """
 
@@ -187,7 +199,11 @@ def split_bash(text: str) -> list[str]:
 
 
 def render_run_attempt(
-    before_attempt: Sequence[str], watchdogs: Sequence[str] = (), *, watch_output: bool = False
+    before_attempt: Sequence[str],
+    watchdogs: Sequence[str] = (),
+    *,
+    watch_output: bool = False,
+    after_launch: Sequence[str] = (),
 ) -> list[str]:
     """Define `run_attempt`, which starts the ranks and waits for their launcher. Local, pure."""
     names = ["kill_hung_launcher", *watchdogs]
@@ -195,6 +211,7 @@ def render_run_attempt(
         names.append("end_silent_program")
     text = _RUN_ATTEMPT.replace("WATCHDOGS", " ".join(names))
     text = text.replace("STALL_WATCHDOG\n", _END_SILENT_PROGRAM.lstrip() if watch_output else "")
+    text = _insert_lines(text, "AFTER_LAUNCH", after_launch)
     return split_bash(_insert_lines(text, "BEFORE_ATTEMPT", before_attempt))
 
 

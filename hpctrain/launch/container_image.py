@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
@@ -61,19 +61,27 @@ def format_image_labels(image_labels: dict[str, str]) -> str:
     return "\n".join(f"{title:<13} {value}" for title, value in rows)
 
 
-def run_command(command: Sequence[str], remedy: str) -> subprocess.CompletedProcess[str]:
+def run_command(
+    command: Sequence[str], remedy: str, env: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
     """Run an external program with a timeout and capture its output, whatever its exit code. Local.
 
     Args:
         command: The program and its arguments.
         remedy: Advice to append to the error message if the program fails to start or hangs.
+        env: The program's environment, if not that of this process.
 
     Raises:
         BackendError: The program cannot be started, or does not finish within a minute.
     """
     try:
         return subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_TIMEOUT_S
+            command,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
         reason = f"has not answered `{' '.join(command)}` for {_TIMEOUT_S:.0f} s"

@@ -15,10 +15,10 @@ from hpctrain.runs.schedulers.base import MpiFamily
 from hpctrain.runs.schedulers.slurm import detect_pmi_plugin
 
 _VERSION_SIGNATURES: dict[MpiFamily, str] = {
-    "openmpi": r"open mpi|openrte|prrte",
+    "openmpi": r"open mpi|^openmpi$|openrte|prrte",
     "mpich": r"hydra|mpich|intel\(r\) mpi|mvapich|pals|parastation",
 }
-"""For each MPI family, a pattern that identifies it in the lower-cased `LAUNCHER --version`."""
+"""For each MPI family, a pattern that identifies it in a lower-cased version or image label."""
 
 
 def detect_mpi_family(launcher: str) -> MpiFamily | None:
@@ -33,7 +33,12 @@ def detect_mpi_family(launcher: str) -> MpiFamily | None:
         return None
     remedy = 'load the site\'s MPI module, or name another launcher (--launcher "mpiexec -n 4")'
     result = run_command([launcher, "--version"], remedy)
-    version_text = (result.stdout + result.stderr).lower()
+    return parse_mpi_family(result.stdout + result.stderr)
+
+
+def parse_mpi_family(text: str) -> MpiFamily | None:
+    """Return the family in a launcher's or a library's version text, or None. Local, pure."""
+    version_text = text.lower()
     signatures = _VERSION_SIGNATURES.items()
     return next((family for family, regex in signatures if re.search(regex, version_text)), None)
 

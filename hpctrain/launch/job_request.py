@@ -18,12 +18,18 @@ from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
 from hpctrain.launch.container_binds import find_binds
 from hpctrain.launch.download_dirs import configured_download_dirs
+from hpctrain.launch.job_mpi import fit_job_to_mpi
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
 from hpctrain.launch.launcher_translation import translate_launcher
 from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
 from hpctrain.launch.own_checkpoints.submission import review_submission
-from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
+from hpctrain.launch.site_profile import (
+    Site,
+    find_site_profile_files,
+    is_built_in_profile,
+    load_site_profile,
+)
 from hpctrain.launch.submit import versioned_file_path
 from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
 from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
@@ -32,6 +38,9 @@ from hpctrain.runs.run_names import make_run_name
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import parse_duration_option
+
+_MPI_KEYS = {"mpi", "srun_mpi", "modules", "setup", "container_setup"}
+"""The keys with which a site profile names its MPI, or may load another than the present one."""
 
 
 def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
@@ -45,6 +54,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
 
     Raises:
         UsageError, ConfigError: An option or the configuration is invalid.
+        BackendError: The launcher cannot start the job's MPI.
     """
     _check_program_options(request)
     site_name, site = _load_requested_site_profile(request)
@@ -102,7 +112,12 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
         watches_itself=may_track and calls_track(request.program),
     )
     warnings = _collect_warnings(configs, job, {**os.environ, **rank_env})
-    return site, replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))
+    job = replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))
+    if request.site is None and is_built_in_profile(site_name):
+        return fit_job_to_mpi(site, job, keep_launcher=bool(request.launcher))
+    if _MPI_KEYS & site.model_fields_set:
+        return site, job
+    return fit_job_to_mpi(site, job, keep_launcher="launcher" in site.model_fields_set)
 
 
 def _check_program_options(request: SubmitRequest) -> None:
@@ -193,6 +208,8 @@ def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, Site]:
         return name, site
     try:
         keys = site.model_dump(exclude_unset=True)
+        if launcher == "mpiexec" and request.site is None:
+            keys["mpi"] = "mpich"  # the only family that PALS starts
         return name, Site.model_validate({**keys, "launcher": launcher})
     except ValidationError as error:
         reason = error.errors()[0]["msg"].removeprefix("Value error, ")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from hpctrain import errors
 from hpctrain.compat.released_constructors import accept_released_parts
-from hpctrain.launch import attempt_loop, launcher_args
+from hpctrain.launch import attempt_loop, hydra_script, launcher_args
 from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import env_vars_for_ranks, shell_join, uses_open_mpi_mpirun
@@ -84,6 +84,14 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
         )
     if job.survives_node_failure and job.after_stop == "exit":
         raise errors.UsageError("--spare and --min-nodes: nothing restarts with --after-stop exit")
+    commands = _render_commands(job, site, snippets)
+    watchdogs = list(snippets.watchdogs)
+    after_launch = []
+    if launcher_args.uses_hydra(site):
+        after_launch = attempt_loop.split_bash(hydra_script.RESTORE_EXIT_CODE)
+        if job.user_argv and not job.container:  # --sharens needs ranks with the same parent
+            commands += attempt_loop.split_bash(hydra_script.RECORD_RANK_CODES)
+            watchdogs.append("end_failed_launch")
     blocks: list[Iterable[str]] = [
         ["#!/bin/bash", *_render_header_comment(job, site, snippets), *snippets.directives],
         _render_editable_variables(job, snippets),
@@ -95,11 +103,12 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
         ],
         _render_env_setup(job, site),
         _render_env_defaults(job, site, snippets),
-        _render_commands(job, site, snippets),
+        commands,
         snippets.read_job_state,
         attempt_loop.render_run_attempt(
             snippets.before_attempt,
-            snippets.watchdogs,
+            watchdogs,
+            after_launch=after_launch,
             watch_output=bool(job.user_argv and job.stall_s) and not job.watches_itself,
         ),
         attempt_loop.render_decide(job, launcher_keeps_code=_launcher_keeps_exit_code(site)),

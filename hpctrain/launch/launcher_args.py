@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from hpctrain.launch.attempt_loop import split_bash
+from hpctrain.launch.hydra_script import IGNORE_SIGTERM
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.mpirun_session_dir import render_mpirun_sigterm_guard
 from hpctrain.launch.site_profile import Site
@@ -45,7 +47,9 @@ def render_mpirun_command(
     ]
     if site.mpi == "mpich":
         lines += render_launcher_flags(job, site, '-ppn "$ranks_per_node"')
-        return render_build_launch(lines)
+        if site.placement is None:  # Intel MPI would prefer the scheduler's counts to -ppn
+            lines.append("export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=0")
+        return render_build_launch([*lines, *split_bash(IGNORE_SIGTERM)])
     lines += render_launcher_flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
     lines += render_env_forwarding(job, site, job_vars)
     lines.append('launch=("${mpi_env[@]}" "${block_term[@]}" "${launch[@]}")')
@@ -103,6 +107,11 @@ def uses_open_mpi_mpirun(site: Site) -> bool:
     Local, pure.
     """
     return site.launcher == "mpirun" and site.mpi == "openmpi"
+
+
+def uses_hydra(site: Site) -> bool:
+    """Return True if the mpirun of MPICH or Intel MPI starts the ranks. Local, pure."""
+    return site.launcher == "mpirun" and site.mpi == "mpich"
 
 
 def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:

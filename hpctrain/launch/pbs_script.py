@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.attempt_loop import split_bash
+from hpctrain.launch.hydra_script import IGNORE_SIGTERM
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.launcher_args import (
@@ -24,6 +25,7 @@ from hpctrain.launch.launcher_args import (
     render_mpirun_command,
 )
 from hpctrain.launch.site_profile import Site
+from hpctrain.transport.launcher_env import PALS_SIZE_ENV
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """
@@ -31,7 +33,7 @@ at_time_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
 on_term() { # qdel, a preemption, or the time limit
     terminated=yes
     # At the limit the ranks get 3 s to checkpoint: the next job must be submitted before SIGKILL.
-    if at_time_limit; then (sleep 3 && kill -KILL "$launcher_pid") &>/dev/null & fi
+    if at_time_limit; then (sleep 3 && signal_launcher KILL) &>/dev/null & fi
 }
 trap on_term TERM
 cd "$PBS_O_WORKDIR" || exit 73
@@ -139,7 +141,8 @@ def _render_cray_mpiexec(job: BatchJob, site: Site) -> list[str]:
     default = '--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth'
     hosts = _render_hostfile("--hostfile", "", always=False)
     flags = render_launcher_flags(job, site, default)
-    return render_build_launch(['launch=(mpiexec -n "$ranks")', *hosts, *flags])
+    lines = [f"export {PALS_SIZE_ENV}=$ranks", 'launch=(mpiexec -n "$ranks")', *hosts, *flags]
+    return render_build_launch([*lines, *split_bash(IGNORE_SIGTERM)])
 
 
 def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:

@@ -151,6 +151,11 @@ def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.env
     return _read_site_profile_toml(paths[name_or_path])
 
 
+def is_built_in_profile(name: str) -> bool:
+    """Return True if no profile of the user or the site hides the built-in one. Local."""
+    return find_site_profile_files()[name].parent == _BUILT_IN_SITES_DIR
+
+
 def find_site_profile_files(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
     """Find all TOML files with a cluster's job settings (site profiles); return them by name.
 

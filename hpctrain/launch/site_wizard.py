@@ -116,8 +116,6 @@ def autodetect_site_profile(name: str, environment: Mapping[str, str] = os.envir
         lines.append("# No mpirun was on PATH, or its MPI family is unknown: load the MPI module.")
     if not modules:
         lines.append("# No module was loaded. Load those that you need and run the command again.")
-    if is_intel:
-        lines += ["", "[environment]", 'MPI4PY_MPIABI = "mpich"  # Intel MPI is of this family']
     lines += ["", *(f"# {escape_control_chars(row)}".rstrip() for row in comments)]
     return "\n".join(lines) + "\n"
 

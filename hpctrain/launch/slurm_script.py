@@ -9,8 +9,8 @@ The design follows from behavior measured on SLURM 22.05 and 24.11:
 - The same holds for MPICH-family mpirun: Intel MPI's is a shell script, which would die alone.
 - Preemption sends SIGTERM to all processes of the job's steps, and after the grace time to those
   of the batch shell too, so the ranks always receive it. container_job_script.py and
-  mpirun_session_dir.py keep the processes around them alive while they write a checkpoint. Those
-  of MPICH survive by themselves.
+  mpirun_session_dir.py keep the processes around them alive while they write a checkpoint, and
+  hydra_script.py does so for the MPICH family.
 - `scontrol requeue` sends the script SIGTERM at once and SIGKILL after KillWait, so it comes last.
   Only the excluded nodes are set after it, because SLURM changes them only for a pending job.
 - From 24.05 on, SLURM restarts a preempted job once more after it ends. That is harmless: the run
@@ -37,6 +37,7 @@ from hpctrain.launch.launcher_args import (
     render_build_launch,
     render_launcher_flags,
     render_mpirun_command,
+    uses_hydra,
 )
 from hpctrain.launch.site_profile import Site
 from hpctrain.units import format_hms
@@ -104,7 +105,7 @@ end_failed_step() {
         *'code 1') ! grep -qs '"kind": "exit"' "$reports"/*.json || sleep 30 ;;&
         *) [ -z "$(read_run_code)" ] && sleep 1 || sleep 30 ;;  # tracked ranks end themselves
     esac
-    kill "$launcher_pid"
+    signal_launcher TERM
 }
 """
 _PROBE_ON = r"""
@@ -208,7 +209,7 @@ def _must_stop_ranks_via_file(job: BatchJob, site: Site) -> bool:
 
     The signal would kill Apptainer's helper processes or an MPICH-family mpirun.
     """
-    return bool(job.container) or (site.launcher == "mpirun" and site.mpi == "mpich")
+    return bool(job.container) or uses_hydra(site)
 
 
 def _render_usr1_trap(job: BatchJob, site: Site) -> str:
@@ -216,7 +217,7 @@ def _render_usr1_trap(job: BatchJob, site: Site) -> str:
 
     It forwards the signal, or creates the STOP file that training watches for.
     """
-    relay = 'kill -USR1 "$launcher_pid" 2>/dev/null'
+    relay = "signal_launcher USR1"
     if job.own_checkpoints:  # the word tells a requeued job that no person has asked
         relay = '[ ! -e "$out/STOP" ] && echo job >"$out/STOP" && made_stop_file=yes'
     elif _must_stop_ranks_via_file(job, site):

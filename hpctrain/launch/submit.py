@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hpctrain.errors import WriteError
 from hpctrain.launch import pbs_script, slurm_script
-from hpctrain.launch.container_image import check_image_mpi_matches
+from hpctrain.launch.container_image import MPI_FAMILY_NAMES, check_image_mpi_matches
 from hpctrain.launch.frozen_code import freeze_code, record_submission
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
@@ -187,6 +187,14 @@ def format_requested_resources(job: BatchJob, site: Site) -> str:
         per_node.append(f"{job.memory} of memory")
     limit = format_hms(job.limit_s, days=True)
     return f"{nodes} for {limit}, each with {', '.join(per_node)} and {_format_gpus(job, site)}"
+
+
+def format_job_mpi(site: Site) -> str:
+    """Name the MPI family and the launcher for which a job is written. Local, pure."""
+    text = f"the {MPI_FAMILY_NAMES[site.mpi]} family, started by {site.launcher}"
+    if site.launcher == "srun" and site.srun_mpi:
+        text += f" --mpi={site.srun_mpi}"
+    return f"{text} ({site.title})" if site.title else text
 
 
 def _format_gpus(job: BatchJob, site: Site) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 import warnings
@@ -183,6 +184,7 @@ def submit(
     old_status = read_status(folder)
     for text in filter(None, (*job.warnings, launch.duplicate_job_warning(job, site))):
         warnings.warn(text, stacklevel=2)
+    logging.getLogger(__name__).info("the job is written for %s", launch.format_job_mpi(site))
     job_id, cluster = launch.submit_stored_job(job, site)
     return SubmittedJob(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
 

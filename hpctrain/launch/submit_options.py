@@ -163,7 +163,9 @@ class SubmitRequest:
     ] = None
     launcher: Annotated[
         str | None,
-        CliOption("MPI launcher. Default: from the site profile.", "srun|mpirun|mpiexec"),
+        CliOption(
+            "MPI launcher. Default: from the site profile, or detected.", "srun|mpirun|mpiexec"
+        ),
     ] = None
     set: Annotated[
         Sequence[str], CliOption("Override a configuration value; repeatable.", "table.key=value")

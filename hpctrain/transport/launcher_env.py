@@ -47,6 +47,8 @@ _JOB_ID_ENVS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_I
 _LAUNCH_ID_ENVS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
 """Variables in which launchers identify one launch, with the same value on all ranks."""
 
+PALS_SIZE_ENV = "HPCTRAIN_PALS_SIZE"
+"""The world size according to the job script, because PALS sets no PMI_SIZE in its PMIx mode."""
 STOP_SIGNAL_ENV = "HPCTRAIN_STOP_SIGNAL"
 """Names the stop signal of a program that runs with `--checkpoints`."""
 RUN_ID = "TORCHELASTIC_RUN_ID"
@@ -80,6 +82,8 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
     in_job = any(name in env for name in _JOB_ID_ENVS)
     for row in _LAUNCHERS:
         rank, size = _env_int(env, row.rank), _env_int(env, row.size)
+        if row.family == "pals" and size is None:
+            size = _env_int(env, PALS_SIZE_ENV)
         if rank is None or (row.size and size is None):
             continue
         local_ranks = (_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
@@ -124,12 +128,13 @@ def check_launcher_matches_mpi(launch: LauncherInfo, mpi_size: int, library: str
     """
     if mpi_size != 1 or launch.size is None or launch.size == 1:
         return
+    name = library.strip().partition("\n")[0]  # MPICH adds kilobytes of compiler flags
     family = "slurm" if launch.title == "srun" else launch.family  # its plugins set PMI's variables
     raise BackendError(
         f"{launch.title} started {launch.size} processes, but the MPI library of this Python sees "
         f"1 rank, so each process would train alone (this is launcher rank {launch.rank} on "
         f"{socket.gethostname()}). Launcher and library belong to different MPI families, or the "
-        f"launcher's variables do not reach into the container. Library: {library.strip()}. "
+        f"launcher's variables do not reach into the container. Library: {name}. "
         f"What to do: {_mpi_mismatch_hint(family)} In a container pass the launcher's variables "
         "through (no --cleanenv, no --containall)."
     )

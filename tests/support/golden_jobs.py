@@ -58,6 +58,7 @@ def rendered(arguments: str) -> str:
     printed = io.StringIO()
     with (
         mock.patch("hpctrain.launch.job_request.find_hpctrain_executable", return_value=program),
+        mock.patch("hpctrain.launch.job_mpi.query_mpi_library", return_value=""),
         mock.patch.object(sys, "argv", ["hpctrain", *argv]),
         mock.patch.dict(os.environ, {"PATH": "/nowhere", "HOME": str(ROOT)}, clear=True),
         mock.patch("hpctrain.launch.container_binds.DEFAULT_BINDS", [str(ROOT)]),

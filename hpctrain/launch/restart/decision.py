@@ -29,7 +29,8 @@ _CANNOT_START_CODES = (errors.EXIT_USAGE, 126, 127)
 _LOST_CODES = (errors.EXIT_PROCESS_LOST, 14)
 """Open MPI ends the other ranks with 14 when one has been killed."""
 _SIGNAL_BASE = 128
-_KILLED_BY_LAUNCHER_CODES = (137, 143)
+_KILLED_BY_LAUNCHER_CODES = (137, 143, 255)
+"""Intel MPI's launcher returns 255 for every signal."""
 _MAX_NODE_FAILURES = 2
 _MAX_IDLE_TIME_LIMITS = 2
 _SECOND_PAUSE_S = 60

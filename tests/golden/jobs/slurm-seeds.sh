@@ -37,7 +37,7 @@ terminated='' warned='' made_stop_file='' launcher_pid=''  # for the signal trap
 temporary=()  # files to remove at the end
 SECONDS=0  # do not inherit the submitting shell's value
 # Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.
-trap 'warned=yes; [ -n "$launcher_pid" ] && kill -USR1 "$launcher_pid" 2>/dev/null' USR1
+trap 'warned=yes; [ -n "$launcher_pid" ] && signal_launcher USR1' USR1
 trap 'terminated=yes warned=yes; kill -USR1 $$' TERM
 
 # Environment setup. No `set -u` yet: activation scripts often use unset variables.
@@ -88,7 +88,7 @@ end_failed_step() {
         *'code 1') ! grep -qs '"kind": "exit"' "$reports"/*.json || sleep 30 ;;&
         *) [ -z "$(read_run_code)" ] && sleep 1 || sleep 30 ;;  # tracked ranks end themselves
     esac
-    kill "$launcher_pid"
+    signal_launcher TERM
 }
 build_launch() { # for the nodes that are its arguments
     ranks=$(($# * ranks_per_node))
@@ -120,6 +120,17 @@ read_run_code() { # print the exit code in status.json, if this attempt has writ
     [[ $status != "$status_before" && $status == *"\"job_id\": \"$job_id\""* ]] &&
         sed -nE 's/.*"exit_code": *([^,}]*).*/\1/p' <<<"$status"
 }
+signal_launcher() { # the launcher itself, since a script around it would not pass the signal on
+    local pids=("$launcher_pid") i name children
+    for ((i = 0; i < ${#pids[@]}; i++)); do
+        name='' children=()
+        read -rd '' name <"/proc/${pids[i]}/cmdline"
+        case ${name##*/} in srun* | mpirun* | mpiexec* | orterun | prte*) break ;; esac
+        read -ra children <"/proc/${pids[i]}/task/${pids[i]}/children"
+        pids+=("${children[@]}")
+    done 2>/dev/null
+    kill "-$1" "${pids[i]:-$launcher_pid}" 2>/dev/null
+}
 kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner near the limit)
     for ((overdue = 0; overdue < 30; )); do
         sleep 3
@@ -128,7 +139,7 @@ kill_hung_launcher() { # 9 s after a lost process, or 90 s after a stop (sooner 
             75) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;
         esac
     done
-    kill -KILL "$launcher_pid"
+    signal_launcher KILL
 }
 run_attempt() {
     echo "job $job: attempt $attempt, $(date)"
@@ -141,7 +152,7 @@ run_attempt() {
     build_launch "${active[@]}"
     "${launch[@]}" "${train[@]}" "${walltime[@]}" "${arguments[@]}" &
     launcher_pid=$!
-    [ -z "$terminated" ] || kill -KILL "$launcher_pid"  # SIGTERM came just before the launch
+    [ -z "$terminated" ] || signal_launcher KILL  # SIGTERM came just before the launch
     watchdog_pids=()
     for watchdog in kill_hung_launcher end_failed_step; do
         "$watchdog" &>/dev/null &

@@ -88,7 +88,7 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
     }
     assert (result["launcher"], result["mpi"], result.get("srun_mpi")) == expected
     assert ("its MPI family is unknown" in text) == (mpirun == "something else")
-    assert ('MPI4PY_MPIABI = "mpich"' in text) == mpirun.startswith("Intel")
+    assert "MPI4PY_MPIABI" not in text  # it would hide an Intel MPI that pip has installed
     (login.folder / "mine.toml").write_text(text)
     assert load_site_profile(str(login.folder / "mine.toml")).scheduler == "slurm"
 

@@ -238,7 +238,8 @@ def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
     assert code == 0
     assert out.startswith("#!/bin/bash\n")
     assert "--dry-run" not in out
-    assert err.splitlines()[1:] == ["hpctrain: sbatch: Job 7 to start at noon"]
+    assert "family, started by " in err.splitlines()[1]
+    assert err.splitlines()[2:] == ["hpctrain: sbatch: Job 7 to start at noon"]
     assert fakes.recorded_argv("sbatch") == ["--test-only"]
     (fakes.folder / "sbatch-code").write_text("1")
     code, out, err = submit(CONFIG, *SLURM, "--dry-run")
@@ -356,7 +357,7 @@ def test_an_image_of_another_mpi_is_refused(submit, fakes):
     (fakes.folder / "apptainer-says").write_text(
         '{"data": {"attributes": {"labels": {"org.hpctrain.mpi": "mpich"}}}}'
     )
-    code, _, err = submit(CONFIG, *SLURM, "--container", "x.sif")
+    code, _, err = submit(CONFIG, "--site", "generic-slurm", "--container", "x.sif")
     assert (code, fakes.recorded_argv("sbatch")) == (69, [])
     assert "mpich" in err
     code, _, err = submit(CONFIG, *SLURM, "--container", "not-here.sif")

@@ -40,7 +40,9 @@ def pbs(tmp_path: Path, fakes: FakePrograms, monkeypatch: pytest.MonkeyPatch) ->
         variables={"FAKE": str(fakes.folder)},
         kill_delay_s=0.5,
     )
-    monkeypatch.setenv("PATH", f"{server.root / 'bin'}:{os.environ['PATH']}")
+    monkeypatch.setenv("PATH", f"{server.root / 'bin'}:{fakes.bin}:{os.environ['PATH']}")
+    monkeypatch.setenv("FAKE", str(tmp_path))  # the login node's calls are not the job's
+    monkeypatch.setattr("hpctrain.launch.job_mpi.query_mpi_library", lambda _: "Open MPI")
     monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
     monkeypatch.setattr(
         "hpctrain.launch.job_request.find_hpctrain_executable", lambda: HpctrainExecutable()
