@@ -11,6 +11,21 @@ def main() -> None:
     from hpctrain.control.stop_request import catch_early_sigusr1
 
     catch_early_sigusr1()
+    try:
+        _run_command()
+    except Exception as error:
+        from hpctrain.compat.outdated_packages import describe_outdated_packages
+        from hpctrain.errors import BackendError
+
+        # Only a failure pays for this check, and an old package that works is left alone.
+        if outdated := describe_outdated_packages():
+            print(f"hpctrain: {error.__cause__ or error}\n{outdated}", file=sys.stderr)
+            if isinstance(error, ImportError):
+                sys.exit(BackendError.exit_code)
+        raise
+
+
+def _run_command() -> None:
     if sys.argv[1:2] == ["job-script"]:  # not for people, and a restart need not wait for typer
         from hpctrain.launch.restart.command import answer_job_script
 

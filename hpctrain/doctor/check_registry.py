@@ -26,6 +26,7 @@ def run_system_info_checks(ranks: Sequence[Facts], topology: Topology) -> list[F
         *software_checks.check_mpi_library(ranks),
         *software_checks.check_mpi_thread_level(ranks),
         *software_checks.check_torch_importable(ranks),
+        *software_checks.check_required_packages(ranks),
         *software_checks.check_horovod_build(ranks),
         *software_checks.check_numba_importable(ranks),
         *software_checks.check_versions_match(ranks),

@@ -98,8 +98,10 @@ def collect_rank_system_info(
     if launch.rank == 0:
         collectors["allocation"] = lambda: job_allocation.detect_job_allocation(environment)
     if first_on_node:
-        stages = ("torch", "horovod", "mpi") if without_mpi else ("torch", "horovod")
-        collectors["probe"] = lambda: try_imports_in_subprocess((*stages, "numba"))
+        stages = ("horovod", "mpi") if without_mpi else ("horovod",)
+        collectors["probe"] = lambda: try_imports_in_subprocess(
+            ("torch", "trainer", *stages, "numba")
+        )
     values: dict[str, Any] = {"versions": {}}
     unknown: dict[str, str] = {}
     for name, collector in collectors.items():

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hpctrain.compat.outdated_packages import describe_outdated_packages
 from hpctrain.compress.numba_fallback import numba_import_error
 from hpctrain.doctor.system_info import ImportTestResult
 from hpctrain.errors import BackendError
@@ -27,7 +28,7 @@ _MAX_ERROR_CHARS = 300
 def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
     """Test in a child process whether libraries can be imported without a crash or hang. Local.
 
-    `stages` names them: "torch", "horovod", "mpi" or "numba".
+    `stages` names them: "torch", "trainer", "horovod", "mpi" or "numba".
 
     Call it before MPI is initialized: some fabrics do not survive a later fork.
     """
@@ -100,6 +101,13 @@ def _get_torch_build_info() -> dict[str, str | bool | None]:
     }
 
 
+def _import_trainer() -> str:
+    outdated = describe_outdated_packages()
+    if not outdated:
+        importlib.import_module("hpctrain.trainer.entrypoint")
+    return outdated
+
+
 def _get_horovod_build_info() -> dict[str, Any]:
     from hpctrain.transport.horovod_reducer import get_horovod_build_info
 
@@ -127,6 +135,7 @@ def _get_numba_version() -> dict[str, str]:
 def _import_and_print_results(stages: Sequence[str]) -> None:
     probes = dict(
         torch=_get_torch_build_info,
+        trainer=_import_trainer,
         horovod=_get_horovod_build_info,
         mpi=_get_mpi_library_info,
         numba=_get_numba_version,

@@ -95,6 +95,15 @@ def check_torch_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("torch", "ok", f"{info['version']}, {built}{nccl}", values=dict(info))
 
 
+def check_required_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Check that the packages that training needs are new enough, and import, on every node."""
+    broken = [f"on {r.host}: {r.probe.trainer}" for r in ranks if r.probe and r.probe.trainer]
+    if not _format_import_errors(ranks, "torch"):  # which has a finding of its own
+        broken += _format_import_errors(ranks, "trainer")
+    for text in broken[:3]:
+        yield Finding("packages", "fault", text, "repair the Python environment of that node")
+
+
 def check_horovod_build(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that Horovod imports and was built for the MPI family in use, and report its build."""
     if ranks[0].versions.get("horovod") is None:

@@ -66,6 +66,8 @@ class ImportTestResult(Table):
     """The result of test-importing torch, Horovod, MPI and numba in a child process."""
 
     torch: dict[str, str | bool | None] | None = None
+    trainer: str = ""
+    """A description of the required packages that are too old."""
     horovod: dict[str, str | bool | list[str] | None] | None = None
     mpi: dict[str, str | None] | None = None
     numba: dict[str, str] | None = None

@@ -48,19 +48,26 @@ def short_hash(*parts: str | bytes | Path) -> str:
     return hasher.hexdigest()[:16]
 
 
-def clean_build_environment(bin_folder: Path) -> dict[str, str]:
+def clean_build_environment(bin_folder: Path, *, isolated: bool = True) -> dict[str, str]:
     """Return a copy of the environment without variables that would misdirect pip or make.
 
-    `bin_folder` comes first on PATH. A module system's PYTHONPATH would make pip believe that its
-    packages are installed; MAKEFLAGS of an outer make would build Horovod on one core.
+    `bin_folder` comes first on PATH. MAKEFLAGS of an outer make would build Horovod on one core.
+    An `isolated` Python ignores PYTHONPATH and ~/.local, whose packages pip counts as installed.
     """
-    drop = {"PYTHONPATH", "PYTHONHOME", "PIP_TARGET", "PIP_PREFIX", "PIP_REQUIREMENT"}
+    drop = {"PIP_TARGET", "PIP_PREFIX", "PIP_REQUIREMENT"}
     drop |= {"MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES"}
     env = {name: value for name, value in os.environ.items() if name not in drop}
+    if isolated:
+        env.pop("PYTHONPATH", None)
+        env.pop("PYTHONHOME", None)
+        env["PYTHONNOUSERSITE"] = "1"
+    elif search_path := env.get("PYTHONPATH"):
+        # A build runs in other folders.
+        env["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, search_path.split(os.pathsep)))
     if env.get("MPI4PY_MPIABI") == "":
         del env["MPI4PY_MPIABI"]  # set but empty, it breaks `import mpi4py.MPI`
     env["PATH"] = os.pathsep.join([str(bin_folder), env.get("PATH", os.defpath)])
-    return {**env, "PYTHONNOUSERSITE": "1", "PIP_USER": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    return {**env, "PIP_USER": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 
 
 KNOWN_FAILURES = (

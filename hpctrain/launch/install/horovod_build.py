@@ -213,7 +213,7 @@ def build_wheel(
         commands.run_and_log("installing cmake", [*install, "-r", BUILD_REQUIREMENTS])
         env_build: dict[str, str] = {
             **BUILD_ENV,
-            "PYTHONPATH": str(tools_dir),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(tools_dir), env.get("PYTHONPATH")])),
             "PATH": os.pathsep.join([str(tools_dir / "bin"), env["PATH"]]),
             "MAKEFLAGS": f"-j{n_jobs}",
         }
@@ -306,7 +306,7 @@ def install_horovod() -> None:
         SetupError: a tool is missing, or the build or the installation failed.
     """
     check_pip_can_install()
-    env = clean_build_environment(Path(sys.prefix, "bin"))
+    env = clean_build_environment(Path(sys.prefix, "bin"), isolated=False)
     torch, cuda = read_torch_versions()
     compiler = find_executable(mpi_detection.MPI_COMPILERS, env["PATH"])
     if compiler is None:

@@ -12,11 +12,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from safetensors import TensorSpec
 from torch import Tensor
 
 from hpctrain.runs.checkpoint.hashing import hash_chunks
 from hpctrain.runs.checkpoint.tensor_reader import as_chunks
+
+try:
+    from safetensors import TensorSpec
+except ImportError as error:  # a training script gets here without the command line's diagnosis
+    from hpctrain.compat.outdated_packages import describe_outdated_packages
+
+    raise ImportError(describe_outdated_packages() or error.msg) from error
 
 _WRITEBACK_BYTES = 1 << 24
 _SYNC_FILE_RANGE_WRITE = 2

@@ -1,0 +1,42 @@
+"""Finds packages that are older than hpctrain requires, as those of a site's module may be.
+
+It imports none of them, so it also works when they keep the command line from starting.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from importlib import metadata
+
+_REMEDY = (
+    "upgrade it with pip; if its folder is on PYTHONPATH, which hides the environment's packages, "
+    "unload its module or put a newer version first on PYTHONPATH"
+)
+
+
+def describe_outdated_packages() -> str:
+    """Return the version, folder and remedy of each outdated requirement; "" for none. Local."""
+    lines = []
+    for name, minimum in _read_minimum_versions():
+        with suppress(metadata.PackageNotFoundError):  # its import reports a missing package
+            found = metadata.distribution(name)
+            if _version_numbers(found.version) < _version_numbers(minimum):
+                lines.append(
+                    f"{name} {found.version} is loaded from {found.locate_file('')}, but hpctrain "
+                    f"needs {minimum} or newer: {_REMEDY}"
+                )
+    return "\n".join(lines)
+
+
+def _read_minimum_versions() -> list[tuple[str, str]]:
+    try:
+        requirements = metadata.requires("hpctrain") or []
+    except metadata.PackageNotFoundError:  # a source folder that is not installed
+        return []
+    # A semicolon marks an extra, or a requirement of some Python versions only.
+    return re.findall(r"(?m)^([\w-]+).*>=([\d.]+)[^;\n]*$", "\n".join(requirements))
+
+
+def _version_numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
