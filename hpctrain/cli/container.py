@@ -120,9 +120,9 @@ def _detect_host_mpi() -> MpiFamilyName:
     family = detect_mpi_family("mpirun") if shutil.which("mpirun") else None
     family = family or parse_mpi_family(query_mpi_library(os.environ))
     if family is None:
-        print_to_stderr("warning: the host's MPI is unknown, so the image gets --mpi openmpi")
+        print_to_stderr("warning: the MPI of this host is unknown, so the image gets --mpi openmpi")
         return "openmpi"
-    print_to_stderr(f"the image gets the host's MPI family: --mpi {family}")
+    print_to_stderr(f"the image gets the MPI family of this host: --mpi {family}")
     return family
 
 
