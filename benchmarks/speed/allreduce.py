@@ -6,6 +6,9 @@ start-up; the jobs alternate in rounds. It reports the median over rounds of eac
 all-reduce time on the slowest rank, next to the link's lower bound, 2(P-1)/P x bytes / rate.
 
     python -m benchmarks.speed.allreduce [--nodes 4] [--rate 1gbit] [--rounds 5] [--out FILE.json]
+
+It uses the MPI on PATH. With `--rings`, it compares only the two backends at 40 MB, each with
+HPCTRAIN_RING=always and with the library's own choice.
 """
 
 from __future__ import annotations
@@ -38,6 +41,11 @@ SYSTEMS = {
     "Horovod, 1 MB tensors": "as a model's layers: asynchronous, fused by Horovod (128 MB)",
     "MPI_Allreduce": "mpi4py, in place, the library's defaults",
     "Gloo": "torch.distributed.all_reduce of the whole gradient",
+}
+RING_SYSTEMS = {
+    f"hpctrain, {backend}, ring {mode}": f"bucket_mib = 4, HPCTRAIN_RING={mode}"
+    for backend in ("mpi", "horovod")
+    for mode in ("always", "never")
 }
 
 
@@ -103,7 +111,7 @@ def make_gloo_allreduce(address: str) -> Callable[[Any], None]:
     return lambda gradient: dist.all_reduce(gradient)
 
 
-def rank_main(system: str, address: str) -> None:
+def rank_main(system: str, address: str, *sizes: str) -> None:
     """Time one system's all-reduce on this rank; rank 0 prints the seconds by size in MB."""
     import torch
 
@@ -123,7 +131,7 @@ def rank_main(system: str, address: str) -> None:
 
     comm = MPI.COMM_WORLD
     timings = {}
-    for megabytes in MEGABYTES:
+    for megabytes in map(int, sizes):
         gradient = torch.zeros(megabytes * 250_000)
         seconds = []
         for repeat in range(REPEATS + 2):
@@ -142,37 +150,45 @@ def rank_main(system: str, address: str) -> None:
     comm.Barrier()
 
 
-def measure_systems(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
+def measure_systems(nodes: int, rate: str, rounds: int, rings: bool = False) -> dict[str, Any]:
+    from hpctrain.transport.mpi import MPI
     from tests.cluster.cluster import Cluster
     from tests.cluster.plan import bits_per_s
 
+    systems = RING_SYSTEMS if rings else SYSTEMS
+    sizes = MEGABYTES[-1:] if rings else MEGABYTES
     times: dict[str, dict[str, list[float]]] = {
-        system: {str(size): [] for size in MEGABYTES} for system in SYSTEMS
+        system: {str(size): [] for size in sizes} for system in systems
     }
     with Cluster.up(nodes, rate) as cluster:
         links = [str(link) for link in cluster.links]
         limit = bits_per_s(rate)
         assert limit, "a floor needs a rate"
-        floors = {str(size): 8e6 * size * 2 * (nodes - 1) / nodes / limit for size in MEGABYTES}
+        floors = {str(size): 8e6 * size * 2 * (nodes - 1) / nodes / limit for size in sizes}
         crossed: dict[str, float] = {}
         address = cluster.plan.address("node1")
         env = {"GLOO_SOCKET_IFNAME": "eth0", "PYTHONPATH": "."}
         for round_index in range(rounds):
-            for system in list(SYSTEMS)[:: 1 if round_index % 2 == 0 else -1]:
+            for system in list(systems)[:: 1 if round_index % 2 == 0 else -1]:
                 before = sum(sent for sent, _ in cluster.link_bytes().values())
-                command = python_module("benchmarks.speed.allreduce", "--rank", system, address)
+                name, _, mode = system.partition(", ring ")
+                if mode:
+                    env["HPCTRAIN_RING"] = mode
+                arguments = ["--rank", name, address, *sizes]
+                command = python_module("benchmarks.speed.allreduce", *arguments)
                 output = cluster.run(command, ranks=nodes, per_node=1, extra=env)
                 result = parse_result(output)
                 for size, seconds in result.items():
                     times[system][size].append(seconds)
                 after = sum(sent for sent, _ in cluster.link_bytes().values())
-                sums = (REPEATS + 2) * sum(MEGABYTES) * 1e6
+                sums = (REPEATS + 2) * sum(sizes) * 1e6
                 crossed[system] = (after - before) / nodes / sums
                 print(f"round {round_index + 1}: {system}: {result}", file=sys.stderr, flush=True)
     return {
         "nodes": nodes, "rate": rate, "rounds": rounds, "repeats": REPEATS, "links": links,
-        "machine": describe_machine(), "systems": SYSTEMS, "floor_s": floors, "seconds": times,
+        "machine": describe_machine(), "systems": systems, "floor_s": floors, "seconds": times,
         "link_bytes_per_gradient_byte": crossed,
+        "mpi": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "median_s": {
             system: {size: statistics.median(timings) for size, timings in by_size.items()}
             for system, by_size in times.items()
@@ -227,14 +243,15 @@ def draw(results: Path) -> Figure:
 
 def main() -> None:
     if sys.argv[1:2] == ["--rank"]:
-        rank_main(*sys.argv[2:4])
+        rank_main(*sys.argv[2:])
         return
     parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--rate", default="1gbit")
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rings", action="store_true", help="the ring against the library")
     args = parser.parse_args()
-    record = measure_systems(args.nodes, args.rate, args.rounds)
+    record = measure_systems(args.nodes, args.rate, args.rounds, args.rings)
     write_results(args.out, record)
     print(format_table(record))
 

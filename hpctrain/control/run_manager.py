@@ -44,6 +44,10 @@ from hpctrain.runs.run_folder import RunFolder
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
+from hpctrain.transport.mpich_ring import MpichRing
+
+_RING_PART = "random"
+"""The component whose counters hold the choice of the ring, since every kind of run has it."""
 
 
 class RunManager:
@@ -103,12 +107,15 @@ class RunManager:
         )
         self.stop = cleanup.enter_context(watcher)
         self.resume_checkpoint: VerifiedCheckpoint | None = None
+        self._ring: MpichRing | None = getattr(comm, "mpich_ring", None)
         saved_step = None
         refused = []
         if claimed_run and claimed_run.checkpoint:
             self.resume_checkpoint = claimed_run.checkpoint
             saved_step = claimed_run.checkpoint.step
             refused = [refusal.name for refusal in claimed_run.checkpoint.rejected]
+            if self._ring:
+                self._resume_ring(self._ring, claimed_run.checkpoint.path)
         self.checkpointer = Checkpointer(
             folder.checkpoints if folder else Path(os.devnull),
             config,
@@ -120,6 +127,17 @@ class RunManager:
         )
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
+
+    def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
+        """Use the all-reduce algorithm of the resumed run until it closes. Local."""
+        stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
+        saved_mode = str(stored.counters.get("ring", "never"))  # 0.7.0 had no ring with this MPI
+        self._cleanup.callback(setattr, ring, "mode", ring.mode)
+        if not ring.resume(saved_mode) and self._comm.rank == 0:
+            warn_user(
+                "warning: the all-reduce may round differently than before the checkpoint. For an "
+                f"exact resume, set HPCTRAIN_RING={saved_mode} and keep the earlier MPI tuning"
+            )
 
     def _on_file_poll(self, left_s: float) -> None:
         self.profiler.look_for_request(left_s, self._watchdog.timeouts_s)
@@ -311,6 +329,10 @@ class RunManager:
             compared: The components that hold the user's objects. Their tensors are stored only
                 once if a checksum shows that they are equal on all ranks.
         """
+        if self._ring:
+            state = parts[_RING_PART]
+            counters = state.counters | {"ring": self._ring.mode}
+            parts = parts | {_RING_PART: State(state.tensors, counters)}
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
         else:

@@ -128,8 +128,10 @@ class Communicator(Protocol):
     """True if any thread may use this communicator while other threads use other ones."""
     is_simulated: bool
     """True if the ranks take turns in one process, so that their times cannot be compared."""
-    algorithm: str
-    """Human-readable name of the all-reduce algorithm, as far as the library reveals it."""
+
+    @property
+    def algorithm(self) -> str:
+        """Human-readable name of the all-reduce algorithm, as far as the library reveals it."""
 
     def barrier(self) -> None: ...
 

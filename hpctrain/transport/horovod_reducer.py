@@ -2,8 +2,8 @@
 
 Horovod schedules the all-reduces, and has no ring of its own here. `HorovodReducer._submit_bucket`
 hands it a bucket, and its background thread negotiates which buckets are ready on all ranks. On
-CPUs it then calls MPI_Allreduce, which is a ring where `openmpi_tuning.py` has selected one. On
-GPUs it calls NCCL, which chooses its own algorithm.
+CPUs it then calls MPI_Allreduce, which is a ring where `openmpi_tuning.py` or `mpich_ring.py` has
+selected one. On GPUs it calls NCCL, which chooses its own algorithm.
 
 Tensor fusion joins the buckets that happen to be ready together, which changes the order of the
 additions. With it, equal inputs gave several bit patterns at 3 ranks.
@@ -19,6 +19,7 @@ Source: Sergeev and Del Balso 2018, arXiv 1802.05799.
 
 from __future__ import annotations
 
+import ctypes
 import importlib.metadata
 import importlib.util
 import os
@@ -50,6 +51,8 @@ freezes, starting an all-reduce blocks while holding the GIL, and the watchdog c
 _CYCLE_MS = "0.1"
 """Horovod's polling interval on a single node; its default of 1 ms exceeds a small step."""
 _POLL_S = 5e-5
+_MAX_VERSION_BYTES = 8192
+"""MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which exceeds that of Open MPI."""
 _CPU = torch.device("cpu")
 
 
@@ -123,7 +126,7 @@ class HorovodReducer:
         """The ready buckets that Horovod must not get yet, with their indices."""
 
         _require_thread_support(comm)
-        self._hvd = _import_horovod()
+        self._hvd = _import_matching_horovod()
         if not _supports_device(self._hvd, device):
             # Horovod would accept GPU tensors, its thread would die, and the run would hang.
             raise BackendError(
@@ -257,7 +260,9 @@ class HorovodReducer:
 
 def _describe_algorithm(comm: Communicator, ranks: _Ranks) -> str:
     """Describe MPI's all-reduce, and how Horovod runs on these world ranks. Local."""
-    description = comm.algorithm
+    from hpctrain.transport.mpi import describe_horovod_allreduce
+
+    description = describe_horovod_allreduce()
     if ranks in _HorovodState.sets:
         description += f", in a process set of {comm.size} ranks"
     elif comm.size < _world_comm().size:
@@ -301,7 +306,7 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
         return
 
     _require_thread_support(comm)
-    hvd = _import_horovod()
+    hvd = _import_matching_horovod()
     if any(ranks not in _HorovodState.sets for ranks in sets):
         # Horovod normally takes its sets only when it starts, so try to restart it.
         _shutdown_horovod_if_unused(hvd)
@@ -423,7 +428,7 @@ def can_use_horovod(
         return False, ""
 
     try:
-        hvd = _import_horovod()
+        hvd = _import_matching_horovod()
     except BackendError as error:
         reason, _, _remedy = str(error).partition(";")
         return False, reason
@@ -462,6 +467,23 @@ def get_horovod_build_info() -> dict[str, str | bool | list[str] | None]:
 def _supports_device(hvd: ModuleType, device: torch.device) -> bool:
     """Return whether this Horovod build can all-reduce tensors on `device`."""
     return device.type == "cpu" or bool(hvd.cuda_built() or hvd.rocm_built())
+
+
+def _import_matching_horovod() -> ModuleType:
+    """Return `horovod.torch`, or raise `BackendError` if it cannot run on this MPI. Local."""
+    from hpctrain.transport.mpi import MPI
+
+    hvd = _import_horovod()
+    # Through Horovod's extension, the name resolves to the MPI library that it was linked with.
+    version = ctypes.create_string_buffer(_MAX_VERSION_BYTES)
+    extension = ctypes.CDLL(hvd.mpi_ops.mpi_lib.__file__)
+    extension.MPI_Get_library_version(version, ctypes.byref(ctypes.c_int()))
+    if (b"Open MPI" in version.value) != ("Open MPI" in MPI.Get_library_version()):
+        raise BackendError(
+            f"Horovod was built for another MPI than the {MPI.get_vendor()[0]} that mpi4py loads; "
+            'build it again with `hpctrain horovod`, or set exchange.dense_backend = "mpi"'
+        )
+    return hvd
 
 
 def _import_horovod() -> ModuleType:

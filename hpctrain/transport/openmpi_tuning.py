@@ -52,7 +52,7 @@ EAGER_BYTES = 2 << 20
 _HEADER_BYTES = 4096
 """Room for Open MPI's header, which counts toward its eager limit."""
 _HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
-_RING_DESCRIPTION = f"ring from {RING_FROM_BYTES >> 20} MiB on"
+RING_DESCRIPTION = f"ring from {RING_FROM_BYTES >> 20} MiB on"
 _OPEN_MPI_4_LAUNCH_ENV = "OMPI_MCA_orte_launch"
 """Variable that Open MPI 4's mpirun sets. SLURM's pmix sets others with the same prefix."""
 _DEFAULT_EXCLUDES = "127.0.0.1/8,sppp"
@@ -167,7 +167,7 @@ def choose_mca_params(
     # The parameters and file formats below are those of Open MPI 4 and 5.
     version = re.search(r"Open MPI v?(\d+)\.(\d+)", library)
     if version is None:
-        return OpenMpiTuning({}, {}, _describe_non_ompi_allreduce(library, environ))
+        return OpenMpiTuning({}, {}, "library default")  # see `mpich_ring.py`
     major, minor = version.groups()
     title = f"Open MPI {major}.{minor}"
     if int(major) not in (4, 5):
@@ -204,7 +204,7 @@ def choose_mca_params(
     if uses_han:  # it would keep all-reduces between nodes away from `tuned`
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file(always=always)
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
-    threshold = _RING_DESCRIPTION
+    threshold = RING_DESCRIPTION
     if not always:
         threshold += f" and at least {_MIN_PIECE_BYTES >> 10} KiB per rank"
     return OpenMpiTuning(files, variables, f"{threshold}, library default below ({title} tuned)")
@@ -247,7 +247,7 @@ def has_fast_fabric(environ: Mapping[str, str], devices: Path = Path("/sys/class
 
 def is_forced_ring(description: str) -> bool:
     """Return True if `describe_mpi_allreduce` names the ring that hpctrain selects. Local."""
-    return description.startswith(_RING_DESCRIPTION)
+    return description.startswith(RING_DESCRIPTION)
 
 
 def check_same_allreduce(rings: Sequence[bool], hosts: Sequence[str]) -> None:
@@ -460,14 +460,3 @@ def _find_mca_param_line(parameter: str, path: Path) -> str:
         if re.match(rf"\s*{parameter}\s*=", line):
             return line.strip()
     return ""
-
-
-def _describe_non_ompi_allreduce(library: str, environ: Mapping[str, str]) -> str:
-    """Describe the all-reduce algorithm of an MPI library other than Open MPI."""
-    lines = library.strip().splitlines()
-    title = lines[0].strip() if lines else "unknown MPI"
-    # With these variables, a user selects the algorithm of MPICH or of Intel MPI.
-    for name in ("MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "I_MPI_ADJUST_ALLREDUCE"):
-        if name in environ:
-            return f"{name}={environ[name]} ({title})"
-    return f"library default ({title})"

@@ -8,7 +8,7 @@ turns, so that the link carries one half while a rank wakes up and adds the othe
 
 With P ranks, each phase takes P - 1 steps of one block, so a rank sends 2 (P - 1) / P times the
 vector. `MpiCommunicator.allreduce` uses this ring for large sums between nodes over TCP. Horovod
-never does: it calls MPI_Allreduce, whose ring `openmpi_tuning.py` selects.
+never does: it calls MPI_Allreduce, whose ring `openmpi_tuning.py` or `mpich_ring.py` selects.
 
 Source: Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms for clusters of
 workstations".

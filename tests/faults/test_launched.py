@@ -91,11 +91,12 @@ def test_a_launcher_of_another_family_is_reported(run_ranks, tmp_path):
         "from hpctrain.cli.main import run_command_line\n"
         f"sys.exit(run_command_line(['doctor', '--out', {str(tmp_path)!r}]))\n"
     )
-    if MPI.Get_library_version().startswith("Open MPI"):
-        done = run_ranks(1, "-c", foreign)
-        assert done.returncode == 69, done.stderr
-        assert re.search(r"fault +launcher +MPICH's mpiexec started 3 processes", done.stdout)
-        assert "MPI not started" in done.stdout
+    if not MPI.Get_library_version().startswith("Open MPI"):
+        pytest.skip("MPICH's launcher is foreign only to Open MPI")
+    done = run_ranks(1, "-c", foreign)
+    assert done.returncode == 69, done.stderr
+    assert re.search(r"fault +launcher +MPICH's mpiexec started 3 processes", done.stdout)
+    assert "MPI not started" in done.stdout
 
 
 def test_a_missing_rank_ends_the_doctor_run(run_ranks):

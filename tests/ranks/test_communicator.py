@@ -35,7 +35,7 @@ def test_ring_between_nodes_is_bitwise_identical_to_the_library(n, dtype, comm, 
     """Runs of earlier versions used MPI_Allreduce, and must resume with the same sums."""
     from hpctrain.transport.mpi import communicator as module
 
-    if not comm.algorithm.startswith("ring from"):
+    if comm.mpich_ring or not comm.algorithm.startswith("ring from"):
         pytest.skip(f"this MPI keeps its own all-reduce: {comm.algorithm}")
     calls, ring = [], module.ring_allreduce
     monkeypatch.setattr(module, "ring_allreduce", lambda *args: calls.append(ring(*args)))

@@ -21,6 +21,7 @@ from hpctrain.transport.horovod_reducer import (
     add_process_sets,
     get_horovod_build_info,
 )
+from hpctrain.transport.mpi import MPI
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.nccl_reducer import (
     FOREIGN_GROUP,
@@ -270,3 +271,18 @@ def test_horovod_is_refused_without_mpi_thread_multiple(comm: Communicator, monk
         HorovodReducer(comm, names=["a"])
     with pytest.raises(BackendError, match="MPI_THREAD_MULTIPLE"):
         add_process_sets(comm, (0, 0, 1), 60.0)
+
+
+@pytest.mark.ranks(2)
+def test_a_horovod_for_another_mpi_is_refused_and_auto_takes_mpi(
+    comm: Communicator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("horovod.torch")
+    other = "MPICH" if "Open MPI" in MPI.Get_library_version() else "Open MPI"
+    monkeypatch.setattr(MPI, "Get_library_version", lambda: other)
+    with pytest.raises(BackendError, match=r"built for another MPI.*hpctrain horovod"):
+        HorovodReducer(comm, names=["a"])
+    reducer = make_dense_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0)
+    reducer.close()
+    assert reducer.name == "mpi"
+    assert "Horovod was built for another MPI" in reducer.algorithm

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import os
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -61,3 +63,17 @@ def test_too_little_shared_memory_is_an_error_on_all_ranks(comm: Communicator) -
     window = comm.node().window(16)
     window.close()
     assert mpi_window.shared_memory_dirs()
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.cold
+@pytest.mark.parametrize("close_fds", [True, False])
+def test_a_subprocess_of_an_mpich_rank_learns_how_to_run_alone(comm, close_fds: bool) -> None:
+    if "PMI_FD" not in os.environ:
+        pytest.skip("this launcher passes no connection in PMI_FD")
+    command = [sys.executable, "-c", "from hpctrain.transport import mpi; print(mpi.start().size)"]
+    options = {"capture_output": True, "text": True, "close_fds": close_fds}
+    refused = subprocess.run(command, check=False, **options)
+    assert "subprocess of an MPI rank" in refused.stderr
+    remedy = refused.stderr.split("`")[-2].split()
+    assert subprocess.run([*remedy, *command], check=True, **options).stdout == "1\n"

@@ -16,5 +16,12 @@ def test_one_warning_which_both_remedies_end(run_ranks, tmp_path, first, second,
     ended = run_ranks(2, script, env={"HPCTRAIN_RING": ring})
     assert ended.returncode == 0, ended.stderr
     if "Open MPI" not in ended.stdout:
-        pytest.skip("hpctrain selects the ring only in Open MPI")
+        pytest.skip("under other libraries, hpctrain's ring needs no setting before MPI_Init")
     assert ended.stderr.count("cannot select the ring") == warnings
+
+
+def test_a_requested_ring_that_a_site_overrides_gets_one_warning(run_ranks):
+    site = {"OMPI_MCA_coll_han_priority": "0", "I_MPI_ADJUST_ALLREDUCE": "2"}
+    ended = run_ranks(2, "-c", START, env=site | {"HPCTRAIN_RING": "always"})
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stderr.count("HPCTRAIN_RING=always, but") == 1

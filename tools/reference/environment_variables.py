@@ -37,9 +37,10 @@ VARIABLES: dict[str, dict[str, str]] = {
         "before they import PyTorch, which some Cray systems need.",
         "HPCTRAIN_NODE_TIMEOUT": "The time for which a node may not answer on the network before "
         "hpctrain aborts the run, such as `2m`. The default is 20 seconds.",
-        "HPCTRAIN_RING": "Where Open MPI must use the ring for all-reduces of 1 MiB or more: "
+        "HPCTRAIN_RING": "Where the ring is used for all-reduces of 1 MiB or more: "
         "`always`, `never`, or by default `auto`, which means over TCP and unless a rank's piece "
-        "would be tiny.",
+        "would be tiny. With libraries other than Open MPI, the ring needs `always` on a single "
+        "node and for Horovod, and a resumed run keeps its value unless you set one.",
         "HPCTRAIN_CACHES": "A node-local folder in which hpctrain creates its private cache "
         "directory, `hpctrain-caches-UID`, for compiled kernels. The default is the system's "
         "temporary folder. If this variable is set, the compiler caches that libraries keep in "

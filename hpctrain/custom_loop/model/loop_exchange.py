@@ -138,7 +138,8 @@ class LoopExchange:
     @property
     def algorithm(self) -> str:
         """A readable name of the collective and the backend that average the gradients."""
-        return self.exchange.algorithm
+        # A resume may have changed the all-reduce since the exchange described it.
+        return self.exchange.algorithm.replace(self._described_allreduce, self.comm.algorithm)
 
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the gradient communication, for the metrics file. Local."""
@@ -223,6 +224,7 @@ class LoopExchange:
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
+        self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
                 warn_user(f"warning: {caution}")

@@ -1,7 +1,7 @@
 """Initialize MPI and create the world communicator.
 
 Importing this module loads the MPI library but does not initialize it, so that `start()` can first
-select Open MPI's all-reduce algorithm. Only this package imports mpi4py.
+select the all-reduce algorithm. Only this package imports mpi4py.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ import os
 import socket
 import time
 import zlib
+from functools import cache
+from pathlib import Path
 
 import mpi4py
 import numpy as np
 
-from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
+from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
@@ -33,6 +35,7 @@ from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_l
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
+from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.open_files import raise_open_file_limit
 from hpctrain.transport.topology import Topology
 
@@ -42,6 +45,7 @@ _EXIT_TIMEOUT_S = 3.0
 """Time that a rank exiting with an error waits for the other ranks to exit too."""
 _ABORT_TIMEOUT_S = 10
 """Time after which a rank exits by itself, since MPI_Abort may wait for a lost node."""
+_UNKNOWN_ALLREDUCE = "unknown: MPI was started before hpctrain"
 
 
 class _MpiState:
@@ -50,7 +54,9 @@ class _MpiState:
     world: MpiCommunicator | None = None
     guard: AbortAllRanksGuard | None = None
     heartbeat: NodeFailureDetector | None = None
-    allreduce: str = "unknown: MPI was started before hpctrain"
+    allreduce = _UNKNOWN_ALLREDUCE
+    """The algorithm of the library's MPI_Allreduce."""
+    mpich_ring: MpichRing | None = None
     launcher: str = ""
     comm: MPI.Intracomm | None = None
     """The mpi4py communicator behind `world`."""
@@ -60,7 +66,7 @@ class _MpiState:
 def start() -> MpiCommunicator:
     """Initialize MPI once, and return the world communicator. Collective over all ranks.
 
-    Selects Open MPI's all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a launcher of
+    Selects the all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a launcher of
     another MPI family, installs the abort guard, raises the limit on open files, and makes the
     compile caches private. A second call returns the same communicator.
 
@@ -86,6 +92,8 @@ def start() -> MpiCommunicator:
     exit_comm = comm.Dup()  # a rank may fail while the others are in a collective of `comm`
     _MpiState.world = world
     _MpiState.comm = comm
+    if world.algorithm != _UNKNOWN_ALLREDUCE:  # which has a warning of its own
+        _warn_unless_ring(world.algorithm, "the all-reduce")
 
     is_alone = launch.family == "none"
     _MpiState.guard = AbortAllRanksGuard(
@@ -107,26 +115,57 @@ def start() -> MpiCommunicator:
 def _initialize_mpi(library: str, launcher_family: str) -> None:
     """Call MPI_Init_thread with the settings that select the all-reduce algorithm. Collective."""
     library_path = openmpi_tuning.find_loaded_library()
+    has_fabric = openmpi_tuning.has_fast_fabric(os.environ)
     tuning = openmpi_tuning.choose_mca_params(
         library,
         os.environ,
         openmpi_tuning.find_mca_param_files(os.environ, library_path),
         openmpi_tuning.find_virtual_bridges(),
         openmpi_tuning.private_shm_dir(),
-        has_fabric=openmpi_tuning.has_fast_fabric(os.environ),
+        has_fabric=has_fabric,
     )
+    ring = None
+    if "Open MPI" not in library:
+        is_tcp = os.environ.get("FI_PROVIDER") == "tcp"  # libfabric then leaves a fabric unused
+        ring = MpichRing(library, os.environ, has_fabric and not is_tcp)
+        tuning.variables.update(ring.variables)
+    _MpiState.mpich_ring = ring
     if MPI.Is_initialized():
-        # The script came first, and Open MPI reads its settings only once.
+        # The script came first, and the library reads its settings only once.
         _warn_if_ring_is_lost(tuning)
         return
 
     openmpi_tuning.check_session_dir_owner(os.environ)
+    if ring and launcher_family == "mpich":
+        _claim_launcher_socket()
     with openmpi_tuning.set_mca_params_in_env(tuning):
         MPI.Init_thread(MPI.THREAD_MULTIPLE)  # the reducers call MPI from background threads
     if launcher_family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
         wait_until_mpi_is_initialized(MPI.COMM_WORLD.Get_size())
     atexit.register(_finalize_mpi)
     _MpiState.allreduce = openmpi_tuning.describe_mpi_allreduce(tuning, os.environ)
+    if ring:
+        _MpiState.allreduce = ring.describe(is_ring=bool(ring.variables))
+
+
+def _claim_launcher_socket() -> None:
+    """Keep MPICH's connection to the launcher, which serves one process, from subprocesses. Local.
+
+    Raises:
+        BackendError: This process lacks the connection, so MPI_Init would abort. It does not run
+            alone instead, because all ranks behind a wrapper would then train separately.
+    """
+    descriptor = os.environ.get("PMI_FD")
+    if not descriptor:
+        return
+    if not Path("/proc/self/fd", descriptor).is_socket():
+        raise BackendError(
+            "this is a subprocess of an MPI rank: it has the launcher's variables, but not its "
+            f"connection (PMI_FD={descriptor}). To run it alone, start it with `env -u PMI_FD "
+            "-u PMI_RANK -u PMI_SIZE -u SLURM_PROCID`. A wrapper that starts a rank must pass "
+            "the connection on, as subprocess.run(..., close_fds=False) does"
+        )
+    os.set_inheritable(int(descriptor), False)
 
 
 def _make_world_communicator(comm: MPI.Intracomm) -> MpiCommunicator:
@@ -141,6 +180,9 @@ def _make_world_communicator(comm: MPI.Intracomm) -> MpiCommunicator:
     gathered = comm.allgather((node_label, socket.gethostname(), is_ring, is_tcp_ring))
     node_labels, hosts, rings, tcp_rings = zip(*gathered, strict=True)
     openmpi_tuning.check_same_allreduce(rings, hosts)
+    ring = _MpiState.mpich_ring
+    if ring and len(set(comm.allgather(ring.mode))) > 1:
+        ring.mode = "never"  # some nodes have a fast fabric or a tuning of the site
 
     return MpiCommunicator(
         comm,
@@ -148,6 +190,7 @@ def _make_world_communicator(comm: MPI.Intracomm) -> MpiCommunicator:
         TrafficCounter(),
         _MpiState.allreduce,
         own_ring=all(tcp_rings),
+        mpich_ring=ring,
     )
 
 
@@ -177,6 +220,7 @@ def get_mpi_info() -> dict[str, str]:
     It names the MPI library, its thread level, the launcher, the all-reduce algorithm, and how a
     failed node is detected.
     """
+    assert _MpiState.world is not None, "mpi.start() comes first"
     levels = {
         MPI.THREAD_SINGLE: "single",
         MPI.THREAD_FUNNELED: "funneled",
@@ -195,8 +239,27 @@ def get_mpi_info() -> dict[str, str]:
         "mpi_thread_level": levels[MPI.Query_thread()],
         "mpi4py": mpi4py.__version__,
         "launcher": _MpiState.launcher,
-        "allreduce": _MpiState.allreduce,
+        "allreduce": _MpiState.world.algorithm,
     }
+
+
+@cache
+def describe_horovod_allreduce() -> str:
+    """Describe the library's MPI_Allreduce, and warn once if only Horovod lacks the ring. Local."""
+    ring = _MpiState.mpich_ring
+    if ring and ring.mode == "always":
+        _warn_unless_ring(_MpiState.allreduce, "Horovod's all-reduce")
+    return _MpiState.allreduce
+
+
+def _warn_unless_ring(algorithm: str, subject: str) -> None:
+    """Warn on rank 0 if the user has asked for the ring, and `algorithm` is another. Local."""
+    is_requested = os.environ.get(openmpi_tuning.RING_ENV) == "always"
+    if is_requested and not openmpi_tuning.is_forced_ring(algorithm) and MPI.COMM_WORLD.rank == 0:
+        warn_user(
+            f"warning: HPCTRAIN_RING=always, but {subject} stays: {algorithm}. For the ring, unset "
+            'any tuning that is named here, or else set exchange.dense_backend = "mpi"'
+        )
 
 
 def _warn_if_ring_is_lost(tuning: openmpi_tuning.OpenMpiTuning) -> None:

@@ -34,6 +34,7 @@ from hpctrain.transport.mpi.large_counts import (
 )
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
+from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES, RING_FROM_BYTES
 from hpctrain.transport.polling import TransferPacer, poll_until
 from hpctrain.transport.ring_allreduce import MIN_BLOCK_BYTES, Wait, ring_allreduce
@@ -134,6 +135,7 @@ class MpiCommunicator(CommunicatorBase):
         algorithm: Human-readable name of the all-reduce algorithm.
         own_ring: Sum large buffers between nodes with `ring_allreduce`, which sleeps where the
             library would spin. It must be equal on all ranks.
+        mpich_ring: Takes the place of `algorithm` and `own_ring` if the library is not Open MPI.
     """
 
     def __init__(
@@ -143,12 +145,14 @@ class MpiCommunicator(CommunicatorBase):
         ledger: TrafficCounter,
         algorithm: str,
         own_ring: bool,
+        mpich_ring: MpichRing | None = None,
     ) -> None:
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
         self.topology = topology
         self.ledger = ledger
-        self.algorithm = algorithm
+        self._algorithm = algorithm
+        self.mpich_ring = mpich_ring
         self.any_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self.is_simulated = False
         self._comm = comm
@@ -160,6 +164,12 @@ class MpiCommunicator(CommunicatorBase):
         self._own_ring = own_ring and topology.n_nodes > 1
         self._ring_scratch = np.empty(0, np.uint8)
         self._resource = register_for_cleanup(comm, [self], comm.Free)
+
+    @property
+    def algorithm(self) -> str:
+        if ring := self.mpich_ring:
+            return ring.describe(ring.applies(self.topology.n_nodes))
+        return self._algorithm
 
     def barrier(self) -> None:
         with time_communication(self.ledger):
@@ -173,11 +183,16 @@ class MpiCommunicator(CommunicatorBase):
         eager_elements = self.size * EAGER_BYTES // buffer.itemsize
         chunk_size = min(eager_elements, large_counts.MAX_COUNT)
         ring_from_bytes = max(RING_FROM_BYTES, self.size * MIN_BLOCK_BYTES)
+        own_ring = self._own_ring
+        if ring := self.mpich_ring:  # a resume may have changed it
+            own_ring = ring.applies(self.topology.n_nodes)
+            if ring.mode == "always":
+                ring_from_bytes = RING_FROM_BYTES
         with time_communication(self.ledger):
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
                 is_large = chunk.nbytes >= ring_from_bytes
-                if self._own_ring and op == "sum" and is_large:
+                if own_ring and op == "sum" and is_large:
                     # MPI_Allreduce would spin on a core while it waits for the network.
                     self._ring_allreduce(chunk)
                 else:
@@ -320,7 +335,9 @@ class MpiCommunicator(CommunicatorBase):
             return None
         assert isinstance(comm, MPI.Intracomm)
         topology = self.topology.for_rank_subset(members)
-        return MpiCommunicator(comm, topology, self.ledger, self.algorithm, self._own_ring)
+        return MpiCommunicator(
+            comm, topology, self.ledger, self._algorithm, self._own_ring, self.mpich_ring
+        )
 
     def window(self, nbytes: int) -> MpiSharedMemoryWindow:
         from hpctrain.transport.mpi.shared_window import MpiSharedMemoryWindow

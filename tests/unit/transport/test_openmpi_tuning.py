@@ -148,16 +148,8 @@ def test_container_bridges_are_excluded(tmp_path: Path) -> None:
     assert name not in choose_mca_params(OPEN_MPI_4, {}, [path], bridges).variables
 
 
-def test_other_libraries_are_reported() -> None:
-    assert (
-        choose_mca_params(MPICH, {}, []).description
-        == "library default (MPICH Version:      5.0.2)"
-    )
-    environ = {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": "ring"}
-    assert (
-        "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM=ring"
-        in choose_mca_params(MPICH, environ, []).description
-    )
+def test_other_libraries_get_no_parameters() -> None:
+    assert not choose_mca_params(MPICH, {}, []).variables
     assert not choose_mca_params("Open MPI v3.1.3", {}, []).files
     assert not choose_mca_params("", {}, []).files
 

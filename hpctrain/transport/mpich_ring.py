@@ -1,0 +1,82 @@
+"""Choose the ring all-reduce under MPI libraries other than Open MPI, such as MPICH and Intel MPI.
+
+The MPI backend uses `ring_allreduce.py`, which needs nothing from the library. Horovod calls
+MPI_Allreduce, so its ring is a setting of the library, which only HPCTRAIN_RING=always makes.
+The library reads it in MPI_Init, before it is known whether a run resumes that began without it.
+MPICH's setting also applies to the smallest sums, which then take two steps per rank.
+
+The algorithm determines the rounding of sums, so checkpoints store the choice.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from hpctrain.transport.openmpi_tuning import RING_DESCRIPTION, RING_ENV, RING_FROM_BYTES
+
+_SITE_TUNING = re.compile(
+    r"I_MPI_(ADJUST_ALLREDUCE|TUNING)|(MPIR_CVAR|MPICH|MV2|MVP)_\w*(ALLREDUCE|TUNING_JSON)"
+)
+"""Matches the variables that tune the all-reduce of Intel MPI, MPICH, Cray MPICH and MVAPICH."""
+
+
+class MpichRing:
+    """The choice of the ring, which all communicators of a process share. All methods are local.
+
+    Args:
+        library: The string from MPI_Get_library_version.
+        environ: The environment in which MPI will be initialized.
+        has_fabric: The result of `has_fast_fabric`.
+    """
+
+    def __init__(self, library: str, environ: Mapping[str, str], has_fabric: bool) -> None:
+        self._title = " ".join(library.partition("\n")[0].split())
+        self._requested = environ.get(RING_ENV)
+        names = filter(_SITE_TUNING.match, sorted(environ))
+        self._site_settings = ", ".join(f"{name}={environ[name]}" for name in names)
+
+        self.mode = self._requested or "auto"
+        """Where hpctrain's ring runs: "always", "never", or between nodes for "auto"."""
+        if self._site_settings or (self.mode == "auto" and has_fabric):
+            self.mode = "never"
+        self.variables = _library_ring_variables(self._title) if self.mode == "always" else {}
+        """The settings that make MPI_Allreduce a ring."""
+
+    def applies(self, n_nodes: int) -> bool:
+        """Return True if hpctrain's ring does the large sums of ranks on so many nodes."""
+        return self.mode == "always" or (self.mode == "auto" and n_nodes > 1)
+
+    def describe(self, is_ring: bool) -> str:
+        """Describe the ring, or the algorithm that runs in its place."""
+        if is_ring:
+            return f"{RING_DESCRIPTION} ({self._title})"
+        return f"{self._site_settings or 'library default'} ({self._title})"
+
+    def resume(self, saved_mode: str) -> bool:
+        """Adopt a checkpoint's mode unless the user or the site has chosen one.
+
+        Returns False if sums may be rounded differently from before.
+        """
+        if self._requested or self._site_settings:
+            return self.mode == saved_mode
+        self.mode = saved_mode
+        return saved_mode != "always"  # it is too late for the library's setting
+
+
+def _library_ring_variables(title: str) -> dict[str, str]:
+    """Return the variables that select a library's ring, or none if it is not known to have one."""
+    if title.startswith("Intel(R) MPI"):
+        # Algorithm 8 is the ring, and 0 is the library's choice.
+        return {"I_MPI_ADJUST_ALLREDUCE": f"0:0-{RING_FROM_BYTES - 1};8"}
+    if title.startswith("MPICH Version: 3.4"):
+        algorithm = "gentran_ring"
+    elif re.match("MPICH Version: [45]", title):
+        algorithm = "tsp_ring"
+    else:
+        return {}
+    # Of these versions, all have a ring for the non-blocking all-reduce, which "nb" calls.
+    return {
+        "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": "nb",
+        "MPIR_CVAR_IALLREDUCE_INTRA_ALGORITHM": algorithm,
+    }
