@@ -93,10 +93,10 @@ test-studies: setup ## Run the tests of the measuring scripts and of the runner 
 CLUSTER = PATH="$(CURDIR)/$(BIN):$$PATH" HPCTRAIN_REQUIRE_CLUSTER=1 OMP_NUM_THREADS=1 \
   $(PYTEST) tests/cluster
 
-cluster-smoke: setup ## On four virtual nodes: train, stop and resume under SLURM (root)
+cluster-smoke: setup ## On four virtual nodes: train, stop and resume under SLURM (root, micromamba)
 	@$(BIN)/python -m tests.cluster.packages && $(CLUSTER) -m smoke $(ARGS)
 
-test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer (root, about an hour)
+test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer, 3 MPIs (root, over an hour)
 	@$(BIN)/python -m tests.cluster.packages && $(BIN)/python -m tests.cluster.images.install && \
 	  $(CLUSTER) $(ARGS)
 

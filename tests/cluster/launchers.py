@@ -54,25 +54,26 @@ def environment(plan: Plan, agent: Path | None = None) -> dict[str, str]:
     ssh = str(agent or plan.path("agent"))
     common = {"OMP_NUM_THREADS": "1", "TMPDIR": "/tmp"}
     _, family, major = mpirun(plan)
-    if family == "mpich":
-        return common | _mpich_environment(ssh)
-    if family == "intel":
-        return common | _intel_environment(ssh)
-    return common | _openmpi_environment(ssh, major)
+    if family == "openmpi":
+        return common | _openmpi_environment(ssh, major)
+    if not plan.slurm_conf.exists():  # under SLURM, Hydra reaches the nodes through srun
+        name = "HYDRA_LAUNCHER" if family == "mpich" else "I_MPI_HYDRA_BOOTSTRAP"
+        common |= {name: "rsh", f"{name}_EXEC": ssh}  # "ssh" would pass options to the agent
+    return common | (_mpich_environment(plan) if family == "mpich" else _intel_environment())
 
 
-def _mpich_environment(agent: str) -> dict[str, str]:
+def _mpich_environment(plan: Plan) -> dict[str, str]:
+    if plan.rate != "none":  # limited links are for timings, which need the library as it is
+        return {}
+    library = plan.path("yield_when_idle.so")
+    if not library.exists():
+        source = Path(__file__).with_name("yield_when_idle.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    return {"LD_PRELOAD": str(library)}
+
+
+def _intel_environment() -> dict[str, str]:
     return {
-        "HYDRA_LAUNCHER": "rsh",  # "ssh" would pass options to the agent
-        "HYDRA_LAUNCHER_EXEC": agent,
-        "MPIR_CVAR_POLLS_BEFORE_YIELD": "1",
-    }
-
-
-def _intel_environment(agent: str) -> dict[str, str]:
-    return {
-        "I_MPI_HYDRA_BOOTSTRAP": "rsh",
-        "I_MPI_HYDRA_BOOTSTRAP_EXEC": agent,
         "FI_PROVIDER": "tcp",
         "FI_TCP_IFACE": "eth0",
         # All nodes share this machine's cores, so ranks neither spin nor keep to one core.
@@ -111,15 +112,9 @@ def mpirun_argv(plan: Plan, ranks: int, per_node: int | None = None) -> list[str
         raise ValueError(f"{ranks} ranks, {per_host} per node, need {used} nodes of {plan.nodes}")
     path, family, major = mpirun(plan)
     if family != "openmpi":
-        return [
-            path,
-            "-n",
-            str(ranks),
-            "-hosts",
-            ",".join(plan.names[:used]),
-            "-ppn",
-            str(per_host),
-        ]
+        agent = ["-bootstrap", "rsh", "-bootstrap-exec", str(plan.path("agent"))]
+        spread = ["-hosts", ",".join(plan.names[:used]), "-ppn", str(per_host)]
+        return [path, *agent, *spread, "-n", str(ranks)]
     hosts = ",".join(f"{name}:{per_host}" for name in plan.names[:used])
     mapping = f"ppr:{per_host}:node" + ("" if major < 5 else ":OVERSUBSCRIBE")
     spread = ["--map-by", mapping, *(["--oversubscribe"] if major < 5 else [])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import time
@@ -80,6 +81,12 @@ def last_step(run: Path) -> int:
 
 def status(run: Path) -> dict[str, Any]:
     return json.loads((run / "status.json").read_text())
+
+
+def final_tensors(run: Path) -> dict[str, str]:
+    """Return a digest of each tensor file in the last checkpoint."""
+    files = max(run.glob("checkpoints/step-*")).glob("*.safetensors")
+    return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 
 
 def reach(slurm: Slurm, job: str, run: Path, step: int, limit_s: float = 90) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import hashlib
 import http.server
 import os
 import re
@@ -18,7 +17,7 @@ import pytest
 
 from tests.cluster.container_jobs import finish, hand_to_user, preempt
 from tests.cluster.images.build import image, install_wheel
-from tests.cluster.site import ROOT, Site, reach
+from tests.cluster.site import ROOT, Site, final_tensors, reach
 from tests.cluster.slurm import Slurm
 from tests.support.full_run import activity
 from tests.support.recorded import lines, losses
@@ -77,12 +76,6 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     for attempt in (1, 2):
         assert min(activity(run, attempt).values()) > 0, activity(run, attempt)
     assert "complete" in slurm.call(*login, *shlex.split(status), cwd=site.folder)
-
-
-def final_tensors(run: Path) -> dict[str, str]:
-    """Return a digest of each tensor file in the last checkpoint."""
-    files = max(run.glob("checkpoints/step-*")).glob("*.safetensors")
-    return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 
 
 def test_a_preempted_job_is_bitwise_identical_to_an_uninterrupted_one(
