@@ -38,20 +38,20 @@ def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndar
     """Convert float labels or one-hot rows to integer class indices. Local.
 
     Args:
-        targets: (N,), (N, 1) or (N, classes).
+        targets: (N,), (N, 1), (N, classes), or label maps with more axes.
         ignored: `data.ignore_index`.
 
     Returns:
-        (N,) int64; None if the targets are not class labels.
+        int64, (N,) or label maps; None if the targets are not class labels.
     """
-    if targets.ndim == 1 or targets.shape[1:] == (1,):
-        values = targets.reshape(len(targets))
-        if ignored is not None:
-            values = np.where(values == ignored, 0, values)
+    if targets.shape[1:] == (1,):
+        targets = targets[:, 0]
+    if targets.ndim != 2:
+        values = targets if ignored is None else targets[targets != ignored]
         if not np.isfinite(values).all() or (values % 1).any() or (values < 0).any():
             return None
-        return targets.reshape(len(targets)).astype(np.int64)
-    if targets.ndim != 2 or ((targets != 0) & (targets != 1)).any() or (targets.sum(1) != 1).any():
+        return targets.astype(np.int64)
+    if ((targets != 0) & (targets != 1)).any() or (targets.sum(1) != 1).any():
         return None
     classes: np.ndarray = targets.argmax(1)
     return classes
@@ -90,7 +90,7 @@ def diagnose_regression_targets(values: Any) -> str:
         if part.dtype.kind != "f":
             return ""
         constant = part.size > 1 and bool((part == part.flat[0]).all())
-        classes = to_class_indices(part)
+        classes = to_class_indices(part) if part.ndim <= 2 else None  # fields can be large
         if not constant and (classes is None or classes.max(initial=0) >= _MAX_CLASSES):
             return ""
     if constant:

@@ -91,8 +91,9 @@ def inspect_variables(
 
 def _check_array(file: ArrayFile, member: str, key: str) -> None:
     if not file.has_array(member):
+        pattern = file.path.name.replace(":", "?")  # the first colon ends a file's name
         raise DataError(
-            f'{file.path}: no array "{member}"; write data.{key} = "{file.path.name}:NAME" with '
+            f'{file.path}: no array "{member}"; write data.{key} = "{pattern}:NAME" with '
             f"one of {', '.join(file.list_names()[:20])}"
         )
     file.check_complete(member)

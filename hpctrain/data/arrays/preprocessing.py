@@ -69,9 +69,14 @@ def plan_inputs(
     if has_gaps:
         steps.fill = steps.mean
         # The ids of an embedding may declare a fill value without using it.
-        may_be_ids = all(array.dtype.kind in "iu" for array in splits) and not measured.n_gaps
-        steps.keeps_integers = may_be_ids and not config.standardize
+        steps.keeps_integers = may_be_ids(config, splits) and not measured.n_gaps
     return measured
+
+
+def may_be_ids(config: ArrayFiles, inputs: list[ChannelArray]) -> bool:
+    """Return True if the inputs could be meant for a user's embedding. Local."""
+    needs_floats = config.standardize or config.is_for_built_in_model
+    return not needs_floats and all(array.dtype.kind in "iu" for array in inputs)
 
 
 def plan_targets(
@@ -106,7 +111,8 @@ def may_have_unlabeled_samples(targets: ChannelArray) -> bool:
     if not targets.declares_gaps:
         return False
     if targets.shape not in ((), (1,)):
-        return targets.dtype.kind in "iu"  # floats are one-hot rows
+        is_one_hot = targets.dtype.kind == "f" and len(targets.shape) == 1
+        return not is_one_hot
     for start in range(0, targets.n_rows, _LABELS_PER_READ):
         rows = np.arange(start, min(start + _LABELS_PER_READ, targets.n_rows))
         if np.isnan(targets.read_decoded(rows)).any():

@@ -133,8 +133,17 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
             "target": preprocessing.plan_targets(config, targets, rows + config.lead),
         }
         spec, question = _infer_spec(config, train, targets)
+    for trained, held_out in ((inputs[0], inputs[-1]), (targets[0], targets[-1])):
+        if len(trained.steps.mean) not in (0, 1, held_out.n_channels):
+            raise DataError(
+                f"{held_out.arrays[0].name}: validation samples have the shape {held_out.shape}, "
+                f"and training samples {trained.shape}. Give both the same channels"
+            )
     steps = {"inputs": asdict(inputs[0].steps), "targets": asdict(targets[0].steps)}
     notes = [question, *_describe_gaps(measured, len(rows))]
+    became_floats = inputs[0].steps.fill and not inputs[0].steps.keeps_integers
+    if became_floats and preprocessing.may_be_ids(config, inputs):
+        notes.append("gaps make the inputs floats: padded ids? then data.decode = false")
     shape = spec.input_shape
     if len(shape) >= 3 and 4 * shape[-1] <= min(shape[-3:-1]) and not config.channels_last:
         notes.append(f"inputs are {shape}: channels last? then data.channels_last = true")

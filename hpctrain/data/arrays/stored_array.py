@@ -54,6 +54,8 @@ class StoredArray:
         kind = self.stored_dtype.kind
         for key in ("_FillValue", "missing_value"):
             declared = np.ravel(self.get_attribute(key, []))
+            if declared.dtype == bool:  # a flag, which must not turn every 0 or 1 into a gap
+                continue
             # A float32 array often declares 1e20 as a float64, which equals none of its numbers.
             # A text such as "N/A" marks nothing.
             with suppress(ValueError, TypeError, OverflowError), np.errstate(all="ignore"):
@@ -83,7 +85,7 @@ class StoredArray:
                 packing[key] = value
         if packing.items() <= _NEUTRAL_PACKING.items():
             packing = {}
-        unsigned = self.get_attribute("_Unsigned")
+        unsigned = str(self.get_attribute("_Unsigned"))
         if (self.stored_dtype.kind, unsigned) in (("i", "true"), ("u", "false")):
             packing["_Unsigned"] = unsigned
         return packing

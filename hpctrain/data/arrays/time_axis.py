@@ -14,6 +14,8 @@ from hpctrain.errors import DataError
 
 _STEP_TOLERANCE = 0.2
 """The fraction by which time steps may differ, as months of 28 and 31 days do."""
+_TIME_NAMES = ("time", "Time", "TIME", "valid_time", "XTIME")
+"""The usual names of time. The last two are those of ERA5 and WRF."""
 
 
 class TimeSpan(NamedTuple):
@@ -25,14 +27,14 @@ class TimeSpan(NamedTuple):
 
 
 def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
-    """Read the coordinate of an array's first axis, or else an array "time" beside it. Local.
+    """Read the coordinate of an array's first axis, or else an array of times beside it. Local.
 
     Raises:
         DataError: Time is another axis than the first.
     """
     dimensions = file.list_dimensions(name)
     axes = [posixpath.basename(dimension) for dimension in dimensions]
-    if "time" in [axis.lower() for axis in axes[1:]]:
+    if any(axis in _TIME_NAMES for axis in axes[1:]):
         raise DataError(
             f"{file.path}:{name} has the axes {', '.join(axes)}, but data.lead counts along the "
             'first. Transpose it, or see the recipe for trajectories in the guide "Scientific data"'
@@ -40,7 +42,7 @@ def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
     if not name:  # the file is a single array
         return None
     n_rows = file.get_array(name).shape[0]
-    for candidate in [*dimensions[:1], "time"]:
+    for candidate in [*dimensions[:1], *_TIME_NAMES]:
         place = posixpath.join(posixpath.dirname(name), candidate)
         if not file.has_array(place):
             continue

@@ -119,13 +119,14 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
     reader = _make_batch_collator(config.kind, config.collate)
     inputs, targets = reader.read_batch(dataset, [0])
-    if config.collate and not config.is_for_built_in_model and _has_opaque_batch(dataset, reader):
-        inputs = OpaqueBatch(None, 1)
-    dataset = unwrap_subset(dataset)
-    shape, dtype = _infer_input_shape_and_dtype(inputs)
     task = config.task
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch) or targets.is_complex():
         task = task or "own"
+    # Other tasks are spared the trial, which advances a dataset's own random generator.
+    if task == "own" and config.collate and _has_opaque_batch(dataset, reader):
+        inputs = OpaqueBatch(None, 1)
+    dataset = unwrap_subset(dataset)
+    shape, dtype = _infer_input_shape_and_dtype(inputs)
     if task == "own":
         known = config.n_outputs or len(getattr(dataset, "classes", ()))
         return Spec("own", shape, dtype, known, form=describe_non_pair_items(inputs, targets)), ""  # type: ignore[arg-type]
@@ -190,7 +191,7 @@ def _infer_task(
     float_labels = is_float and config.task == "classification"
     classes = _targets_to_class_indices(config, targets) if float_labels else None
     if classes is not None:
-        if n_outputs is None and targets[0].numel() > 1:
+        if n_outputs is None and targets.numel() > classes.numel():  # one-hot rows
             n_outputs = targets[0].numel()
         is_float = False
         targets = classes

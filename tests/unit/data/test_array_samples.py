@@ -107,6 +107,48 @@ def test_integer_labels_with_gaps_stay_classes(shape):
     assert np.array_equal(read_all(data.train)[1], labels[data.train.rows])
 
 
+@pytest.mark.parametrize("fill_value", [np.nan, -999.0])
+def test_float_label_maps_with_gaps_are_classes_on_request(fill_value):
+    labels = np.resize([0, 1, 2, fill_value], (30, 2, 2))
+    write_hdf5("a.h5", x=normal(30, 2, 2), y=(labels, {"_FillValue": fill_value}))
+    data = load_arrays(**PLAIN, task="classification")
+    assert data.spec.n_outputs == 3
+    assert read_all(data.train)[1][0].tolist() == [[0, 1], [2, data.spec.ignore_index]]
+
+
+@pytest.mark.parametrize("attributes", [{"missing_value": False}, {"_Unsigned": [1, 2]}])
+def test_attributes_with_another_meaning_leave_labels_alone(attributes):
+    write_hdf5("a.h5", x=normal(10, 2), y=(np.arange(10) % 2, attributes))
+    assert load_arrays(**PLAIN).spec == Spec("classification", (2,), "float32", 2)
+
+
+def test_a_built_in_model_gets_the_unrounded_mean_for_a_gap_among_integers():
+    write_hdf5("a.h5", x=[[0], [1]], y=normal(2), held_out=([[-1], [1]], {"_FillValue": -1}))
+    config = ArrayFiles(**PLAIN, test_inputs="a.h5:held_out", test_targets="a.h5:y")
+    assert read_all(load(config.with_input_target_pairs()).test)[0].tolist() == [[0.5], [1]]
+
+
+def test_ids_whose_padding_is_a_gap_get_a_hint_that_keeps_them_ids():
+    write_hdf5("a.h5", x=([[3, 0]] * 10, {"_FillValue": 0}), y=normal(10))
+    assert "data.decode = false" in load_arrays(**PLAIN).question
+    assert load_arrays(**PLAIN, decode=False).spec.input_dtype == "int64"
+
+
+def test_validation_files_need_the_channels_of_the_statistics():
+    write_hdf5("a.h5", x=normal(4, 2, 3, 3), y=normal(4), other=normal(4, 4, 3, 3))
+    with pytest.raises(DataError, match="same channels"):
+        load_arrays(**PLAIN, test_inputs="a.h5:other", test_targets="a.h5:y", standardize=True)
+
+
+def test_pairs_span_the_hourly_files_of_wrf():
+    for hour in range(6):
+        write_hdf5(f"wrfout_{hour}:00", T2=normal(1, 2), XTIME=[60.0 * hour])
+    data = load_arrays(inputs="wrfout_*:T2", targets="wrfout_*:T2", lead=1)
+    assert len(data.train) + len(data.test) == 5
+    with pytest.raises(DataError, match=r"wrfout_0\?00:NAME"):
+        load_arrays(inputs="wrfout_*:00:T2", targets="wrfout_*:T2")
+
+
 @pytest.mark.parametrize("attributes", [{}, {"_FillValue": -1}])
 def test_integers_stay_ids_for_a_custom_model_and_are_floats_for_a_built_in_one(attributes):
     counts = np.arange(20, dtype="i2").reshape(10, 2)

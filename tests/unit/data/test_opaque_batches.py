@@ -196,6 +196,23 @@ def test_padded_batches_are_still_collated_whole():
     assert isinstance(data.train.batch(np.arange(4), 0)[0], torch.Tensor)
 
 
+class CountsReads:
+    reads = 0
+
+    def __len__(self):
+        return 20
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return torch.ones(2), 0.5
+
+
+def test_a_collate_function_for_pairs_causes_no_reads_that_would_advance_a_generator():
+    kind = f"{__name__}:CountsReads"
+    collated = load(CustomData(kind=kind, collate="torch.utils.data:default_collate"))
+    assert collated.train.dataset.reads == load(CustomData(kind=kind)).train.dataset.reads
+
+
 def test_a_nan_inside_an_object_is_blamed_on_the_data(tmp_path):
     with pytest.raises(RankError, match="samples of step 0 hold inf or NaN"):
         train(tmp_path / "run", case("named", args={"scale": "nan"}))
