@@ -25,6 +25,7 @@ from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
 from hpctrain.config.run_config import Run
 from hpctrain.sync.outer_schedule import next_period
+from hpctrain.transport.network_hierarchy import MERGE_FROM_NODES, MIN_GROUP_NODES
 
 MODEL_ERROR = 0.25
 """The error of a forecast step time; a smaller gain is no reason to prefer a method."""
@@ -130,10 +131,10 @@ def forecast(
     run = _configure(method.settings, work.optimizer)
     ranks, usable = work.ranks_per_node, usable_bytes(work.gpu_bytes)
     state = training_state_bytes(work.parameters, work.optimizer)
-    sharded = ranks > 1 and state + _extra_bytes(work, method) > usable
+    sharded = ranks > 1 and state + _extra_bytes(work, network, method, nodes) > usable
     if sharded:
         method, state = method.for_sharded_model(nodes, ranks), state // ranks
-    extra = _extra_bytes(work, method)
+    extra = _extra_bytes(work, network, method, nodes)
     growth = batch / work.batch if batch else nodes
     compute_s, steps = work.step_s * growth / nodes, work.steps / growth
     if work.noise:
@@ -213,9 +214,17 @@ def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
     return harmonic_mean(periods)
 
 
-def _extra_bytes(work: Workload, method: Method) -> int:
+def _extra_bytes(work: Workload, network: Network | None, method: Method, nodes: int) -> int:
     """Return the memory that a method adds on each rank."""
-    per_parameter = method.rank_memory + method.node_memory / work.ranks_per_node
+    node_memory = method.node_memory
+    if method.uses_groups and nodes > 2:
+        # A requeue can bring any switches, so this is the smallest group that "auto" may form.
+        smallest = MIN_GROUP_NODES if nodes >= MERGE_FROM_NODES else 1
+        if network and crosses_uplinks(network, nodes):  # the advised groups leave a last one
+            smallest = min(smallest, nodes % network.group_nodes or network.group_nodes)
+        led_slices = min(math.ceil(nodes / smallest) + 1, nodes)  # its turns, and its own slice
+        node_memory += method.group_memory * led_slices / nodes
+    per_parameter = method.rank_memory + node_memory / work.ranks_per_node
     return round(work.parameters * per_parameter)
 
 

@@ -50,6 +50,8 @@ class Method:
     """True if it can sum inside groups of nodes first (multi-leader groups)."""
     max_nodes: int | None = None
     """The most nodes on which its steps were checked, if they depend on that number."""
+    group_memory: float = 0.0
+    """The slice leaders' residual and its copy for a rollback, which the nodes of a group share."""
 
     @property
     def has_rounds(self) -> bool:
@@ -123,6 +125,7 @@ METHODS = (
         cpu_ns=5.5,
         gpu_ns=0.15,
         node_memory=16.0,
+        group_memory=8.0,
         rank_memory=4.0,
         uses_groups=True,
     ),

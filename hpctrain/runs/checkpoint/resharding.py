@@ -120,9 +120,9 @@ class Resharder:
         return [stop - start]
 
     def _gather_entries(self, key: str) -> _Entries:
-        """Return one tensor's metadata from all old ranks that have saved it."""
+        """Return one tensor's abridged metadata from all old ranks that have saved it."""
         tables = {o: self.files.tensor_metadata(o) for o in self.shared.own_writers(self.old_size)}
-        own = [(old, table[key]) for old, table in tables.items() if key in table]
+        own = [(old, abridge_entry(table[key])) for old, table in tables.items() if key in table]
         pairs = [pair for pairs in self.shared.gather(own) for pair in pairs]
         return dict(sorted(pairs, key=lambda pair: pair[0]))
 
@@ -248,9 +248,7 @@ class Resharder:
         claims = self.shared.gather(claim)
         if "all-reduce" in claims:
             total = self._sum_of(key, entries, self.shared.own_writers(self.old_size))
-            stop = max(
-                (s["stop"] for e in entries.values() for s in e["pieces"]["spans"]), default=0
-            )
+            stop = max(entry["pieces"]["stop"] for entry in entries.values())
             for block in flat_vectors.split_into_blocks(0, stop):
                 values = self.shared.sum(total.compute(block))
                 if is_over_all:
@@ -289,11 +287,30 @@ class Resharder:
         uses = Counter(entry.get("owner", old) for old, entry in entries.items())
         by_writer = {entry.get("owner", old): entry for old, entry in entries.items()}
         pieces = []
-        for writer, entry in by_writer.items():
-            if writer in writers and (layout := parse_flat_vector_layout(entry)):
+        for writer, gathered in by_writer.items():
+            if writer not in writers:
+                continue
+            has_spans = "spans" in gathered["pieces"]
+            entry = gathered if has_spans else self.files.tensor_metadata(writer)[key]
+            if layout := parse_flat_vector_layout(entry):
                 read = partial(self.files.read, writer, key, entry)
                 pieces.append((layout.spans, read, uses[writer]))
         return PieceSum(pieces)
+
+
+def abridge_entry(entry: dict[str, Any]) -> dict[str, Any]:
+    """Return what all ranks need of a tensor's metadata, with the end of its ranges. Local, pure.
+
+    The ranges of a group's own vector stay in their file, for the few ranks that read this vector.
+    A slice leader has one for each slice of each bucket, which makes gigabytes in a large job.
+    """
+    if entry["placement"] != "pieces":
+        return entry
+    layout = dict(entry["pieces"])
+    layout["stop"] = max((span["stop"] for span in layout["spans"]), default=0)
+    if layout["parties"] > 1:
+        del layout["spans"]
+    return entry | {"pieces": layout}
 
 
 def _count_entries(own: _Entries, first: dict[str, Any]) -> tuple[int, int, int]:

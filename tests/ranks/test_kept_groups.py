@@ -1,0 +1,31 @@
+"""A DDP script that began before `groups="auto"` merged switches keeps its groups."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpctrain.exchange import Dense, Topk
+from hpctrain.transport import network_hierarchy
+from hpctrain.transport.topology import Topology
+from tests.ranks import ddp_scripts
+from tests.ranks.ddp_scripts import Script, vector
+
+world, folder = ddp_scripts.world, ddp_scripts.folder
+pytestmark = pytest.mark.ranks(4)
+
+
+@pytest.mark.parametrize("exchange", [Topk(density=0.1, dense_below=100), Dense(wire_dtype="int4")])
+def test_a_begun_script_keeps_its_groups_on_the_same_nodes(exchange, world, folder, monkeypatch):
+    nodes = world.duplicate()
+    nodes.topology = Topology.from_node_labels(range(4))
+    switches = network_hierarchy.NetworkSwitchPaths(tuple((leaf,) for leaf in "aabc"), "")
+    monkeypatch.setattr(network_hierarchy, "resolve_switch_paths", lambda *_: switches)
+    script = Script({"groups": "auto", "exchange": exchange}, epochs=1, sgd=True)
+    with monkeypatch.context() as release_0_7:
+        release_0_7.setattr(network_hierarchy.RankGroupResolver, "counters", {})
+        unmerged = vector(script.run(nodes, folder / "unmerged"))
+        assert script.run(nodes, folder / "old", stop_at=1) is None
+    monkeypatch.setattr(network_hierarchy, "MERGE_FROM_NODES", 4)
+    monkeypatch.setattr(network_hierarchy, "MIN_GROUP_NODES", 2)
+    assert vector(script.run(nodes, folder / "old")).equal(unmerged)
+    assert not vector(script.assert_resumes_exactly(nodes, folder, stop_at=1)).equal(unmerged)
