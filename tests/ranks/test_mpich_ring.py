@@ -7,13 +7,15 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange.config import Dense
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.mpi import communicator
 from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.topology import Topology
-from tests.ranks.test_training import run
 from tests.support.golden_run import MLP
 
 pytestmark = pytest.mark.ranks(2)
@@ -42,7 +44,8 @@ def train_config(world, folder, steps):
         "lr": {"base": 0.01},
         "train": {"steps": steps},
     }
-    run(world, tree, folder, resume="auto")
+    options = TrainCommandOptions(out=folder, resume="auto")
+    run_training(ProcessGroupInfo(world), load_config_from_dict(tree), options)
 
 
 def train_script(world, folder, steps):
@@ -65,6 +68,7 @@ def test_a_begun_run_keeps_its_algorithm(rank_tmp_path, ring_calls, train, began
         ring_calls.clear()
         world = make_world("")
         train(world, folder, steps)
+        world.barrier()  # rank 0 writes env.json
         assert bool(ring_calls) == is_ring
         assert ("ring from" in (folder / "env.json").read_text()) == is_ring
         assert world.algorithm.startswith("ring from")  # for the next run of this process
