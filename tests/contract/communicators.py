@@ -192,6 +192,7 @@ def a_message_must_fill_its_buffer(comm: Communicator) -> None:
         return  # Open MPI cuts a message to oneself short without a word
     for length in (2, 4):
         receive = comm.irecv(np.empty(3, np.uint8), left)
+        comm.barrier()  # MPICH would refuse an earlier message in irecv already
         send = comm.isend(np.zeros(length, np.uint8), right)
         with pytest.raises(ValueError, match="fill its buffer"):
             receive.wait()

@@ -50,3 +50,13 @@ def test_ring_between_nodes_is_bitwise_identical_to_the_library(n, dtype, comm, 
     between_nodes.allreduce(ours)
     assert bool(calls) == (ours.nbytes >= 1 << 20)
     assert ours.tobytes() == library.tobytes()
+
+
+@pytest.mark.ranks(2)
+def test_too_long_a_message_is_refused_if_it_has_arrived_before_the_receive(comm):
+    peer = 1 - comm.rank
+    sending = comm.isend(np.zeros(16, np.uint8), peer)
+    comm.barrier()
+    with pytest.raises(ValueError, match="more bytes arrived for a buffer of 8"):
+        comm.irecv(np.empty(8, np.uint8), peer).wait()
+    sending.wait()

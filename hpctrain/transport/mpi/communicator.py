@@ -117,10 +117,7 @@ class MpiRequestHandle:
 
     def _raise_size_mismatch(self, arrived: str) -> None:
         self._done = True
-        raise ValueError(
-            f"a message must fill its buffer exactly: {arrived} bytes arrived for a buffer of "
-            f"{self._expected_bytes}"
-        )
+        raise _size_mismatch(arrived, self._expected_bytes)
 
 
 class MpiCommunicator(CommunicatorBase):
@@ -366,11 +363,18 @@ class MpiCommunicator(CommunicatorBase):
     ) -> AsyncOpHandle:
         handles = []
         for part in split_into_segments(as_uint8_view(buffer)):
-            request = self._comm.Irecv((part, MPI.BYTE), source, tag)
             self._resource.unmatched -= 1
+            # Intel MPI may drop a message for an empty buffer silently. One byte reveals it.
+            target = part if len(part) else np.empty(1, np.uint8)
+            try:
+                request = self._comm.Irecv((target, MPI.BYTE), source, tag)
+            except MPI.Exception as error:  # MPICH checks a message that has arrived at once
+                if error.Get_error_class() != MPI.ERR_TRUNCATE:
+                    raise
+                raise _size_mismatch("more", len(part)) from None
             pacer = self._pacer_for(part, source)
             handles.append(
-                MpiRequestHandle(request, ledger, part, expected_bytes=len(part), pacer=pacer)
+                MpiRequestHandle(request, ledger, target, expected_bytes=len(part), pacer=pacer)
             )
         return join_handles(handles)
 
@@ -380,6 +384,13 @@ class MpiCommunicator(CommunicatorBase):
         if is_large and not self.topology.same_node(peer, self.rank):
             return self._pacer
         return None
+
+
+def _size_mismatch(arrived: str, expected_bytes: int | None) -> ValueError:
+    return ValueError(
+        f"a message must fill its buffer exactly: {arrived} bytes arrived for a buffer of "
+        f"{expected_bytes}"
+    )
 
 
 def _as_mpi_buffer(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:
