@@ -109,7 +109,10 @@ class _Hdf5File(ArrayFile):
 
     def list_dimensions(self, name: str) -> list[str]:
         axes = self._content[name].dims
-        return [axis[0].name if len(axis) else axis.label for axis in axes]
+        try:
+            return [(axis[0].name or "") if len(axis) else axis.label for axis in axes]
+        except (RuntimeError, OSError):  # a copied dataset may refer to scales that stayed behind
+            return []
 
     def check_complete(self, name: str) -> None:
         hdf5.check_virtual_sources(self._content[name], f"{self.path}:{name}")
@@ -141,7 +144,7 @@ class _ZarrStore(ArrayFile):
     def _open_array(self, name: str, label: str) -> StoredArray:
         array = self._find(name)
         attributes = dict(array.attrs)
-        if self.list_dimensions(name):
+        if "_ARRAY_DIMENSIONS" in attributes or isinstance(attributes.get("_FillValue"), str):
             # xarray has its own ways to store _FillValue, which differ between Zarr 2 and 3.
             place = self.path / name.strip("/")
             backend = import_reader("xarray", label).backends.ZarrStore

@@ -65,6 +65,7 @@ def inspect_variables(
         names_by_pattern[name.partition(":")[0]].append(name)
     variables = {name: Variable() for name in keys}
     spans: dict[str, list[TimeSpan | None]] = defaultdict(list)
+    axis_orders: dict[str, dict[tuple[str, ...], str]] = defaultdict(dict)
     for pattern, in_pattern in names_by_pattern.items():
         key = keys[in_pattern[0]]
         search_path = DataSearchPath.resolve(root)
@@ -79,6 +80,7 @@ def inspect_variables(
                     if not file.get_array(member).shape[0]:
                         continue
                     _add_file(variables[name], match, file, member, decode=decode)
+                    _check_axis_order(file, member, axis_orders[keys[name].removeprefix("test_")])
                     if needs_time:
                         spans[name].append(read_time_span(file, member))
     for name, variable in variables.items():
@@ -108,6 +110,21 @@ def _check_array(file: ArrayFile, member: str, key: str) -> None:
             f"{array.name} is an array of {dtype}, which torch does not know; save it as "
             'float64: array.astype("float64")'
         )
+
+
+def _check_axis_order(file: ArrayFile, member: str, seen: dict[tuple[str, ...], str]) -> None:
+    """Refuse named axes that an array of `seen` has in another order, and add these to it."""
+    array = file.get_array(member)
+    if len(set(array.shape)) == len(array.shape):
+        return  # the shape itself shows another order
+    axes = tuple(file.list_dimensions(member))
+    for other_axes, other in seen.items():
+        if axes != other_axes and sorted(axes) == sorted(other_axes):
+            raise DataError(
+                f"{array.name} has the axes {axes}, but {other} has {other_axes}. Transpose one "
+                "of them"
+            )
+    seen.setdefault(axes, array.name)
 
 
 def _add_file(

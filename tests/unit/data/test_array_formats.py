@@ -290,6 +290,17 @@ def test_files_on_different_grids_are_refused():
         load_arrays(inputs=["1.h5:x", "2.h5:x"], targets="1.h5:x")
 
 
+def test_swapped_axes_of_a_square_grid_are_refused():
+    for number, labels in enumerate(["tyx", "txy"]):
+        with h5py.File(f"{number}.h5", "w") as file:
+            file["v"] = np.ones((5, 3, 3))
+            for axis, label in zip(file["v"].dims, labels, strict=True):
+                axis.label = label
+    for inputs in ("*.h5:v", ["0.h5:v", "1.h5:v"]):
+        with pytest.raises(DataError, match=r"1.h5:v has the axes \('t', 'x', 'y'\), but"):
+            load_arrays(inputs=inputs, targets=inputs)
+
+
 def test_a_pattern_of_tables_is_refused():
     Path("1.csv").write_text("x,y\n1,2\n")
     with pytest.raises(DataError, match="only arrays and token ids can come from several files"):
