@@ -116,6 +116,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "HPCTRAIN_STALL": "The value of `--stall` in seconds, or `0` if it is off.",
         "HPCTRAIN_REPORTS": "The folder in which a failing rank describes its exception. After a "
         "failure, the job script kills the processes that have this attempt's value.",
+        "HPCTRAIN_PALS_SIZE": "The number of ranks, for a PALS that sets no `PMI_SIZE`.",
         "PYTHONUNBUFFERED": "Set to `1`, so that output appears in the job's log immediately.",
     },
 }
