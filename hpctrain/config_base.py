@@ -148,6 +148,7 @@ class TopologyConfig(Table):
     consecutive ranks each), "nodes:N" (N consecutive nodes), or lists of ranks that contain every
     rank once. Top-k gradients, and 4-bit gradients and rounds, are summed inside each group first.
     Only for that purpose, "auto" means SLURM's leaf switches, or else about √M of the M nodes each.
+    From 16 nodes on, it merges neighboring switches into groups of at least four nodes.
     """
 
 

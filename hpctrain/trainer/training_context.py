@@ -93,17 +93,12 @@ class TrainingContext:
         self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
         self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
         self.device = flat.params_P.device
-        scopes = RankGroupResolver(comm, config.topology.groups)
-        self._choose_buckets_and_groups(scopes)
+        self._choose_buckets_and_groups(RankGroupResolver(comm, config.topology.groups))
+        scopes = self._scopes["exchange"]
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config,
-                comm,
-                flat,
-                self._scopes["exchange"],
-                self._bucket_sizing,
-                self.exchange_connections,
+                config, comm, flat, scopes, self._bucket_sizing, self.exchange_connections
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)

@@ -38,7 +38,7 @@ from hpctrain.transport.network_hierarchy import (
     RankGroupResolver,
 )
 from hpctrain.transport.threads import run_threads
-from tests.unit.exchange.test_slice_leaders import on_nodes, resume, save
+from tests.support.exchange_checkpoints import on_nodes, resume, save
 
 BILLION = 10**9
 

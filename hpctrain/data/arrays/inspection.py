@@ -59,9 +59,12 @@ def inspect_variables(
         DataError: A file or array is missing, holds no numbers, or does not fit the others.
         BackendError: A library is not installed.
     """
-    keys = {name: key for key in reversed(list(names)) for name in as_list(names[key])}
+    keys: dict[str, str] = {}
+    for key, given in names.items():
+        for name in as_list(given):
+            keys.setdefault(name, key)
     names_by_pattern = defaultdict(list)
-    for name in reversed(keys):
+    for name in keys:
         names_by_pattern[name.partition(":")[0]].append(name)
     variables = {name: Variable() for name in keys}
     spans: dict[str, list[TimeSpan | None]] = defaultdict(list)

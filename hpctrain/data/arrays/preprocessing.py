@@ -74,8 +74,9 @@ def plan_inputs(
 
 
 def may_be_ids(config: ArrayFiles, inputs: list[ChannelArray]) -> bool:
-    """Return True if the inputs could be meant for a user's embedding. Local."""
-    needs_floats = config.standardize or config.is_for_built_in_model
+    """Return True if the inputs could be meant for an embedding. Local."""
+    may_be_tokens = config.task in (None, "language") and config.n_outputs is not None
+    needs_floats = config.standardize or (config.is_for_built_in_model and not may_be_tokens)
     return not needs_floats and all(array.dtype.kind in "iu" for array in inputs)
 
 

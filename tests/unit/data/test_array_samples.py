@@ -53,6 +53,13 @@ def test_lists_and_channels_last_put_the_channels_first(keys, input_shape, targe
     assert (spec.input_shape, spec.target_shape) == (input_shape, target_shape)
 
 
+def test_tokens_with_an_unused_fill_value_stay_ids_for_a_built_in_model():
+    tokens = (np.arange(40).reshape(10, 4), {"_FillValue": -1})
+    write_hdf5("a.h5", x=tokens, y=tokens)
+    spec = load(ArrayFiles(**PLAIN, n_outputs=40).with_input_target_pairs()).spec
+    assert (spec.task, spec.input_dtype) == ("language", "int64")
+
+
 def test_a_short_last_axis_gets_a_hint():
     write_hdf5("a.h5", x=normal(9, 8, 8, 2), y=normal(9))
     assert "data.channels_last = true" in load_arrays(**PLAIN).question

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 import pytest
@@ -18,14 +17,10 @@ from hpctrain.config.loader import load_config
 from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
-from hpctrain.runs.checkpoint.checkpointer import Checkpointer
-from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
-from hpctrain.runs.checkpoint.restore import load_checkpoint_states
-from hpctrain.runs.config import CheckpointConfig
 from hpctrain.sync import Average
 from hpctrain.transport.network_hierarchy import HardwareHierarchy, NetworkSwitchPaths
-from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.communicator import ThreadCommunicator
+from tests.support.exchange_checkpoints import on_nodes, resume, save
 
 DRAWS = int(os.environ.get("SLICE_LEADER_DRAWS", 6))
 
@@ -38,26 +33,6 @@ def without_pauses(monkeypatch):
 
 def case(groups, **keys):
     return ExchangeCase("leaders", Topk(**TINY | keys), groups=groups)
-
-
-def on_nodes(node_of, program, **arguments):
-    body = partial(program, **arguments)
-    return run_threads(len(node_of), body, node_of=node_of, only_waits=True)
-
-
-def save(rig, folder, step):
-    comm = rig.comm
-    saver = Checkpointer(folder, CheckpointConfig(), rank=comm.rank, size=comm.size, attempt=1)
-    saver.save(step, {"exchange": rig.exchange.state()})
-    assert saver.wait_for_save(partial(comm.allreduce, op="max")).ok
-
-
-def resume(rig, folder):
-    comm = rig.comm
-    path = find_latest_checkpoint(folder).path
-    initial = {"exchange": rig.exchange.state()}
-    states = load_checkpoint_states(path, comm.rank, comm.size, initial, comm=comm)
-    rig.exchange.load_state(states["exchange"])
 
 
 def draw_nodes(draw):
