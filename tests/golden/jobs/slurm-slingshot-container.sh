@@ -133,7 +133,7 @@ exec 9>"$folder/users" && flock --shared 9
 } 8>"$folder/lock"
 # Ranks in separate user namespaces cannot use single-copy transfers (CMA).
 export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
-export OMPI_MCA_btl_vader_single_copy_mechanism=none
+export OMPI_MCA_btl_vader_single_copy_mechanism=none MPIR_CVAR_CH4_CMA_ENABLE=0
 command=() elapsed_s=$SECONDS
 for arg; do  # subtract the time spent unpacking from --walltime
     [[ $arg != -- ]] || elapsed_s=
