@@ -63,13 +63,15 @@ def environment(plan: Plan, agent: Path | None = None) -> dict[str, str]:
 
 
 def _mpich_environment(plan: Plan) -> dict[str, str]:
+    # The UCX of newer versions, as in the image, times out here with its default transports.
+    network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
     if plan.rate != "none":  # limited links are for timings, which need the library as it is
-        return {}
+        return network
     library = plan.path("yield_when_idle.so")
     if not library.exists():
         source = Path(__file__).with_name("yield_when_idle.c")
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-    return {"LD_PRELOAD": str(library)}
+    return network | {"LD_PRELOAD": str(library)}
 
 
 def _intel_environment() -> dict[str, str]:

@@ -168,7 +168,7 @@ def test_a_short_job_needs_no_profile(mpi: str, slurm: Slurm, site: Site) -> Non
 def test_the_ddp_script_completes(slurm: Slurm, site: Site) -> None:
     log = complete(slurm, site, submit(slurm, site, readme_command("--ddp")))
     assert status(site.folder / "runs/ddp")["state"] == "complete", log
-    assert "4 ranks" in log
+    assert "4 ranks on 4 nodes" in (site.folder / "runs/ddp/env.json").read_text()
 
 
 def test_the_unchanged_program_completes(slurm: Slurm, site: Site) -> None:

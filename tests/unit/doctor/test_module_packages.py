@@ -54,7 +54,7 @@ def test_only_a_required_package_below_its_minimum_is_outdated(
     ("name", "argv", "code"),
     [
         ("safetensors", ["-m", "hpctrain", "train"], 69),
-        ("safetensors", ["-c", "from hpctrain import train"], 1),
+        ("safetensors", ["-c", "import hpctrain.runs.checkpoint.tensor_writer"], 1),
         ("pydantic", ["-m", "hpctrain", "doctor"], 69),
     ],
 )
