@@ -73,7 +73,7 @@ class StoredArray:
     @cached_property
     def _packing(self) -> dict[str, Any]:
         """The attributes by which the values differ from the stored numbers."""
-        packing = {}
+        packing: dict[str, Any] = {}
         for key, neutral in _NEUTRAL_PACKING.items():
             value = self.get_attribute(key, neutral)
             if not isinstance(value, int | float | np.number):
