@@ -61,7 +61,7 @@ try:
     with exit_on_signals():
         install_horovod()
 except SetupError as error:
-    sys.exit(error.line)
+    sys.exit(error.summary)
 """
 HOROVOD_SMOKE_TEST = """
 import os
