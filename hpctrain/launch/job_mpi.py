@@ -89,7 +89,9 @@ def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[S
 def _read_image_mpi(site: Site, job: BatchJob) -> str:
     """Return the MPI family in the label of the job's image, or "" if it cannot be read here."""
     image = Path(job.container)
-    if not image.exists() or not shutil.which(site.container):
+    if not image.exists():  # `container build` will give it the host's family
+        return parse_mpi_family(query_mpi_library(os.environ)) or ""
+    if not shutil.which(site.container):
         return ""
     return read_image_labels(image, site.container).get(LABEL_MPI, "")
 
