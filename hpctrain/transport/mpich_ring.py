@@ -13,7 +13,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from hpctrain.transport.openmpi_tuning import RING_DESCRIPTION, RING_ENV, RING_FROM_BYTES
+from hpctrain.transport.openmpi_tuning import (
+    EAGER_BYTES,
+    RING_DESCRIPTION,
+    RING_ENV,
+    RING_FROM_BYTES,
+)
 
 _SITE_TUNING = re.compile(
     r"I_MPI_(ADJUST_ALLREDUCE|TUNING)|(MPIR_CVAR|MPICH|MV2|MVP)_\w*(ALLREDUCE|TUNING_JSON)"
@@ -42,6 +47,11 @@ class MpichRing:
             self.mode = "never"
         self.variables = _library_ring_variables(self._title) if self.mode == "always" else {}
         """The settings that make MPI_Allreduce a ring."""
+        self.eager_limit: dict[str, str] = {}
+        """The setting that spares the ring's messages a handshake over TCP, as under Open MPI."""
+        site_has_limit = any(name.endswith("EAGER_MAX_MSG_SIZE") for name in environ)
+        if "ch3:" in library and self.mode != "never" and not has_fabric and not site_has_limit:
+            self.eager_limit["MPIR_CVAR_CH3_EAGER_MAX_MSG_SIZE"] = str(EAGER_BYTES)
 
     def applies(self, n_nodes: int) -> bool:
         """Return True if hpctrain's ring does the large sums of ranks on so many nodes."""

@@ -128,7 +128,7 @@ def _initialize_mpi(library: str, launcher_family: str) -> None:
     if "Open MPI" not in library:
         is_tcp = os.environ.get("FI_PROVIDER") == "tcp"  # libfabric then leaves a fabric unused
         ring = MpichRing(library, os.environ, has_fabric and not is_tcp)
-        tuning.variables.update(ring.variables)
+        tuning.variables.update(ring.variables | ring.eager_limit)
     _MpiState.mpich_ring = ring
     if MPI.Is_initialized():
         # The script came first, and the library reads its settings only once.

@@ -64,3 +64,11 @@ def test_a_resume_keeps_the_saved_mode_unless_another_is_asked_for(asked, saved,
     ring = MpichRing(INTEL, {"HPCTRAIN_RING": asked}, False)
     assert ring.resume(saved) == is_exact
     assert ring.mode == mode
+
+
+def test_the_eager_limit_rises_only_over_tcp_and_if_the_site_has_none():
+    library = "MPICH Version:\t3.4.3\nMPICH Device:\tch3:nemesis"
+    name = "MPIR_CVAR_CH3_EAGER_MAX_MSG_SIZE"
+    assert MpichRing(library, {}, False).eager_limit == {name: "2097152"}
+    assert not MpichRing(library, ALWAYS, True).eager_limit
+    assert not MpichRing(library, {name: "1024"}, False).eager_limit
