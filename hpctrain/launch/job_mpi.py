@@ -33,7 +33,8 @@ def query_mpi_library(env: Mapping[str, str]) -> str:
     """Return the version text of the MPI that mpi4py loads in `env`, or "" if none. Local."""
     env = {**env, "MPI4PY_RC_INITIALIZE": "0"}  # the user's value would override mpi4py.rc
     try:
-        return run_command([sys.executable, "-c", _PRINT_LIBRARY], _REMEDY, env).stdout
+        # Unbuffered, the text arrives even if the library crashes while Python exits.
+        return run_command([sys.executable, "-u", "-c", _PRINT_LIBRARY], _REMEDY, env).stdout
     except BackendError:
         return ""
 
