@@ -34,8 +34,14 @@ def _read_minimum_versions() -> list[tuple[str, str]]:
         requirements = metadata.requires("hpctrain") or []
     except metadata.PackageNotFoundError:  # a source folder that is not installed
         return []
-    # A semicolon marks an extra, or a requirement of some Python versions only.
-    return re.findall(r"(?m)^([\w-]+).*>=([\d.]+)[^;\n]*$", "\n".join(requirements))
+    minimums = []
+    for requirement in requirements:
+        name = re.match(r"[\w-]+", requirement)
+        minimum = re.search(r">=([\d.]+)", requirement)
+        # A semicolon marks an extra, or a requirement of some Python versions only.
+        if name and minimum and ";" not in requirement:
+            minimums.append((name[0], minimum[1]))
+    return minimums
 
 
 def _version_numbers(version: str) -> list[int]:
