@@ -18,13 +18,13 @@ from tests.support.recorded import lines
 ROOT = Path(__file__).resolve().parents[2]
 NODES = 4
 Result = dict[str, Any]
+QUIET = ("evaluate={every_epochs=0.0, every_steps=1000000, batch=250}", "record.progress=none")
 _CHECKOUT = describe_checkout()
 
 
 def load_example(name: str, settings: Sequence[str], seed: int) -> LoadedConfig:
     """Load a file of configs/ with changed keys. It evaluates only at the end of the run."""
-    quiet = ["evaluate={every_epochs=0.0, every_steps=1000000, batch=250}", "record.progress=none"]
-    return load_config(ROOT / f"configs/{name}.toml", [*settings, *quiet, f"seed={seed}"])
+    return load_config(ROOT / f"configs/{name}.toml", [*settings, *QUIET, f"seed={seed}"])
 
 
 def read_run(folder: Path) -> Result:

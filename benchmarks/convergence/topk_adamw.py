@@ -1,0 +1,146 @@
+"""Compare the ways to combine top-k with AdamW, beside dense training and PowerSGD.
+
+    python -m benchmarks.convergence.topk_adamw run gpt mlp unet --method dense script powersgd
+    python -m benchmarks.convergence.topk_adamw run gpt --method readme --nodes 24
+    python -m benchmarks.convergence.topk_adamw table
+
+The nodes are simulated, have one rank each, and form groups with slice leaders. Every method has
+dense training's optimizer and learning rate. Seed 1 chose the rule, and seeds 11 and 12 report it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from benchmarks.convergence import many_replicas, whole_runs
+from benchmarks.convergence.whole_runs import ROOT, Result
+from benchmarks.faults.harness.results_file import markdown_table
+from hpctrain.config.loader import load_config
+
+LOG = ROOT / "benchmarks/results/topk_adamw.jsonl"
+VOCABULARY = 3000
+_SMALL_GPT = """
+    model = {kind="gpt", n_layer=2, n_head=2, d_model=64}
+    optimizer = {kind="adamw", weight_decay=0.1, clip_norm=1.0}
+"""
+TASKS = {
+    "gpt": f"""{_SMALL_GPT}
+        lr = {{kind="sqrt", base=0.005, reference_batch=48, schedule="cosine", warmup_samples=2400}}
+        batch.batch_global = 48
+        train.samples = 24000
+        [data]
+        kind = "text"
+        train = "text/tinyshakespeare.txt"
+        tokens = "char"
+        context = 32
+        limit_test = 1500
+    """,
+    "word-gpt": f"""{_SMALL_GPT}
+        lr = {{base=0.005, schedule="cosine", warmup_samples=800}}
+        batch.batch_global = 16
+        train.samples = 8000
+        [data]
+        kind = "text"
+        root = "FOLDER"
+        train = "words.npy"
+        tokens = "uint16"
+        vocabulary_size = {VOCABULARY}
+        context = 32
+    """,
+    "unet": """
+        data = {kind="arrays", inputs="f.npy", targets="u.npy", root="FOLDER"}
+        model.kind = "benchmarks.convergence.many_replicas:UNet"
+        optimizer.kind = "adamw"
+        lr = {kind="sqrt", base=0.003, reference_batch=32, schedule="cosine", warmup_epochs=1.6}
+        batch.batch_global = 32
+        train.epochs = 16
+    """,
+    "mlp": """
+        data = {kind="idx", folder="fashion-mnist"}
+        model = {kind="mlp", widths=[128, 128]}
+        optimizer.kind = "adamw"
+        lr = {kind="sqrt", base=0.003, reference_batch=128, schedule="cosine", warmup_epochs=0.1}
+        batch.batch_global = 128
+        train.epochs = 1
+    """,
+    "gpt-dense": (ROOT / "configs/gpt-dense.toml").read_text(),
+}
+# The default of `dense_below` would leave much of these small models uncompressed.
+_TOPK = ['exchange={kind="topk", density=0.01, dense_below=4096}', "topology.groups=auto"]
+METHODS = {
+    "dense": [],
+    "script": [*_TOPK, "exchange.gives=gradient"],
+    "plain": [*_TOPK, "exchange.gives=gradient", "exchange.rule=plain"],
+    "update": [*_TOPK, "exchange.gives=update"],
+    "readme": [*_TOPK, "batch.kind=diversity", "batch.batch_max=2048"],
+    "powersgd": ['exchange={kind="powersgd", matrix_rank=2, start_step=2}'],
+}
+
+
+def write_word_tokens(folder: Path) -> None:
+    """Store tinyshakespeare as the ids of its most frequent words and signs; 0 is any other."""
+    text = Path(os.environ["HPCTRAIN_DATA"], "text/tinyshakespeare.txt").read_text()
+    words = re.findall(r"\w+|[^\w ]", text.lower())
+    frequent = Counter(words).most_common(VOCABULARY - 1)
+    ids = {word: number for number, (word, _) in enumerate(frequent, start=1)}
+    np.save(folder / "words.npy", np.array([ids.get(word, 0) for word in words], np.uint16))
+
+
+def train(task: str, method: str, nodes: int, seed: int, settings: Sequence[str]) -> Result:
+    """Train a task to its end, with further `settings` as "key=value"."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        many_replicas.write_poisson_fields(folder)
+        write_word_tokens(folder)
+        file = folder / "task.toml"
+        file.write_text(TASKS[task].replace("FOLDER", name))
+        keys = [*METHODS[method], *settings, *whole_runs.QUIET, f"seed={seed}"]
+        return whole_runs.train_to_end(load_config(file, keys), nodes)
+
+
+def format_table() -> str:
+    """Return every stored run, with its final loss over that of dense training."""
+    runs = whole_runs.read_results(LOG)
+    baselines = [run for run in runs if run["method"] == "dense" and not run["settings"]]
+    dense = {(run["task"], run["seed"]): run["loss"] for run in baselines}
+    columns = ["task", "method", "nodes", "settings", "seed", "mb_between_nodes", "loss"]
+    rows = []
+    for run in runs:
+        ratio = run["loss"] / dense.get((run["task"], run["seed"]), np.nan)
+        rows.append([*(str(run[column]) for column in columns), f"{ratio:.3f}"])
+    return markdown_table([*columns, "ratio"], sorted(rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("table")
+    run = commands.add_parser("run")
+    run.add_argument("task", nargs="+", choices=TASKS)
+    run.add_argument("--method", nargs="+", choices=METHODS, default=["script"])
+    run.add_argument("--nodes", type=int, default=whole_runs.NODES)
+    run.add_argument("--seed", nargs="+", type=int, default=[11, 12])
+    run.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE")
+    args = parser.parse_args()
+    if args.command == "table":
+        print(format_table())
+        return
+    torch.set_flush_denormal(True)
+    for task, method, seed in product(args.task, args.method, args.seed):
+        nodes = 1 if method == "dense" else args.nodes
+        case = {"task": task, "method": method, "nodes": nodes, "seed": seed, "settings": args.set}
+        whole_runs.store_result(LOG, case | train(**case))
+
+
+if __name__ == "__main__":
+    main()
