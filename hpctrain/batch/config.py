@@ -242,21 +242,13 @@ class AdaptiveTable(BatchTable):
         """Check the batch size bounds against the number of ranks. Local.
 
         Raises:
-            ConfigError: batch_min is below one sample per rank, or batch_max below one micro-batch
-                per rank.
+            ConfigError: batch_min is below one sample per rank.
         """
         if self.smallest < ranks:
             key = "batch_global" if self.batch_min is None else "batch_min"
             raise ConfigError(
                 f"batch.{key} = {self.smallest} leaves some of {ranks} ranks without a sample; set "
                 f"it to {ranks} or more, or start fewer ranks"
-            )
-        least = ranks * (self.micro_batch or 1)
-        if self.batch_max < least:
-            raise ConfigError(
-                f"batch.batch_max = {self.batch_max} is below one micro-batch on each of {ranks} "
-                f"ranks ({ranks} x {self.micro_batch or 1} = {least}); raise batch_max, lower "
-                "micro_batch or start fewer ranks"
             )
 
 

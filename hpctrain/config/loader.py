@@ -136,7 +136,13 @@ def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
     exchange = changes.get("exchange")
     scope = exchange.get("scope") if isinstance(exchange, dict) else None
     has_replicas = scope not in (None, "world", "group")  # the last was the file's own value
-    return has_replicas and "sync" not in changes and file == _read_packaged_example("full")
+    if not has_replicas or "sync" in changes:
+        return False
+    example = _read_packaged_example("full")
+    if file == example:
+        return True
+    del example["batch"]["micro_batch"]  # a copy from 0.7.0 lacks it
+    return file == example
 
 
 def _read_packaged_example(name: str) -> ConfigTree:

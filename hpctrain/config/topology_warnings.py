@@ -21,6 +21,8 @@ MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 _MAX_LEADER_REPLICAS = 4
 """Beyond it, Leader SGD alone costs points of accuracy (docs/benchmarks/slow-networks.md)."""
+_MAX_TINY_MICRO_BATCH = 4
+_ADVISED_MICRO_BATCH = 32
 _MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
 
 
@@ -61,11 +63,22 @@ def job_layout_warnings(
 
 
 def idle_rank_warnings(run: Run, ranks: int) -> Iterator[str]:
-    """Yield a warning if the batch has fewer samples than there are ranks. Local."""
+    """Yield a warning if the batch leaves ranks without samples, or with tiny passes. Local."""
     if (batch := run.batch.largest) < ranks:
         yield (
             f"batch.batch_global = {batch} leaves {ranks - batch} of {ranks} ranks without a "
             f"sample in every step; set it to {ranks} or more, or start fewer ranks"
+        )
+    per_pass = run.batch.micro_for(ranks)
+    if run.batch.micro_batch or per_pass is None:
+        return
+    largest_share = -(-batch // ranks)  # rounded up
+    if per_pass <= _MAX_TINY_MICRO_BATCH and per_pass < largest_share:
+        yield (
+            f"batch.batch_global = {run.batch.batch_global} on {ranks} rank(s) gives passes of "
+            f"{per_pass} sample(s) even after the batch has grown, which is slow and harms batch "
+            f"normalization; set batch.micro_batch = {min(largest_share, _ADVISED_MICRO_BATCH)}, "
+            "or as many as fit in memory"
         )
 
 

@@ -150,7 +150,7 @@ def test_it_resumes_with_half_the_ranks(stopped, tmp_path):
 
 def test_a_replay_is_the_same_bit_by_bit_although_it_was_stopped(stopped, tmp_path):
     again = ("batch.kind=replay", f"batch.plan={stopped}", "batch.batch_global=64")
-    again += ("batch.micro_batch=8",)  # what goodput takes: the share of the start batch
+    again += ("batch.micro_batch=16",)  # as in the file; another kind drops its keys
     # At the end of an epoch, so that the stop cuts no batch short.
     train(configured(EPOCHS - 2, *again), TWO_EACH, tmp_path / "run")
     result = train(configured(EPOCHS, *again), TWO_EACH, tmp_path / "run", resume="auto")

@@ -67,7 +67,21 @@ def test_what_the_released_submit_command_queues_trains(tmp_path, monkeypatch):
 )
 def test_the_earlier_file_is_available_by_name(name, released):
     kept = load_config(EXAMPLES_DIR / f"{name}.toml", ["name=full"])
-    assert kept.run == load_config(RELEASED / f"configs/{released}.toml", ["name=full"]).run
+    overrides = ["name=full", "batch.micro_batch=32"]
+    assert kept.run == load_config(RELEASED / f"configs/{released}.toml", overrides).run
+
+
+@pytest.mark.parametrize("overrides", [[], ["exchange.scope=size:2"]])
+def test_a_run_of_the_file_without_micro_batch_resumes(
+    overrides: list[str], tmp_path: Path
+) -> None:
+    released = RELEASED / "configs/full-0.7.0.toml"
+    run = tmp_path / "run"
+    settings = [*overrides, *few_steps(tmp_path), "name=full"]
+    for epochs, file in enumerate([released, released, FULL], start=1):
+        train(load_config(file, [*settings, f"train.epochs={epochs}"]), run, 4, 2)
+    assert [line["attempt"] for line in lines(run, "step")] == [1, 2, 3]
+    assert load_config(run / "config.toml").run.batch.micro_batch == 32
 
 
 @pytest.mark.parametrize(("release", "nodes"), [("0.5.0", 2), ("0.6.0", 4)])

@@ -361,8 +361,7 @@ def test_bounds_fit_the_number_of_ranks():
     Fixed(batch_global=2).require_ranks(8)
     table = Goodput(batch_global=16, batch_max=64, micro_batch=16)
     table.require_ranks(4)
-    with pytest.raises(ConfigError, match=r"one micro-batch on each of 5 ranks \(5 x 16 = 80\)"):
-        table.require_ranks(5)
+    table.require_ranks(16)  # micro_batch is a limit, which no rank has to reach
     with pytest.raises(ConfigError, match="batch_global = 16 leaves some of 17 ranks"):
         table.require_ranks(17)
     lower = Goodput(batch_global=16, batch_min=4, batch_max=64)
