@@ -11,7 +11,7 @@ import importlib
 import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from hpctrain.errors import ConfigError, warn_user
@@ -56,6 +56,7 @@ TOPK = NumbaKernelSpec(
     1 << 18,
     "takes about twice as long, and four times as long by chunk",
 )
+SPARSE_ROUNDS = replace(TOPK, module="hpctrain.compress.topk.sparse_rounds_numba")
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
 """The warning for each operation that fell back on this rank, inside `warn_on_numba_fallback`."""

@@ -15,6 +15,8 @@ from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
 from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns
 from hpctrain.errors import ConfigError, UsageError
+from hpctrain.exchange import Topk
+from hpctrain.optimizer import AdamW
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
 
@@ -47,6 +49,25 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
         return load_config(run / "config.toml").run
     except (FileNotFoundError, ConfigError):
         return None
+
+
+def with_saved_defaults(run: Run, folder: Path) -> Run:
+    """Adjust a configuration so that a run keeps the defaults with which it began. Local.
+
+    Up to 0.7.0, top-k applied AdamW before the selection, unless `gives` was set.
+    """
+    run = with_saved_class_labels(run, folder)
+    if not (isinstance(run.exchange, Topk) and isinstance(run.optimiser, AdamW)):
+        return run
+    saved = load_checkpoint_config(folder, "")
+    if saved is None or not isinstance(saved.exchange, Topk):
+        return run
+    kept = run.model_copy(
+        update={"exchange": run.exchange.with_default_gives(saved.exchange.gives)}
+    )
+    if kept.exchange.gives != run.exchange.gives:  # "update" rules out some other settings
+        validate_config(kept.model_dump(exclude_none=True), str(folder), {}, is_saved=True)
+    return kept
 
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
@@ -116,7 +137,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
     before = with_saved_class_labels(trained.run, run)
-    changed = diff_configs(before, with_saved_class_labels(requested.run, run))
+    changed = diff_configs(before, with_saved_defaults(requested.run, run))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
     if length_changed and not _has_trained_long_enough(status, requested.run.train):
         return False

@@ -11,9 +11,9 @@ from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config_base import Evaluate, Table, TopologyConfig, Train, WatchdogConfig
 from hpctrain.data import DataConfig
 from hpctrain.errors import UsageError
-from hpctrain.exchange import Dense, ExchangeConfig
+from hpctrain.exchange import Dense, ExchangeConfig, Topk
 from hpctrain.models import ModelConfig
-from hpctrain.optimizer import OptimizerConfig, Sgd
+from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.regularize import RegularizerConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
 from hpctrain.runs.run_names import make_run_name
@@ -107,6 +107,15 @@ class Run(Table):
                 if isinstance(exchange, dict) and exchange.get("kind") != "none":
                     return {**tree, "exchange": {"scope": "node"} | exchange}
         return tree
+
+    @field_validator("exchange")
+    @classmethod
+    def _default_to_adam_rule(cls, exchange: Any, info: ValidationInfo) -> Any:
+        """Let top-k hand its gradients to AdamW by default, as its rule for Adam requires."""
+        has_rule = isinstance(exchange, Topk) and exchange.rule == "auto" and exchange.feedback
+        if has_rule and isinstance(info.data.get("optimiser"), AdamW):
+            return exchange.with_default_gives("gradient")
+        return exchange
 
     @field_validator("sync")
     @classmethod

@@ -48,7 +48,7 @@ def job_layout_warnings(
     try:
         run.batch.require_ranks(topology.size)
         if run.depends_on_detected_hardware():
-            return list(idle_rank_warnings(run, topology.size))
+            return list(small_batch_warnings(run, topology.size))
         replica_of = scopes(run.exchange.scope)
         rule_scopes = [rule.scope for rule in run.sync]
         by_rule = assign_ranks_to_sync_groups(rule_scopes, scopes, topology, replica_of)
@@ -59,10 +59,10 @@ def job_layout_warnings(
         return [f"a start on {topology.describe()} will be refused: {error}"]
     on_cpu = run.train.device == "cpu" or (run.train.device == "auto" and not gpus)
     warnings = ineffective_comm_warnings(run, topology, replica_of, by_rule, on_cpu=on_cpu)
-    return [*idle_rank_warnings(run, topology.size), *warnings]
+    return [*small_batch_warnings(run, topology.size), *warnings]
 
 
-def idle_rank_warnings(run: Run, ranks: int) -> Iterator[str]:
+def small_batch_warnings(run: Run, ranks: int) -> Iterator[str]:
     """Yield a warning if the batch leaves ranks without samples, or with tiny passes. Local."""
     if (batch := run.batch.largest) < ranks:
         yield (

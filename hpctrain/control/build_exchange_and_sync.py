@@ -7,7 +7,7 @@ parameters. Sync rules, such as local SGD's periodic averaging, synchronize diff
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -107,10 +107,25 @@ def build_exchange_and_optimizer(
         optimizer = NoOpOptimizer()
     else:
         optimizer = run.optimiser.build(flat, exchange.shard)
+        if isinstance(exchange, Exchange):  # a user's class may have another base
+            exchange.enable_adam_rule(optimizer.first_moments())
+            optimizer.around_update = partial(_paying_overdue_momentum, exchange, optimizer, flat)
     optimizer.distribute_work(replicas.replica_comm)
 
     replicas = replicas.with_compression_group_counts(comm, exchange.state())
     return replicas, exchange, optimizer
+
+
+def _paying_overdue_momentum(
+    exchange: Exchange, optimizer: Optimizer, flat: FlatModel, unreached: Sequence[int]
+) -> AbstractContextManager[None]:
+    """Return the context of an update, in which top-k's rule for Adam acts if there is one."""
+    if exchange.adam_rule is None:
+        return nullcontext()
+    gradients = dict(enumerate(flat.views(flat.grads_P)))
+    for position in unreached:
+        del gradients[position]
+    return exchange.adam_rule.paying_overdue_momentum(optimizer.first_moments(), gradients)
 
 
 def build_sync_rules(

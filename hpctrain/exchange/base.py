@@ -5,13 +5,16 @@ A new exchange subclasses it, and has its configuration class in `config.py`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Literal
 
 from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.topk.adam_rule import AdamRule
 
 
 class Exchange(AcceptsReleasedNames):
@@ -37,6 +40,10 @@ class Exchange(AcceptsReleasedNames):
     """The part of the gradient whose sum this rank holds; None if it holds all of it."""
     bucket_names: Sequence[str] = ()
     """The name of each gradient bucket, for the watchdog's messages about a hang."""
+    adam_rule: AdamRule | None = None
+    """Top-k's rule for Adam, inside whose `paying_overdue_momentum` the optimizer must step."""
+    parameter_without_adam: str = ""
+    """The name of a compressed parameter for whose sake top-k has to do without that rule."""
     _snapshot: State | None = None
 
     @property
@@ -46,6 +53,13 @@ class Exchange(AcceptsReleasedNames):
         The watchdog thread reads it to report where a job hangs.
         """
         return -1
+
+    def enable_adam_rule(self, positions: Collection[int]) -> None:
+        """Set `adam_rule` if it suits this exchange, before the first step and a resume. Local.
+
+        Args:
+            positions: The indices of the parameters whose first moment in Adam can be reached.
+        """
 
     def look_ahead(self) -> None:
         """Hook that may temporarily shift the weights before a step's forward passes. Collective.

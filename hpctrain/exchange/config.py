@@ -393,7 +393,13 @@ class TopkSettings(Scoped):
     """The quantity that is sparsified. With "update", each node applies its optimizer (sgd or
     adamw) and gradient clipping before the top-k selection, and the result is subtracted from the
     parameters. With "gradient", the selected gradient elements are passed to any optimizer. In a
-    custom training loop, "gradient" is the default and the only choice.
+    custom training loop, "gradient" is the default and the only choice. It is also the default of
+    kind = "topk" with adamw, if `rule` applies.
+    """
+    rule: Literal["auto", "plain"] = "auto"
+    """With "auto", gradients for Adam or AdamW follow hpctrain's own rule, which weighs the
+    selection as Adam does, pays overdue momentum at once, and lets the residuals decay. It needs
+    `feedback`. "plain" always selects by magnitude. A run that began without the rule stays so.
     """
     feedback: bool = True
     """Keep unsent elements in a residual for later steps (error feedback). With algorithm =
@@ -583,11 +589,17 @@ class Topk(TopkSettings):
             f"share one; set exchange.hierarchy = false{also} to use it between ranks"
         )
 
-    def for_loop(self, optimiser: str) -> Topk:
-        """Return these settings with "gradient" as the default of `gives`. Local."""
+    def with_default_gives(self, gives: Literal["update", "gradient"]) -> Topk:
+        """Return these settings with another default of `gives`, which counts as not set. Local."""
         if "gives" in self.model_fields_set:
             return self
-        return self.model_copy(update={"gives": "gradient"})
+        changed = self.model_copy(update={"gives": gives})
+        changed.model_fields_set.remove("gives")
+        return changed
+
+    def for_loop(self, optimiser: str) -> Topk:
+        """Return these settings with "gradient" as the default of `gives`. Local."""
+        return self.with_default_gives("gradient")
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that sums top-k sparsified gradients across ranks. Collective."""

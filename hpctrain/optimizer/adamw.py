@@ -12,6 +12,7 @@ from torch.optim.adamw import adamw
 
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
@@ -71,6 +72,15 @@ class AdamWOptimizer(Optimizer):
                 maximize=False,
                 found_inf=self._found_inf,
             )
+
+    def first_moments(self) -> dict[int, FirstMoment]:
+        moments = {}
+        for position, region in enumerate(self._flat.slices):
+            for in_flat, in_state in self._local_shard_slices(region):
+                if in_flat == region:
+                    values = self._flat.view(position, self.vectors["exp_avg"][in_state])
+                    moments[position] = FirstMoment(values, self._b1)
+        return moments
 
     def second_moment(self, position: int) -> SecondMoment | None:
         """Return a parameter's second moment, with the bias correction of its last update. Local.

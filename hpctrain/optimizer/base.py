@@ -12,7 +12,8 @@ step.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -20,6 +21,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
+from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
@@ -39,6 +41,8 @@ class Optimizer(ABC):
             with momentum), "exp_avg" and "exp_avg_sq" (AdamW).
         norm: The last gradient's norm before clipping; None before the first step and without
             `clip_norm`. On a GPU it is a device tensor, which avoids a host sync.
+        around_update: Returns the context in which the clipped gradient is applied, given `step`'s
+            `unreached`.
     """
 
     skips_non_finite: ClassVar[bool] = True
@@ -55,6 +59,7 @@ class Optimizer(ABC):
         size = flat.n_params if shard is None else shard.size
         self.vectors = {name: flat.params_P.new_zeros(size) for name in vectors}
         self.norm: float | Tensor | None = None
+        self.around_update: Callable[[Sequence[int]], AbstractContextManager[object]] = nullcontext
         self._flat, self._shard = flat, shard
         self._clip_norm = clip_norm
         self._half_life_batch = half_life_batch
@@ -101,7 +106,7 @@ class Optimizer(ABC):
         self._updates += 1
         self._samples += batch or 0
         self._flat.adopt_parameters()
-        with torch.no_grad():
+        with torch.no_grad(), self.around_update(unreached):
             self._update_used_params(unreached, lr, batch)
         return self.norm
 
@@ -110,6 +115,10 @@ class Optimizer(ABC):
 
         The default does nothing; Muon splits its matrices among the ranks of a node.
         """
+
+    def first_moments(self) -> dict[int, FirstMoment]:
+        """Return the first moment of each parameter that Adam updates, by its index. Local."""
+        return {}
 
     def second_moment(self, position: int) -> SecondMoment | None:
         """Return the running mean of the squared gradient of parameter number `position`. Local.

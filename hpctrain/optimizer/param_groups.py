@@ -12,6 +12,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimizer.base import Optimizer
 from hpctrain.optimizer.config import AdamW, CustomOptimizer, Group, SameGroup
+from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.optimizer.torch_optimizer_wrapper import build_torch_optimizer
 from hpctrain.params.flat import FlatModel
@@ -103,6 +104,12 @@ class GroupedOptimizer(Optimizer):
         """Let each parameter group's optimizer split its computation among ranks. Collective."""
         for optimizer in self._optimizers.values():
             optimizer.distribute_work(comm)
+
+    def first_moments(self) -> dict[int, FirstMoment]:
+        moments: dict[int, FirstMoment] = {}
+        for optimizer in self._optimizers.values():
+            moments |= optimizer.first_moments()
+        return moments
 
     def second_moment(self, position: int) -> SecondMoment | None:
         """Return a parameter's second moment from the optimizer that updates it, if any. Local."""

@@ -15,6 +15,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment, read_torch_second_moment
 from hpctrain.optimizer import weight_copies
 from hpctrain.optimizer.base import Optimizer
+from hpctrain.optimizer.first_moment import FirstMoment, find_first_moments
 from hpctrain.optimizer.muon import check_params_suit_muon
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.memory_format import match_optimizer_state_strides
@@ -121,6 +122,10 @@ class TorchOptimizerWrapper(Optimizer):
                 )
             raise
         self._resumed = False
+
+    def first_moments(self) -> dict[int, FirstMoment]:
+        moments = find_first_moments(self._optimizer)
+        return {i: moments[p] for i, p in enumerate(self._flat.parameters) if p in moments}
 
     def second_moment(self, position: int) -> SecondMoment | None:
         """Return a parameter's second moment, if the class keeps it as torch's Adam does. Local."""

@@ -33,6 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.numba_fallback import SPARSE_ROUNDS, choose_numba_or_numpy
 from hpctrain.compress.topk.by_chunk import (
     add_change,
     add_change_and_select_by_chunk,
@@ -91,7 +92,8 @@ class QsparseLocalSgdRule(ShardedRule):
         self._residual_K = self.params.new_zeros()
         self._topk: TopkSelector | None = None
         if self._center_K.is_cpu and self.members.size > 1:
-            self._topk = TopkSelector(max(self.params.size, 1))
+            kernel = choose_numba_or_numpy(SPARSE_ROUNDS, self.params.size)
+            self._topk = TopkSelector(max(self.params.size, 1), kernel=kernel)
 
     def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.

@@ -144,14 +144,14 @@ class _NumbaSlice(_ReceivedSlice):
 
     @cached_property
     def senders(self) -> _SenderCounts:
-        from hpctrain.compress.topk.select_numba import count_senders
+        from hpctrain.compress.topk.sparse_rounds_numba import count_senders
 
         senders_E = np.empty(len(self._entries_EW), np.int16)
         n_distinct = count_senders(self._counts_MB.numpy(), self._entries_EW.numpy(), senders_E)
         return _SenderCounts(torch.from_numpy(senders_E), n_distinct)
 
     def add(self, values_E: Tensor, shard_K: Tensor) -> None:
-        from hpctrain.compress.topk.select_numba import add_entries
+        from hpctrain.compress.topk.sparse_rounds_numba import add_entries
 
         target = shard_K[self.where]
         add_entries(

@@ -12,13 +12,13 @@ from hpctrain import __version__
 from hpctrain.batch.config import AdaptiveTable
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.run_config import Run
-from hpctrain.config.topology_warnings import idle_rank_warnings, ineffective_comm_warnings
+from hpctrain.config.topology_warnings import ineffective_comm_warnings, small_batch_warnings
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.control.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
-from hpctrain.exchange.topk.momentum_warning import describe_high_momentum
+from hpctrain.exchange.topk.momentum_warning import describe_unreachable_momentum
 from hpctrain.models.training_modes import describe_modes
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
@@ -130,7 +130,7 @@ def format_startup_summary(
     param_groups = [dict(run.optimiser)]  # the built-in AdamW names its betas as torch does
     for optimizer in ctx.optimizer.list_torch_optimizers():
         param_groups += optimizer.param_groups
-    if text := describe_high_momentum(ctx.exchange, param_groups):
+    if text := describe_unreachable_momentum(ctx.exchange, param_groups):
         cautions.append(text)
     if run.train.dtype == "float64" and find_complex_tensors(ctx.flat.module):
         cautions.append(
@@ -146,7 +146,7 @@ def format_startup_summary(
             f'as a script does by default, set lr.kind = "{scaling}" and '
             f"lr.reference_batch = {replica_batch}"
         )
-    cautions += idle_rank_warnings(run, comm.size)
+    cautions += small_batch_warnings(run, comm.size)
     is_compact = run.checkpoint.compact
     lines.append(f"saves     {size.describe(is_compact=is_compact)}")
     if not is_compact and (text := size.advice()):

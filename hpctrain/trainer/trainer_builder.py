@@ -17,7 +17,7 @@ import torch
 
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.replaced_example import replaced_example_warning
-from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_class_labels
+from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_defaults
 from hpctrain.config.run_config import Run
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.control.cpu_affinity import find_cpu_affinity
@@ -210,9 +210,7 @@ def build_run_manager(
         if comm.rank == 0:  # fails before the data are loaded, which can take minutes
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
-            loaded = replace(
-                loaded, run=with_saved_class_labels(loaded.run, claimed_run.folder.path)
-            )
+            loaded = replace(loaded, run=with_saved_defaults(loaded.run, claimed_run.folder.path))
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )

@@ -85,7 +85,7 @@ def add_change_and_select_by_chunk(
         add_change(residual_N, decay, center_N, params_N)
         picked = select_topk_by_chunk(residual_N, chunk, density)
         return picked, unselected_norm_sq(residual_N, picked)
-    from hpctrain.compress.topk.select_numba import add_change_and_select
+    from hpctrain.compress.topk.sparse_rounds_numba import add_change_and_select
 
     unselected_sq_C = np.empty(-(-len(residual_N) // chunk))
 

@@ -6,7 +6,7 @@ size), M the number of compression groups (nodes or ranks), and c <= 1 the clipp
     g   <- c g + weight_decay / M * w
     u   <- momentum * u + g;   d = g + momentum * u if nesterov else u;   d = g without momentum
     d   <- AdamW's direction from u and g, if there is a second moment (`adam_second_moment.py`)
-    acc <- residual + lr * d                (the accumulator)
+    acc <- decay * residual + lr * d        (the accumulator; decay is 1 in plain top-k)
     sent is selected from acc, and the sum of all groups' sent is subtracted from w
     residual <- acc - sent;   with `masking`, u <- 0 at the elements that were sent
 
@@ -41,6 +41,7 @@ from torch import Tensor
 from hpctrain.compress.residual_buffers import ResidualBuffers
 from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.topk.select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.transport.communicator import AsyncOpHandle
 
 _Handles = Sequence[AsyncOpHandle]
@@ -80,6 +81,11 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         residual_N: A zeroed buffer in which the residual must stay; by default one is allocated.
         block: Elements per call of `compute_accumulator_block`.
     """
+
+    weights: SelectionWeights | None = None
+    """The weights of this step's selections; None ranks by magnitude."""
+    decay = 1.0
+    """This step's factor on all residuals of the shard. Any other than 1 excludes momentum."""
 
     def __init__(
         self,
@@ -213,7 +219,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             ).numpy()
         direction *= np.float32(self._lr)
         if self._uses_residual:
-            direction += self.residual_N[region]
+            direction += np.float32(self.decay) * self.residual_N[region]
         return direction
 
     def compute_accumulator_block(self, start: int, stop: int) -> None:
@@ -251,7 +257,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
 
         # Algorithm 1 of Alistarh et al.: acc <- residual + lr * d
         if self._uses_residual:
-            torch.add(self._residual_blocks[index], direction, alpha=self._lr, out=acc)
+            residual = self._residual_blocks[index]
+            if self.decay != 1.0:
+                residual = torch.mul(residual, self.decay, out=acc)
+            torch.add(residual, direction, alpha=self._lr, out=acc)
         else:
             torch.mul(direction, self._lr, out=acc)
 
@@ -276,18 +285,20 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         partial range requires `compute_accumulator` first.
         """
         if self._accumulated:
-            return selector.select_topk(self.acc_N[start:stop], k)
+            weights = self.weights.narrow(start, stop) if self.weights else None
+            return selector.select_topk(self.acc_N[start:stop], k, weights=weights)
         assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
         terms = None
         if self._uses_residual and self._direction_is_gradient:
             # acc is just residual + lr * g, which the numba kernel can compute as it selects.
-            terms = ScaledSum(self.residual_N, self._grad_N, self._lr)
+            terms = ScaledSum(self.residual_N, self._grad_N, self._lr, self.decay)
         return selector.select_topk(
             self.acc_N,
             k,
             sample=self.sample_accumulator,
             prepare=self.compute_accumulator_block,
             terms=terms,
+            weights=self.weights,
         )
 
     def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:

@@ -20,6 +20,7 @@ from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import SparseEntries, TopkSelector
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_row
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
@@ -42,6 +43,10 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         second_moment: AdamW's second moment, or None.
         has_residual: False if all elements are sent at every step.
     """
+
+    weights: SelectionWeights | None = None
+    decay = 1.0
+    """Both are as in `ErrorFeedback`."""
 
     def __init__(
         self,
@@ -94,6 +99,13 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self._add_update_to_residual()
         return self._acc_N
 
+    def device_scores(self, start: int = 0, stop: int | None = None) -> Tensor:
+        """Return a range of the accumulator times the selection's weights, if there are any."""
+        range_N = self.device_accumulator()[start:stop]
+        if self.weights is None:
+            return range_N
+        return self.weights.narrow(start, stop).to_tensor().mul_(range_N)
+
     def subtract_sent_rows(self, rows: SparseRows, sent_MC: Tensor) -> None:
         """Do what `subtract_sent_values` does, for the elements of all messages at once."""
         indices_K = rows.indices_MC.flatten()
@@ -135,7 +147,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         parts = [finite.to(torch.uint8)]
         range_N = self._acc_N[start:stop]
         if k := min(k, len(range_N)):
-            row = select_topk_row(range_N, k)
+            row = select_topk_row(range_N, k, self.device_scores(start, stop))
             parts = [row.indices_MC.to(torch.int32), row.values_MC, *parts]
         message = torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
         return self._start_host_copy(message)
@@ -284,7 +296,10 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if self.second_moment:
             direction = self.second_moment.adam_direction(direction, grad, slice(None))
         if rule.feedback and len(self.residual_N):
-            torch.add(self.residual_N, direction, alpha=self._lr, out=self._acc_N)
+            residual_N = self.residual_N
+            if self.decay != 1.0:
+                residual_N = torch.mul(residual_N, self.decay, out=self._acc_N)
+            torch.add(residual_N, direction, alpha=self._lr, out=self._acc_N)
         else:
             torch.mul(direction, self._lr, out=self._acc_N)
 

@@ -9,8 +9,8 @@ When fewer than k elements exceed t (about one call in 500), the pass is repeate
 The result is always the exact top k; ties go to the lowest indices.
 
 Cost on one core: 2 (numba) to 4 (NumPy) times an in-place `r += g` at n = 2.5e7 and k = 1 %
-(benchmarks/speed/topk_selection.py). Memory: 5 (NumPy) or 8 (numba) bytes per element of a block,
-plus the collected elements.
+(benchmarks/speed/topk_selection.py). Memory: the collected elements. NumPy also needs 5 bytes per
+element of a block, and a vector of the weights if there are any.
 
 The sampled threshold comes from Deep Gradient Compression (Lin et al. 2018, arXiv 1712.01887,
 section 5), with two differences: the sample has about 2e4 elements instead of 1 %, and exactly k
@@ -23,13 +23,13 @@ import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
-from typing import Literal, Protocol
 
 import numpy as np
 import torch
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 BLOCK_ELEMENTS = 1 << 17
 """Elements per block: 512 KiB of float32, which stay in the cache between two operations."""
@@ -47,6 +47,8 @@ class SparseEntries:
     """(K,) float32 values."""
     finite: bool = True
     """False if the vector contains inf or NaN; the selection is then meaningless."""
+    scores_K: np.ndarray | None = None
+    """(K,) the values times their `SelectionWeights`; None if the values themselves are ranked."""
 
     def subset(self, positions: np.ndarray) -> SparseEntries:
         """Return a sparse vector with only the (index, value) pairs at the given list positions."""
@@ -54,6 +56,7 @@ class SparseEntries:
             indices_K=self.indices_K.take(positions),
             values_K=self.values_K.take(positions),
             finite=self.finite,
+            scores_K=None if self.scores_K is None else self.scores_K.take(positions),
         )
 
 
@@ -63,11 +66,12 @@ NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), fini
 
 @dataclass(frozen=True)
 class ScaledSum:
-    """The terms of `torch.add(base_N, step_N, alpha=factor)`, as contiguous float32 vectors."""
+    """The terms of `torch.add(decay * base_N, step_N, alpha=factor)`: contiguous, and float32."""
 
     base_N: np.ndarray
     step_N: np.ndarray
     factor: float
+    decay: float = 1.0
 
 
 @functools.cache
@@ -78,10 +82,6 @@ def _torch_add_rounds_once() -> bool:
     # Two rounded squares would cancel. Only a fused operation leaves the rounding error.
     error_N = torch.add(-step_N * step_N, step_N, alpha=factor)
     return bool(error_N.all())
-
-
-def _no_op_prepare_block(start: int, stop: int) -> None:
-    """Do nothing; the default `prepare` callback, for a vector that is already computed."""
 
 
 class TopkSelector:
@@ -98,17 +98,19 @@ class TopkSelector:
             raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
         self._block = block
         self.kernel = choose_numba_or_numpy(TOPK, n, kernel)
-        self._scan = make_threshold_scan(self.kernel, min(block, n))
+        self._numpy_scan = NumpyThresholdScan(min(block, n))
         self._calls = 0
 
+    @np.errstate(over="ignore")
     def select_topk(
         self,
         x_N: np.ndarray,
         k: int,
         *,
         sample: Callable[[slice], np.ndarray] | None = None,
-        prepare: Callable[[int, int], None] = _no_op_prepare_block,
+        prepare: Callable[[int, int], None] | None = None,
         terms: ScaledSum | None = None,
+        weights: SelectionWeights | None = None,
     ) -> SparseEntries:
         """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
 
@@ -120,6 +122,7 @@ class TopkSelector:
             prepare: Called once for each block [start, stop), in order, before it is read.
             terms: The sum that `prepare` computes, if it does nothing else. The numba kernel then
                 replaces `prepare`, on processors where both give the same bits.
+            weights: Factors on the magnitudes. The returned values are not multiplied by them.
         """
         n = len(x_N)
         stride = _threshold_sample_stride(n, k)
@@ -130,6 +133,8 @@ class TopkSelector:
             magnitudes = np.abs(x_N[region])
         else:
             magnitudes = np.abs(sample(region))
+        if weights and len(magnitudes):
+            magnitudes *= weights.take(np.arange(*region.indices(n)))
 
         # The number of top-k elements in the sample has about a Poisson distribution. A margin of
         # three standard deviations makes it rare that the threshold is too high.
@@ -138,22 +143,18 @@ class TopkSelector:
         hits = expected_hits + margin
         threshold = _estimate_topk_threshold(magnitudes, hits)
 
-        if terms and n and self.kernel == "numba" and _torch_add_rounds_once():
-            indices, values = _add_and_find_above_threshold(x_N, terms, threshold)
-        else:
-            indices, values = self._find_above_threshold(x_N, threshold, prepare)
-        while len(indices) < k and threshold > 0.0:
+        candidates = self._find_above_threshold(x_N, threshold, weights, prepare, terms)
+        while len(candidates.indices_K) < k and threshold > 0.0:
             # The threshold was too high. `x_N` is complete by now, and must not be prepared again.
             hits *= 2.0
             threshold = _estimate_topk_threshold(magnitudes, hits)
-            indices, values = self._find_above_threshold(x_N, threshold, _no_op_prepare_block)
+            candidates = self._find_above_threshold(x_N, threshold, weights)
+        return trim_to_topk(candidates, k) if candidates.finite else candidates
 
-        # Every inf or NaN is a candidate, so this checks the whole vector.
-        finite = bool(np.isfinite(values).all())
-        candidates = SparseEntries(indices.astype(np.uint32, copy=False), values, finite)
-        if not finite:
-            return candidates
-        return trim_to_topk(candidates, k)
+    def find_nonzero(self, x_N: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the ascending (K,) int64 indices and the values of all non-zeros. Local."""
+        entries = self._find_above_threshold(x_N, 0.0)
+        return entries.indices_K.astype(np.int64), entries.values_K
 
     def _next_sample_region(self, n: int, stride: int) -> slice:
         """Return a strided slice of a vector of length n, whose offset moves with every call."""
@@ -163,39 +164,56 @@ class TopkSelector:
         return slice(offset, None, stride)
 
     def _find_above_threshold(
-        self, x_N: np.ndarray, threshold: float, prepare: Callable[[int, int], None]
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the indices and values of the top-k candidates in a vector.
+        self,
+        x_N: np.ndarray,
+        threshold: float,
+        weights: SelectionWeights | None = None,
+        prepare: Callable[[int, int], None] | None = None,
+        terms: ScaledSum | None = None,
+    ) -> SparseEntries:
+        """Return the elements whose weighted magnitude exceeds `threshold`, and any inf or NaN."""
+        n = len(x_N)
+        if not n:
+            return NO_ENTRIES
+        if terms and self.kernel == "numba" and _torch_add_rounds_once():
+            prepare = None
+        else:
+            terms = None
+        scan: Callable[[int, int], list[tuple[np.ndarray, np.ndarray, np.ndarray]]]
+        if self.kernel == "numba":
+            from hpctrain.compress.topk.select_numba import add_and_find_above
 
-        These are the elements whose magnitude exceeds `threshold`, and any inf or NaN.
-        """
-        indices = []
-        values = []
-        for start in range(0, len(x_N), self._block):
-            stop = min(start + self._block, len(x_N))
-            prepare(start, stop)
-            block = x_N[start:stop]
-            offsets = self._scan(block, threshold)
-            values.append(block.take(offsets))
-            indices.append(offsets + start)
-        if not indices:
-            return np.empty(0, np.int64), np.empty(0, np.float32)
-        return np.concatenate(indices), np.concatenate(values)
+            scan = functools.partial(add_and_find_above, x_N, terms, weights, threshold)
+        else:
+            weights_N = weights.to_tensor().numpy() if weights else None
+            scan = functools.partial(self._scan_with_numpy, x_N, weights_N, threshold)
 
+        if self.kernel == "numba" and prepare is None:
+            pieces = list(chain.from_iterable(map_over_ranges(scan, n, 1)))
+        else:
+            pieces = []
+            for start in range(0, n, self._block):
+                stop = min(start + self._block, n)
+                if prepare:
+                    prepare(start, stop)
+                pieces += scan(start, stop)
 
-def _add_and_find_above_threshold(
-    x_N: np.ndarray, terms: ScaledSum, threshold: float
-) -> tuple[np.ndarray, np.ndarray]:
-    """Write a sum to `x_N`, and return the indices and values of its top-k candidates."""
-    from hpctrain.compress.topk.select_numba import add_and_find_above
+        indices, values, scores = zip(*pieces, strict=True)
+        values_K = np.concatenate(values)
+        # Every inf or NaN is a candidate, so this checks the whole vector.
+        finite = bool(np.isfinite(values_K).all())
+        scores_K = np.concatenate(scores) if weights else None
+        return SparseEntries(np.concatenate(indices), values_K, finite, scores_K)
 
-    scan_range = functools.partial(
-        add_and_find_above, x_N, terms.base_N, terms.step_N, terms.factor, threshold
-    )
-    pieces_by_thread = map_over_ranges(scan_range, len(x_N), 1)
-    pieces = chain.from_iterable(pieces_by_thread)
-    indices, values = zip(*pieces, strict=True)
-    return np.concatenate(indices), np.concatenate(values)
+    def _scan_with_numpy(
+        self, x_N: np.ndarray, weights_N: np.ndarray | None, threshold: float, start: int, stop: int
+    ) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
+        """Return the indices, values and weighted values of the candidates in one block."""
+        block_B = x_N[start:stop]
+        scores_B = block_B if weights_N is None else block_B * weights_N[start:stop]
+        offsets_K = self._numpy_scan(scores_B, threshold)
+        indices_K = (offsets_K + start).astype(np.uint32)
+        return [(indices_K, block_B.take(offsets_K), scores_B.take(offsets_K))]
 
 
 def _threshold_sample_stride(n: int, k: int) -> int:
@@ -224,10 +242,10 @@ def _estimate_topk_threshold(magnitudes: np.ndarray, count: float) -> float:
 
 
 def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
-    """Keep the k entries of largest magnitude; ties go to the lowest indices. Local."""
+    """Keep the k entries of largest weighted magnitude; ties go to the lowest indices. Local."""
     if len(entries.indices_K) <= k:
         return entries
-    magnitudes = np.abs(entries.values_K)
+    magnitudes = np.abs(entries.values_K if entries.scores_K is None else entries.scores_K)
     cutoff = np.partition(magnitudes, -k)[-k] if k else np.inf
     keep = magnitudes > cutoff
     (ties,) = np.nonzero(magnitudes == cutoff)
@@ -235,24 +253,6 @@ def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
     keep[ties[:n_missing]] = True
     (positions,) = np.nonzero(keep)
     return entries.subset(positions)
-
-
-class ThresholdScan(Protocol):
-    """Interface of the kernels that find the array elements whose magnitude exceeds a threshold.
-
-    Top-k selection calls one on each block of a gradient. Each has its own buffers. Local.
-    """
-
-    def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
-        """Return the ascending int64 indices of magnitudes above `threshold`, inf and NaN.
-
-        Args:
-            block_B: float32, contiguous, no longer than the scan's block size.
-            threshold: At least 0, finite; rounded to float32.
-
-        Returns:
-            An array that the next call may overwrite.
-        """
 
 
 class NumpyThresholdScan:
@@ -263,6 +263,7 @@ class NumpyThresholdScan:
         self._small = np.empty(block, np.bool_)
 
     def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
+        """Return the ascending int64 indices of magnitudes above `threshold`, inf and NaN."""
         n = len(block_B)
         magnitudes = self._magnitudes[:n]
         small = self._small[:n]
@@ -271,15 +272,3 @@ class NumpyThresholdScan:
         # Negate `<=` instead of testing `>`, so that a NaN is selected and detected.
         is_candidate = np.logical_not(small, out=small)
         return np.nonzero(is_candidate)[0]
-
-
-def make_threshold_scan(kernel: Literal["numpy", "numba"], block: int) -> ThresholdScan:
-    """Create the NumPy or numba kernel that finds the elements above a top-k threshold.
-
-    The numba kernel is compiled first, or loaded from its cache.
-    """
-    if kernel == "numpy":
-        return NumpyThresholdScan(block)
-    from hpctrain.compress.topk.select_numba import NumbaThresholdScan
-
-    return NumbaThresholdScan(block)

@@ -41,16 +41,18 @@ def find_topk_indices(x_N: Tensor, k: int) -> Tensor:
     return first_ties_K.where(is_tie_K, indices_K)
 
 
-def select_topk_row(x_N: Tensor, k: int) -> SparseRows:
-    """Return the non-zero elements among the k of largest magnitude as one row. Local."""
-    return take_nonzero_rows(x_N, find_topk_indices(x_N, k).unsqueeze(0))
+def select_topk_row(x_N: Tensor, k: int, scores_N: Tensor | None = None) -> SparseRows:
+    """Return the non-zero elements among the k of largest magnitude or score as one row. Local."""
+    indices_K = find_topk_indices(x_N if scores_N is None else scores_N, k)
+    return take_nonzero_rows(x_N, indices_K.unsqueeze(0))
 
 
-def select_topk_in_rows(x_MN: Tensor, k: int) -> SparseRows:
-    """Return the non-zero elements among the k of largest magnitude in each row. Local."""
+def select_topk_in_rows(x_MN: Tensor, k: int, scores_MN: Tensor | None = None) -> SparseRows:
+    """Return the non-zero elements among the k of largest magnitude or score in each row. Local."""
     n = x_MN.shape[1]
     starts_M1 = torch.arange(0, x_MN.numel(), n, device=x_MN.device).unsqueeze(1)
-    rows = take_nonzero_rows(x_MN.view(-1), find_topk_indices(x_MN, k) + starts_M1)
+    columns_MK = find_topk_indices(x_MN if scores_MN is None else scores_MN, k)
+    rows = take_nonzero_rows(x_MN.view(-1), columns_MK + starts_M1)
     rows.indices_MC.sub_(starts_M1)
     return rows
 

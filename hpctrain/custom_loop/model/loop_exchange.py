@@ -26,7 +26,8 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
-from hpctrain.exchange.topk.momentum_warning import describe_high_momentum
+from hpctrain.exchange.topk.momentum_warning import describe_unreachable_momentum
+from hpctrain.optimizer.first_moment import FirstMoment, find_first_moments
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import State
@@ -38,6 +39,7 @@ from hpctrain.transport.tensor_collectives import LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
+    from hpctrain.exchange.topk.adam_rule import AdamRule
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 
@@ -113,8 +115,8 @@ class LoopExchange:
     ) -> None:
         self.comm = comm
         self._scopes = scopes
-        self._checks_momentum = (scopes or comm).rank == 0
-        """True on the job's rank 0, until the first update."""
+        self._checks_momentum = False
+        """True on the job's rank 0, until it has warned of plain top-k in front of Adam."""
         self._names_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
@@ -128,18 +130,30 @@ class LoopExchange:
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
+        self._may_use_adam_rule = not config.exact
+        """False once the run has used plain top-k, which a rebuilt exchange then keeps."""
+        self._overdue_momentum = ExitStack()
+        """Takes back what top-k has added to Adam's momentum for the running step."""
         hooks.watch_scalers()
         hooks.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_scaler})
         hooks.subscribe(
             Stage.EXCHANGE,
             {Event.GRADIENTS_DISCARDED: self._on_discard, Event.BEFORE_UPDATE: self._on_update},
         )
+        if not config.exact:
+            ends = Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
+            hooks.subscribe(Stage.OVERRIDE, {Event.BEFORE_UPDATE: self._pay_overdue_momentum})
+            hooks.subscribe(Stage.RESTORE, dict.fromkeys(ends, self._restore_momentum))
 
     @property
     def algorithm(self) -> str:
         """A readable name of the collective and the backend that average the gradients."""
         # A resume may have changed the all-reduce since the exchange described it.
         return self.exchange.algorithm.replace(self._described_allreduce, self.comm.algorithm)
+
+    @property
+    def _adam_rule(self) -> AdamRule | None:
+        return getattr(self.exchange, "adam_rule", None)  # a user's class may have another base
 
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the gradient communication, for the metrics file. Local."""
@@ -224,6 +238,11 @@ class LoopExchange:
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
+        self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
+        if self._may_use_adam_rule and isinstance(self.exchange, Exchange):
+            self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
+            self._may_use_adam_rule = self._adam_rule is not None
+            self._checks_momentum = (self._scopes or self.comm).rank == 0
         self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
@@ -234,7 +253,6 @@ class LoopExchange:
                 warn_user(f"exchange: {self.algorithm}")
         self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
         """True if the exchange carries a residual from one pass to the next."""
-        self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
         self._rollback = ResidualRollback(self.exchange, flat.slices)
         self._update_hooks.gradients.reads_values = self._needs_gradient_values
         if self.clipping:
@@ -264,6 +282,8 @@ class LoopExchange:
         if scale != self._residual_scale:
             self._rollback.rescale(scale / self._residual_scale)
             self._residual_scale = scale
+        if self._adam_rule:
+            self._adam_rule.loss_scale = scale
         self.exchange.remember()
 
     def _settle_residual(self) -> None:
@@ -312,9 +332,34 @@ class LoopExchange:
         if self.has_residual:
             self._rollback.mark_applied(self._find_positions(optimizer_params(step.optimizer)))
             if self._checks_momentum:
-                self._checks_momentum = False
-                if warning := describe_high_momentum(self.exchange, step.optimizer.param_groups):
+                groups = step.optimizer.param_groups
+                if warning := describe_unreachable_momentum(self.exchange, groups):
+                    self._checks_momentum = False
                     warn_user(f"warning: {warning}")
+
+    def _pay_overdue_momentum(self, step: OptimizerStep) -> None:
+        rule = self._adam_rule
+        if rule is None:
+            return
+        payment = rule.paying_overdue_momentum(
+            self._find_first_moments([step.optimizer]),
+            {position: parameter.grad for parameter, position in self._positions.items()},
+            # A GradScaler sets these two on a fused optimizer.
+            getattr(step.optimizer, "grad_scale", None),
+            getattr(step.optimizer, "found_inf", None),
+        )
+        self._overdue_momentum.enter_context(payment)
+
+    def _restore_momentum(self, _: OptimizerStep) -> None:
+        self._overdue_momentum.close()
+
+    def _find_first_moments(
+        self, optimizers: Iterable[torch.optim.Optimizer]
+    ) -> dict[int, FirstMoment]:
+        moments: dict[Tensor, FirstMoment] = {}
+        for optimizer in optimizers:
+            moments |= find_first_moments(optimizer)
+        return {position: moments[p] for p, position in self._positions.items() if p in moments}
 
     def _find_positions(self, parameters: Iterable[Tensor]) -> list[int]:
         return [self._positions[p] for p in parameters if p in self._positions]
@@ -355,4 +400,5 @@ class LoopExchange:
         self.exchange.forget()
         self._rollback = ResidualRollback(self.exchange, self.flat.slices)
         (self.clipping or self.exchange).load_state(without_bucket_sizing(state))
+        self._may_use_adam_rule = self._adam_rule is not None
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)

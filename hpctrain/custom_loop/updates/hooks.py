@@ -69,7 +69,7 @@ class Stage(enum.IntEnum):
     RECORDS = enum.auto()
     """Measure the gradient diversity, and note the step for checkpoints and metrics."""
     OVERRIDE = enum.auto()
-    """Change the learning rate or the RNG state for the optimizer alone."""
+    """Change the learning rate, the momentum or the RNG state for the optimizer alone."""
 
 
 @dataclass

@@ -13,6 +13,7 @@ Cost: two dense all-reduces and three vectors in each step that measures.
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -54,13 +55,16 @@ def exchange_and_measure_error(
     # Every group joins these all-reduces, even if its own accumulator is not finite.
     yield from feedback.prefetch_full_accumulator()
     total = feedback.dense_accumulator()[0].copy()
-    fresh = total - torch.as_tensor(feedback.residual_N).cpu().numpy()
+    fresh = total - feedback.decay * torch.as_tensor(feedback.residual_N).cpu().numpy()
     for vector in (total, fresh):
         comm.allreduce(vector)
     outcome = yield from exchange
     error = np.zeros_like(total)
     if outcome.finite:
-        best = selector.select_topk(total, shard.k)
+        weights = feedback.weights
+        if weights:
+            weights = replace(weights, factors_F=weights.factors_F.cpu())
+        best = selector.select_topk(total, shard.k, weights=weights)
         error[best.indices_K] = best.values_K
         for indices, values in shard.sparse.results(step, bucket):
             error[indices] -= values

@@ -27,6 +27,7 @@ from torch import Tensor
 from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
 from hpctrain.compress.topk.select import SparseEntries, TopkSelector, trim_to_topk
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_in_rows
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
@@ -117,32 +118,32 @@ class SliceLeaderCollective(GpuSparseReduceScatter):
         assert self._rank is not None
         rounds = MessageRounds(step, bucket, feedback, wanted)
         self._before_step_N = self._residual_N
-        self._residual_N = self._residual_N.clone()
+        self._residual_N = self._residual_N * feedback.decay
         residual_LN = self._residual_N.view(len(routes.led), -1)
 
         def sum_and_select(
-            residual: Tensor, received: np.ndarray, codec: GpuSparseCodec
+            residual: Tensor, slices: Sequence[int], received: np.ndarray, codec: GpuSparseCodec
         ) -> Generator[AsyncOpHandle, None, np.ndarray]:
             """Add messages to rows of the residual, and move each row's largest to a message."""
             rounds.validate(received, codec)
             pinned = pinned_copy(torch.from_numpy(received), self._device)
             summands = codec.decode(pinned.to(self._device, non_blocking=True))
             _add_to_rows(residual, summands.indices_MC, summands.values_MC)
-            largest = _select_in_rows(residual, self._gather.capacity, selector)
+            largest = self._select_in_rows(residual, slices, feedback.weights, selector)
             messages, sent = self._gather.encode(largest)
             _add_to_rows(residual, largest.indices_MC, -sent)
             return rounds.seal(messages)
 
         messages_MB = yield from rounds.seal(self._encode_for_leaders(feedback, selector))
         received = yield from routes.to_leaders.send(messages_MB, bucket)
-        sums_LB = yield from sum_and_select(residual_LN, received, self._scatter)
+        sums_LB = yield from sum_and_select(residual_LN, routes.led, received, self._scatter)
 
         if self._leaders.gathers:
             results = yield from routes.between_leaders.send(sums_LB, bucket)
         else:
             received = yield from routes.to_owners.send(sums_LB, bucket)
             owned_1N = residual_LN.narrow(0, routes.led.index(self._rank), 1)
-            total_1B = yield from sum_and_select(owned_1N, received, self._gather)
+            total_1B = yield from sum_and_select(owned_1N, [self._rank], received, self._gather)
             results = yield from routes.from_owners.send(total_1B, bucket)
 
         results = yield from routes.to_members.send(results.reshape(len(routes.led), -1), bucket)
@@ -158,6 +159,24 @@ class SliceLeaderCollective(GpuSparseReduceScatter):
     def _list_held_parts(self, rank: int) -> list[int]:
         assert self._leaders.routes is not None
         return self._leaders.routes.led
+
+    def _select_in_rows(
+        self,
+        sums_LN: Tensor,
+        slices: Sequence[int],
+        weights: SelectionWeights | None,
+        selector: TopkSelector,
+    ) -> SparseRows:
+        """Return the largest non-zero sums of each of these slices, as many as a message holds."""
+        k = self._gather.capacity
+        if sums_LN.is_cuda:
+            return select_topk_in_rows(sums_LN, k, self._weigh_parts(sums_LN, slices, weights))
+        selections = []
+        for part, padded_N in zip(slices, sums_LN.numpy(), strict=True):
+            sums_N = padded_N[: self._partition.part_length(part)]
+            part_weights = self._partition.part_weights(part, weights)
+            selections.append(selector.select_topk(sums_N, k, weights=part_weights))
+        return _pad_to_rows(selections, k)
 
     def _encode_for_leaders(self, feedback: AnyErrorFeedback, selector: TopkSelector) -> Tensor:
         """Return a message for each slice, and subtract what they hold from the accumulator."""
@@ -183,13 +202,6 @@ def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
     starts_L1 = torch.arange(0, n_rows * n, n, device=matrix_LN.device).unsqueeze(1)
     indices = columns.reshape(n_rows, -1) + starts_L1
     add_in_fixed_order(matrix_LN.view(-1), indices.flatten(), values.flatten())
-
-
-def _select_in_rows(matrix_LN: Tensor, k: int, selector: TopkSelector) -> SparseRows:
-    """Return the non-zero elements among the k of largest magnitude in each row."""
-    if matrix_LN.is_cuda:
-        return select_topk_in_rows(matrix_LN, k)
-    return _pad_to_rows([selector.select_topk(row_N, k) for row_N in matrix_LN.numpy()], k)
 
 
 def _pad_to_rows(selections: Sequence[SparseEntries], capacity: int) -> SparseRows:

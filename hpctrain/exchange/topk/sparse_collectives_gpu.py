@@ -22,7 +22,11 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
+from hpctrain.compress.topk.error_feedback_gpu import (
+    AnyErrorFeedback,
+    GpuErrorFeedback,
+    numpy_to_device,
+)
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.select_gpu import (
     SparseRows,
@@ -30,6 +34,7 @@ from hpctrain.compress.topk.select_gpu import (
     select_topk_row,
     take_nonzero_rows,
 )
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
@@ -203,9 +208,9 @@ class GpuSparseAllgather(GpuSparseCollective):
         self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
         codec = self._codec
-        message_1B = _encode_and_subtract(
-            codec, select_topk_row(feedback.device_accumulator(), codec.capacity), feedback
-        )
+        acc_N = feedback.device_accumulator()
+        largest = select_topk_row(acc_N, codec.capacity, feedback.device_scores())
+        message_1B = _encode_and_subtract(codec, largest, feedback)
         inbox = self._messages_in(self._inbox, codec)
         return (yield from rounds.send(phases[0].iallgather, codec, message_1B, inbox))
 
@@ -285,7 +290,7 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         messages_MB = self._encode_for_owners(feedback)
         received = np.empty(messages_MB.numel(), np.uint8)
         yield from rounds.send(phases[0].ialltoall, self._scatter, messages_MB, received)
-        message_1B = self._sum_and_encode_largest(received)
+        message_1B = self._sum_and_encode_largest(received, feedback)
         inbox = self._messages_in(self._inbox, self._gather)
         return (yield from rounds.send(phases[1].iallgather, self._gather, message_1B, inbox))
 
@@ -298,9 +303,21 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         rows = zip(self._held_parts, residual_N.chunk(len(self._held_parts)), strict=True)
         return {part: row_N[: self._partition.part_length(part)] for part, row_N in rows}
 
+    def _weigh_parts(
+        self, sums: Tensor, parts: Sequence[int], weights: SelectionWeights | None
+    ) -> Tensor:
+        """Return the sums of some padded parts times their weights, in the shape of `sums`."""
+        if weights is None:
+            return sums
+        block = self._partition.block
+        padded_N = pad(weights.to_tensor(), (0, -self._n % (self._size * block)))
+        by_part = padded_N.view(-1, self._size, block).transpose(0, 1)
+        held_LN = by_part[numpy_to_device(np.array(parts), self._device)].flatten(1)
+        return sums * held_LN[:, : self._partition.part_length(0)].view_as(sums)
+
     def _encode_for_owners(self, feedback: GpuErrorFeedback) -> Tensor:
         """Return each owner's message, and subtract what it holds from the accumulator."""
-        rows = self._select_by_owner(feedback.device_accumulator())
+        rows = self._select_by_owner(feedback.device_accumulator(), feedback.device_scores())
         block = self._partition.block
         cycles_MC = rows.indices_MC // (block * self._size)
         positions_MC = (rows.indices_MC & (block - 1)).add_(cycles_MC, alpha=block)
@@ -308,12 +325,12 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         feedback.subtract_sent_rows(rows, sent_MC)
         return messages_MB
 
-    def _select_by_owner(self, acc_N: Tensor) -> SparseRows:
+    def _select_by_owner(self, acc_N: Tensor, scores_N: Tensor) -> SparseRows:
         """Return the top k in one row per owner. A row that overflows keeps its largest."""
-        indices_K = find_topk_indices(acc_N, self._k).sort().values
+        indices_K = find_topk_indices(scores_N, self._k).sort().values
         owners_K = indices_K // self._partition.block % self._size
         # Magnitudes are ordered as their bits are. The keys of owner m lie in (m - 1, m] * 2^32.
-        keys_K = (owners_K << 32).sub_(acc_N[indices_K].view(torch.int32) & 0x7FFFFFFF)
+        keys_K = (owners_K << 32).sub_(scores_N[indices_K].view(torch.int32) & 0x7FFFFFFF)
         keys_K, order_K = keys_K.sort(stable=True)
         edges = torch.arange(-1, self._size, device=self._device) << 32
         firsts = torch.searchsorted(keys_K, edges, right=True).unsqueeze(1)
@@ -322,12 +339,14 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         indices_MC = indices_K[order_K[places_MC.clamp_(max=self._k - 1)]]
         return take_nonzero_rows(acc_N, indices_MC, is_owned_MC)
 
-    def _sum_and_encode_largest(self, received: np.ndarray) -> Tensor:
+    def _sum_and_encode_largest(self, received: np.ndarray, feedback: GpuErrorFeedback) -> Tensor:
         """Add all groups' messages to the owner's residual, and move its largest to a message."""
         rows = self._decode(self._scatter, [received])
         self._before_step_N = self._residual_N
-        sums_N = self._residual_N.index_put((rows.indices_MC,), rows.values_MC, accumulate=True)
-        largest = select_topk_row(sums_N, self._gather.capacity)
+        sums_N = self._residual_N * feedback.decay
+        sums_N.index_put_((rows.indices_MC,), rows.values_MC, accumulate=True)
+        scores_N = self._weigh_parts(sums_N, self._held_parts, feedback.weights)
+        largest = select_topk_row(sums_N, self._gather.capacity, scores_N)
         message_1B, sent_1C = self._gather.encode(largest)
         self._residual_N = sums_N.index_add_(0, largest.indices_MC[0], sent_1C[0], alpha=-1)
         return message_1B
@@ -362,7 +381,7 @@ class GpuDisjointPartitionTopk(GpuSparseCollective):
     ) -> _Exchange:
         assert self._rank is not None
         acc_N = feedback.device_accumulator()
-        message_1B = self._encode_selected_indices(acc_N, rounds.step)
+        message_1B = self._encode_selected_indices(feedback, rounds.step)
         inbox = self._messages_in(self._inbox, self._index_codec)
         yield from rounds.send(phases[0].iallgather, self._index_codec, message_1B, inbox)
 
@@ -383,14 +402,15 @@ class GpuDisjointPartitionTopk(GpuSparseCollective):
         inbox = self._messages_in(self._inbox[self._sums_start :], codec)
         return (yield from rounds.send(phases[2].iallgather, codec, message_1B, inbox))
 
-    def _encode_selected_indices(self, acc_N: Tensor, step: int) -> Tensor:
+    def _encode_selected_indices(self, feedback: GpuErrorFeedback, step: int) -> Tensor:
         """Return a message with the indices of the largest elements in this group's partition."""
         assert self._rank is not None
         codec = self._index_codec
         start, stop = shard_bounds(self._n, (self._rank + step) % self._size, self._size)
-        row = select_topk_row(pad(acc_N[start:stop], (0, codec.n - stop + start)), codec.capacity)
+        scores_N = pad(feedback.device_scores(start, stop), (0, codec.n - stop + start))
+        row = select_topk_row(scores_N, codec.capacity)
         # The values only decide whether the message is finite, which must cover all partitions.
-        largest_11 = torch.linalg.vector_norm(acc_N, torch.inf).view(1, 1)
+        largest_11 = torch.linalg.vector_norm(feedback.device_accumulator(), torch.inf).view(1, 1)
         return codec.encode(replace(row, values_MC=largest_11))[0]
 
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:

@@ -19,11 +19,13 @@ instead of a global threshold, block-cyclic instead of balanced regions, and con
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
@@ -105,9 +107,12 @@ class SparseReduceScatter(SparseCollective):
         all_finite = CombinedHeader.combine([header for header, _, _ in received]).finite
         sent = NO_ENTRIES
         if all_finite:
+            self._decay_unforwarded_sums(feedback.decay)
             for _, positions, values in received:
                 self._add_to_unforwarded_sums(positions, values)
-            sent = selector.select_topk(self.owner_residual_N, self._k_out)
+            assert self._rank is not None
+            weights = self.partition.part_weights(self._rank, feedback.weights)
+            sent = selector.select_topk(self.owner_residual_N, self._k_out, weights=weights)
             all_finite = sent.finite
         header = SparseMessageHeader(all_finite, feedback.residual_norm_sq, wanted)
         written = self._out_slot.encode(step, bucket, sent if all_finite else NO_ENTRIES, header)
@@ -195,6 +200,13 @@ class SparseReduceScatter(SparseCollective):
             self._undo_log = []
         self._step_log_start = len(self._undo_log)
 
+    def _decay_unforwarded_sums(self, decay: float) -> None:
+        """Multiply the sums that this rank holds by `decay`, and log their old values."""
+        if decay != 1.0:
+            before_N = self.owner_residual_N
+            self._undo_log.append((np.arange(len(before_N), dtype=np.uint32), before_N))
+            self.owner_residual_N = before_N * np.float32(decay)
+
     def _add_to_unforwarded_sums(self, positions: np.ndarray, values: np.ndarray) -> None:
         """Add values to the gradient sums that this rank holds for later forwarding.
 
@@ -257,6 +269,12 @@ class BlockCyclicPartition:
         """Return the indices of one part, for a vector that begins at index `start`."""
         stride = self.block * self.parts
         return StridedRange(start + part * self.block, start + self.n, self.block, stride)
+
+    def part_weights(self, part: int, weights: SelectionWeights | None) -> SelectionWeights | None:
+        """Return the selection's weights of one part, given those of the vector."""
+        if weights is None:
+            return None
+        return replace(weights, span=self.part_range(part, weights.span.start))
 
     def group_indices_by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
         """Sort vector indices by the part of the partition that they belong to.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -27,6 +27,7 @@ from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipelin
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compression_groups import CompressionGroups
+from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gradient_shards import GradientShard, TopkGradientShards
@@ -36,7 +37,7 @@ from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
 from hpctrain.optimizer import AdamW
-from hpctrain.state import Counter, State
+from hpctrain.state import Counter, Placed, State
 from hpctrain.transport.communicator import DenseReducer
 from hpctrain.transport.dense_reducer import horovod_step_metrics
 from hpctrain.transport.pinned_memory import AsyncHostCopy
@@ -50,6 +51,8 @@ _NORM_EVERY_STEPS = 10
 """Interval in steps between two residual norms in metrics.jsonl."""
 _XI_NOT_MEASURED = (0.0, 0.0)
 """Stands in for the squared numerator and denominator of xi (`convergence_monitor.py`)."""
+
+_ADAM_RULE_NOTE = "; with the rule for Adam"
 
 
 class TopkExchange(Exchange):
@@ -101,8 +104,7 @@ class TopkExchange(Exchange):
         )
         self._policy = SparseOrDenseSelector(config, self._shards)
         shards = chain.from_iterable(self._shards.by_bucket)
-        n_sparse = sum(shard.layout.numel for shard in shards if shard.sparse)
-        self.sparsifies_most_gradients = self.gives == "gradient" and 2 * n_sparse > flat.n_params
+        self._selects = any(shard.sparse for shard in shards)
         selects_on_cpu = self._groups.count > 1 and context.on_host
         kernel = config.kernel if selects_on_cpu else "numpy"  # compile no unused kernel
         self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
@@ -147,6 +149,7 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `undo` restores."""
+        self._rollback_squares_F: torch.Tensor | None = None
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
 
     @property
@@ -154,6 +157,22 @@ class TopkExchange(Exchange):
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
         horovod_bucket = self._reducer.awaited_bucket_index if self._reducer else -1
         return max(self._pipeline.current, horovod_bucket)
+
+    def enable_adam_rule(self, positions: Collection[int]) -> None:
+        config = self._config
+        if self.gives == "update" or config.rule == "plain" or not config.feedback:
+            return
+        shapes = enumerate(self._flat.shapes)
+        compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
+        # Without the overdue momentum, the rule's other parts gain little or nothing.
+        if missing := [position for position in compressed if position not in positions]:
+            self.parameter_without_adam = self._flat.names[missing[0]] if self._selects else ""
+            return
+        if not positions:  # nothing is compressed, and the optimizer is another
+            return
+        self.adam_rule = AdamRule(self._flat, compressed, self._selector)
+        if self._selects:
+            self.algorithm += _ADAM_RULE_NOTE
 
     def look_ahead(self) -> None:
         """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
@@ -233,6 +252,7 @@ class TopkExchange(Exchange):
             self._commit_residuals(unused)
             self._shards.increment_adam_step_counts(unreached)
             apply_s = self._update_model(unused)
+            self._update_adam_rule()
             self._record_metrics()
             self._policy.retune_k_and_modes(
                 proposed_k=self._stats.proposed_k,
@@ -248,6 +268,11 @@ class TopkExchange(Exchange):
         self._step += 1
         return unreached
 
+    def scale_residual(self, factor: float) -> None:
+        if self.adam_rule:
+            self.adam_rule.scale_last_sum(factor)
+        super().scale_residual(factor)
+
     def replace_residual(self, state: State) -> None:
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
 
@@ -258,6 +283,7 @@ class TopkExchange(Exchange):
         """
         if self._rollback is None:
             self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
+            self._rollback_squares_F = self.adam_rule.squares_F if self.adam_rule else None
             for part in self._shards.iter_objects_with_residual():
                 part.remember()
 
@@ -272,6 +298,9 @@ class TopkExchange(Exchange):
         self._policy.roll_back_topk_counts(counters)
         for part in self._shards.iter_objects_with_residual():
             part.undo()
+        if self.adam_rule and self._rollback_squares_F is not None:
+            self.adam_rule.set_squares(self._rollback_squares_F)
+            self.adam_rule.discard_sum()
         self.forget()
         if self._armed:  # k was chosen for a step number that no longer holds
             self.arm(self._lr)
@@ -282,6 +311,7 @@ class TopkExchange(Exchange):
         Local.
         """
         self._rollback = None
+        self._rollback_squares_F = None
         for part in self._shards.iter_objects_with_residual():
             part.forget()
 
@@ -312,7 +342,14 @@ class TopkExchange(Exchange):
         """
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
-        return State(self._shards.state(), counters | self._routing.counters)
+        tensors = self._shards.state()
+        if self.adam_rule:
+            counters["rule"] = "adam"
+            squares_F = self._rollback_squares_F
+            if squares_F is None:
+                squares_F = self.adam_rule.squares_F
+            tensors["mean_squares"] = Placed(squares_F)
+        return State(tensors, counters | self._routing.counters)
 
     def load_state(self, state: State) -> None:
         """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
@@ -336,6 +373,37 @@ class TopkExchange(Exchange):
         self._step = int(state.counters["step"] or 0)
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._policy.restore_k_and_modes(state.counters)
+        self._load_adam_rule(state)
+
+    def _load_adam_rule(self, state: State) -> None:
+        """Restore the rule for Adam, or turn it off in a run that was begun without it. Local."""
+        if state.counters.get("rule") != "adam":
+            self.adam_rule = None
+            self.algorithm = self.algorithm.removesuffix(_ADAM_RULE_NOTE)
+        if self.adam_rule:
+            squares_F = torch.zeros_like(self.adam_rule.squares_F)
+            saved = state.tensors.get("mean_squares")
+            # They start anew if the matrices have changed, with FSDP's shards or `dense_below`.
+            if saved and saved.shape == squares_F.shape:
+                squares_F.copy_(saved.tensor)
+            self.adam_rule.set_squares(squares_F)
+
+    def _update_adam_rule(self) -> None:
+        """Show the rule for Adam the sum that has just been written to the gradient. Local."""
+        if not (self.adam_rule and self._selects):
+            return
+        densities: dict[int, float] = {}
+        for bucket, shards in zip(self._buckets, self._shards.by_bucket, strict=True):
+            density = 1.0
+            if not self._policy.is_dense[bucket.index]:
+                density = sum(shard.k for shard in shards) / (bucket.stop - bucket.start)
+            densities |= dict.fromkeys(bucket.parameters, density)
+        self.adam_rule.record_sum(densities, self._step, accumulates=self._accumulates)
+
+    @property
+    def _accumulates(self) -> bool:
+        """True if a custom loop has exchanged an earlier pass of the same optimizer step."""
+        return self._rollback is not None and self._rollback[0] < self._step
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients.
@@ -430,6 +498,10 @@ class TopkExchange(Exchange):
         if shard is not None and shard.feedback is not None:
             track_norm = _step_tracks_norm(self._step)
             shard.feedback.begin_step(lr, self._clip_factor, track_norm=track_norm)
+            rule = None if self._policy.is_dense[bucket] else self.adam_rule
+            layout = shard.layout
+            shard.feedback.weights = rule.weights(layout.start, layout.stop) if rule else None
+            shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
 
     def _exchange_shard(self, bucket: int) -> BucketTask:
         """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""
@@ -476,6 +548,8 @@ class TopkExchange(Exchange):
         for shard in self._shards.local:
             if shard is not None and shard.sparse is not None:
                 shard.sparse.refuse(None)
+        if self.adam_rule:
+            self.adam_rule.discard_sum()
 
     def _update_model(self, unused: Sequence[slice]) -> list[float]:
         """Write the step's result into the model, and return the seconds for each bucket. Local."""

@@ -10,9 +10,10 @@ from contract import rules
 from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk import select as topk_select
 from hpctrain.compress.topk import select_numba as topk_select_numba
+from hpctrain.compress.topk import sparse_rounds_numba
 from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.select import ScaledSum, TopkSelector
 from hpctrain.sync import Qsparse, qsparse
 from hpctrain.transport.threads import run_threads
 
@@ -90,7 +91,13 @@ def test_a_direction_that_is_not_the_plain_gradient(options):
 
 def test_torch_accumulates_where_it_rounds_twice(monkeypatch):
     monkeypatch.setattr(topk_select, "_torch_add_rounds_once", lambda: False)
-    monkeypatch.delattr(topk_select_numba, "add_and_find_above")
+    scan = topk_select_numba.add_and_find_above
+
+    def scan_without_adding(x_N, terms, *arguments):
+        assert terms is None
+        return scan(x_N, terms, *arguments)
+
+    monkeypatch.setattr(topk_select_numba, "add_and_find_above", scan_without_adding)
     plain, fast = (feedback_steps(kernel, vectors("heavy", 5000, 3), 50, 0.1) for kernel in KERNELS)
     assert plain == fast
 
@@ -150,7 +157,9 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
     x_N, indices_K = np.ones(100, np.float32), np.zeros(10, np.uint32)
     for step_N, stop in [(x_N[:99], 99), (x_N, 101)]:
         with pytest.raises(ValueError, match="differ in length"):
-            topk_select_numba.add_and_find_above(x_N, x_N, step_N, 1.0, 0.0, 0, stop)
+            topk_select_numba.add_and_find_above(
+                x_N, ScaledSum(x_N, step_N, 1.0), None, 0.0, 0, stop
+            )
     for params_N, density, n_chunks, message in [
         (x_N[:99], 0.1, 2, "differ in length"),
         (x_N, 0.1, 1, "do not fit"),
@@ -158,9 +167,11 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
     ]:
         results = indices_K, np.zeros(10, np.float32), np.zeros(n_chunks)
         with pytest.raises(ValueError, match=message):
-            topk_select_numba.add_change_and_select(x_N, 1.0, x_N, params_N, 50, density, *results)
+            sparse_rounds_numba.add_change_and_select(
+                x_N, 1.0, x_N, params_N, 50, density, *results
+            )
     for count, message in [(101, "do not fit the entries"), (100, "outside the vector")]:
         with pytest.raises(ValueError, match=message):
-            topk_select_numba.add_entries(
+            sparse_rounds_numba.add_entries(
                 np.array([[count]]), np.zeros((100, 2), np.int16), x_N, x_N
             )

@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from hpctrain.compress.topk import select as topk_select
 from hpctrain.compress.topk.select import BLOCK_ELEMENTS, TopkSelector
 from hpctrain.errors import ConfigError
 
@@ -120,18 +119,17 @@ def test_one_value_that_is_not_finite_is_seen(value, at, kernel):
 )
 def test_both_kernels_find_the_same(x_B, threshold):
     first, second = (
-        topk_select.make_threshold_scan(kernel, 70)(x_B, threshold) for kernel in ("numpy", "numba")
+        TopkSelector(70, kernel=kernel)._find_above_threshold(x_B, threshold).indices_K
+        for kernel in ("numpy", "numba")
     )
     np.testing.assert_array_equal(first, second)
 
 
 def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
-    scan = topk_select.make_threshold_scan("numba", 64)
-    with pytest.raises(ValueError, match="longer than"):
-        scan(np.zeros(65, np.float32), 1.0)
+    selector = TopkSelector(64, kernel="numba")
     for block in (np.zeros(64), np.zeros(128, np.float32)[::2]):
         with pytest.raises(TypeError, match="No matching definition"):
-            scan(block, 1.0)
+            selector.find_nonzero(block)
 
 
 def test_small_vectors_are_not_worth_compiling():

@@ -1,0 +1,166 @@
+"""numba kernels of sparse rounds (`topk/by_chunk.py` and `sync/sparse_messages.py`).
+
+They stand apart from `select_numba.py`, because importing a module compiles all of its kernels.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from numba import float32, float64, int16, int32, int64, njit, uint64, void
+
+from hpctrain.compress.kernel_cache import inlined, kernel
+from hpctrain.compress.topk.select_numba import (
+    FLOATS,
+    INDICES,
+    MAGNITUDE_BITS,
+    WORD,
+    find_above,
+    magnitude_bits,
+)
+
+
+@inlined
+def _count_above(bits_M, m, limit):  # type: ignore[no-untyped-def]
+    """Count the first `m` elements of the int32 array `bits_M` that exceed `limit`."""
+    count = int32(0)
+    for i in range(uint64(m)):
+        count = int32(count + int32(bits_M[i] > int32(limit)))
+    return count
+
+
+@inlined
+def _find_cutoff(bits_M, m, k):  # type: ignore[no-untyped-def]
+    """Return a limit that separates the k largest of `m` magnitude bits, by bisection.
+
+    Either exactly k exceed it, or it is the k-th largest, which is tied, or it is 0.
+    """
+    low, high = 0, MAGNITUDE_BITS
+    while low < high:
+        middle = (low + high) >> 1
+        count = _count_above(bits_M, m, middle)
+        if count == k:
+            return middle
+        low, high = (middle + 1, high) if count > k else (low, middle)
+    return low
+
+
+@inlined
+def _find_lower_bound(x_L, k, bits_L):  # type: ignore[no-untyped-def]
+    """Return a limit that the k largest non-zero magnitudes of a chunk exceed, and few others.
+
+    The chunk is viewed as a matrix of at least 2 k columns. The k largest column maxima are k
+    different elements, so the k-th largest element is no smaller. `bits_L` is scratch space.
+    """
+    width = -(-2 * k // WORD) * WORD
+    if width > len(x_L):
+        return 0
+    bits_L[:width] = 0
+    for row in range(len(x_L) // width):
+        for i in range(uint64(width)):
+            bits_L[i] = max(bits_L[i], magnitude_bits(x_L[uint64(row * width) + i]))
+    return max(_find_cutoff(bits_L, width, k) - 1, 0)
+
+
+@njit(fastmath={"reassoc"})
+def _sum_of_squares(x_L):  # type: ignore[no-untyped-def]
+    """Sum the squares in float64, in any order so that it vectorizes; the sum is only logged."""
+    total = 0.0
+    for i in range(len(x_L)):
+        total += float64(x_L[i]) * float64(x_L[i])
+    return total
+
+
+@kernel(int64(FLOATS, float32, FLOATS, FLOATS, int64, float64, INDICES, FLOATS, float64[::1]))
+def add_change_and_select(  # type: ignore[no-untyped-def]
+    residual_N, decay, center_N, params_N, chunk, density, indices_K, values_K, unselected_sq_C
+):
+    """Set residual = decay * residual + (center - params), and select the top of each chunk.
+
+    The entries go to `indices_K` and `values_K`, and the squared norm of each chunk's other
+    elements to `unselected_sq_C`. Returns the number of entries.
+    """
+    n = len(residual_N)
+    if not (n == len(center_N) == len(params_N) and len(indices_K) == len(values_K)):
+        raise ValueError("the vectors differ in length")
+    if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != -(-n // chunk):
+        raise ValueError("the chunks or their density do not fit the vector")
+    found_L, bits_L = np.empty(min(chunk, n) + 1, np.uint32), np.empty(min(chunk, n), np.int32)
+    count = 0
+    for start in range(0, n, chunk):
+        stop, first = min(start + chunk, n), count
+        k = math.ceil(density * (stop - start))
+        if count + k > len(indices_K):
+            raise ValueError("the buffers for the entries are too short")
+        for i in range(uint64(start), uint64(stop)):
+            residual_N[i] = residual_N[i] * decay + (center_N[i] - params_N[i])
+        x_L = residual_N[start:stop]
+        m = find_above(residual_N, start, stop, _find_lower_bound(x_L, k, bits_L), found_L, 0)
+        for i in range(m):
+            bits_L[i] = magnitude_bits(residual_N[found_L[i]])
+        cutoff = _find_cutoff(bits_L, m, k)
+        ties, kept = k - _count_above(bits_L, m, cutoff), uint64(0)
+        for i in range(m):
+            tied = (bits_L[i] == cutoff) & (ties > 0)
+            ties -= tied
+            found_L[kept] = found_L[i]
+            kept += uint64((bits_L[i] > cutoff) | tied)
+        for index in found_L[:kept]:
+            indices_K[count], values_K[count] = index, residual_N[index]
+            residual_N[index] = 0.0
+            count += 1
+        unselected_sq_C[start // chunk] = _sum_of_squares(x_L)
+        for i in range(first, count):
+            residual_N[indices_K[i]] = values_K[i]
+    return count
+
+
+@inlined
+def _find_message_starts(counts_MB, n_entries, n_values):  # type: ignore[no-untyped-def]
+    """Return where each message's entries begin, after checking that the lengths agree."""
+    starts_M = np.empty(len(counts_MB), np.int64)
+    start = 0
+    for m in range(len(counts_MB)):
+        starts_M[m] = start
+        for count in counts_MB[m]:
+            start += count
+    if not start == n_entries == n_values:
+        raise ValueError("the counts do not fit the entries")
+    return starts_M
+
+
+@kernel(int64(int64[:, ::1], int16[:, ::1], int16[::1]))
+def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-def]
+    """Write how many of M messages have each entry's index; return the distinct indices' number.
+
+    `sync/sparse_messages.py` describes the entries, of which `counts_MB` lie in each block.
+    """
+    starts_M = _find_message_starts(counts_MB, len(entries_EW), len(senders_E))
+    counters = np.empty(1 << 16, np.int16)
+    n_distinct = 0
+    for block in range(counts_MB.shape[1]):
+        counters[:] = 0
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                n_distinct += counters[entries_EW[i, 0] & 0xFFFF] == 0
+                counters[entries_EW[i, 0] & 0xFFFF] += 1
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                senders_E[i] = counters[entries_EW[i, 0] & 0xFFFF]
+            starts_M[m] += counts_MB[m, block]
+    return n_distinct
+
+
+@kernel(void(int64[:, ::1], int16[:, ::1], FLOATS, FLOATS))
+def add_entries(counts_MB, entries_EW, values_E, x_N):  # type: ignore[no-untyped-def]
+    """Add values to a vector at the indices of such entries, one message after the other."""
+    starts_M = _find_message_starts(counts_MB, len(entries_EW), len(values_E))
+    for block in range(counts_MB.shape[1]):
+        for m in range(len(counts_MB)):
+            for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                index = uint64((block << 16) + (1 << 15) + entries_EW[i, 0])
+                if index >= uint64(len(x_N)):
+                    raise ValueError("an index lies outside the vector")
+                x_N[index] += values_E[i]
+            starts_M[m] += counts_MB[m, block]

@@ -1,0 +1,286 @@
+"""hpctrain's own rule for top-k in front of Adam.
+
+With s the sum that all nodes receive:
+
+1. Every selection ranks |residual_ij| / sqrt(R_i C_j / mean(R)), much as Adam will weigh it. R and
+   C are running means of s² over a matrix's rows and columns, as in Adafactor (Shazeer, Stern 2018,
+   arXiv 1804.04235). All nodes know them without a message.
+2. An element that has waited is a sum of old gradients, most of which momentum would have applied
+   by now. So q s is added to Adam's first moment for one step (`_overdue_shares`).
+3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step.
+
+Shapes: R rows and C columns of a matrix, F rows and columns of all matrices, K received elements.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
+from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.optimizer.first_moment import FirstMoment
+from hpctrain.params.dtensor import local_shard
+from hpctrain.params.flat import FlatModel
+from hpctrain.state import StridedRange
+
+RESIDUAL_DECAY = 0.97
+_SQUARES_DECAY = 0.99
+_MIN_SQUARE = 1e-16
+"""The square of Adam's usual eps. It bounds the weight of a row that has received nothing."""
+_MAX_SQUARE = 1e30
+"""Keeps the running means finite if the square of a finite gradient overflows."""
+_MAX_SPARSE_DENSITY = 0.05
+"""Up to this density, a CPU visits the received elements instead of the whole matrix."""
+
+
+@dataclass(frozen=True)
+class _Matrix:
+    """A compressed parameter, viewed as a matrix in the order of its memory."""
+
+    height: int
+    width: int
+    rows: slice
+    columns: slice
+    """The places of its rows and columns in vectors of length F."""
+
+
+@dataclass(frozen=True)
+class _Received:
+    """What a matrix has received for the optimizer's next step."""
+
+    counts_R: Tensor
+    """int64: the non-zero elements of each row."""
+    min_rate: float
+    """A lower bound on the probability that an element is sent in a step."""
+    indices_K: np.ndarray | None
+    """The ascending indices of those elements; None if the whole matrix is to be visited."""
+
+
+class AdamRule:
+    """Provides the weights of top-k's selection, and pays overdue momentum. All methods are local.
+
+    Args:
+        flat: The model.
+        positions: The ascending indices of the parameters that top-k may compress.
+        selector: Finds the received elements on a CPU.
+
+    Attributes:
+        squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
+            a rollback needs only the old one.
+        loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
+    """
+
+    def __init__(self, flat: FlatModel, positions: Sequence[int], selector: TopkSelector) -> None:
+        self._flat = flat
+        self._selector = selector
+        self._matrices: dict[int, _Matrix] = {}
+        table = []
+        n_factors = 0
+        for position in positions:
+            region = flat.slices[position]
+            # With a single row, as in a table of positions, C would describe single elements.
+            height = next((size for size in flat.shapes[position] if size > 1), 1)
+            width = (region.stop - region.start) // height
+            rows = slice(n_factors, n_factors + height)
+            columns = slice(rows.stop, rows.stop + width)
+            self._matrices[position] = _Matrix(height, width, rows, columns)
+            table.append((region.start, n_factors, height, width))
+            n_factors = columns.stop
+        self._matrices_4M = np.array(table, np.int64).T.copy()
+        self._factors_F = flat.grads_P.new_empty(n_factors)
+        self._received: dict[int, _Received] = {}
+        self.loss_scale = 1.0
+        self.set_squares(torch.zeros_like(self._factors_F))
+
+    def weights(self, start: int, stop: int) -> SelectionWeights:
+        """Return the selection's weights for the elements [start, stop) of the flat vector."""
+        span = StridedRange.contiguous(start, stop)
+        return SelectionWeights(self._factors_F, self._matrices_4M, span)
+
+    def set_squares(self, squares_F: Tensor) -> None:
+        """Replace the running means, and compute the selection's weights from them."""
+        self.squares_F = squares_F
+        self._earlier_squares_F = squares_F
+        """The running means without the last step's contribution."""
+        floored_F = squares_F + _MIN_SQUARE
+        for matrix in self._matrices.values():
+            rows_R = floored_F[matrix.rows]
+            rows_R /= rows_R.mean()
+        torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
+
+    def scale_last_sum(self, factor: float) -> None:
+        """Count the last sum as `factor` times as large, because it was a clipped outlier."""
+        self.set_squares(torch.lerp(self._earlier_squares_F, self.squares_F, factor**2))
+
+    def record_sum(self, densities: Mapping[int, float], step: int, *, accumulates: bool) -> None:
+        """Update the running means from the sum in the flat gradient, and count its elements.
+
+        Args:
+            densities: The fraction that each node has sent of each parameter's bucket.
+            step: The number of earlier exchanges, which bounds how long an element has waited.
+            accumulates: True if the optimizer's next step also gets the previous sum.
+        """
+        earlier = self._received if accumulates else {}
+        self._received = {}
+        fresh = []
+        for position, matrix in self._matrices.items():
+            density = densities[position]
+            sum_RC = self._flat.grads_P[self._flat.slices[position]].view(matrix.height, -1)
+            indices_K = None
+            if sum_RC.device.type == "cpu" and density <= _MAX_SPARSE_DENSITY:
+                indices_K, values_K = self._selector.find_nonzero(sum_RC.view(-1).numpy())
+                counts_R, rows_R, columns_C = _sum_sparse_squares(matrix, indices_K, values_K)
+            else:
+                counts_R, rows_R, columns_C = _sum_dense_squares(sum_RC)
+            fresh += [rows_R / matrix.width, columns_C / matrix.height]
+            if position in earlier:
+                counts_R = torch.maximum(counts_R, earlier[position].counts_R)
+                indices_K = None
+            self._received[position] = _Received(counts_R, max(density, 1 / (step + 1)), indices_K)
+
+        fresh_F = torch.cat(fresh).div_(self.loss_scale**2).clamp_(max=_MAX_SQUARE).float()
+        decayed_F = self.squares_F * _SQUARES_DECAY
+        self.set_squares(decayed_F + fresh_F * (1.0 - _SQUARES_DECAY))
+        self._earlier_squares_F = decayed_F
+
+    def discard_sum(self) -> None:
+        """Pay nothing for the last sum, which the optimizer will not get."""
+        self._received = {}
+
+    @contextmanager
+    def paying_overdue_momentum(
+        self,
+        moments: Mapping[int, FirstMoment],
+        gradients: Mapping[int, Tensor | None],
+        grad_scale: Tensor | None = None,
+        found_inf: Tensor | None = None,
+    ) -> Iterator[None]:
+        """Add the overdue share of each gradient to its first moment, within a `with` block.
+
+        Args:
+            moments: Those of the optimizer that steps in the block, by the parameter's index.
+            gradients: The same parameters' gradients, after clipping.
+            grad_scale: The scalar by which a fused optimizer will divide the gradients in place.
+            found_inf: A scalar that is not zero if a fused optimizer will skip the step.
+        """
+        with ExitStack() as stack:
+            for position, received in self._received.items():
+                moment = moments.get(position)
+                gradient = gradients.get(position)
+                if moment is None or moment.values is None or gradient is None:
+                    continue
+                if received.min_rate == 1.0:
+                    continue  # nothing has waited
+                matrix = self._matrices[position]
+                moment_RC = self._in_memory_order(position, moment.values).view(matrix.height, -1)
+                gradient_RC = self._in_memory_order(position, gradient).reshape_as(moment_RC)
+                shares = _overdue_shares(
+                    matrix.width, received.min_rate, moment.beta, moment_RC.device
+                )
+                shares_R = shares[received.counts_R]
+                if moment.maximize:
+                    shares_R.neg_()
+                if received.indices_K is None or moment_RC.dtype != torch.float32:
+                    stack.enter_context(
+                        _adding_dense(moment_RC, gradient_RC, shares_R, grad_scale, found_inf)
+                    )
+                elif not found_inf:  # on a CPU, reading the flag costs nothing
+                    if grad_scale is not None:
+                        shares_R /= grad_scale
+                    stack.enter_context(_adding_sparse(moment_RC, gradient_RC, shares_R, received))
+            yield
+
+    def _in_memory_order(self, position: int, tensor: Tensor) -> Tensor:
+        """Return a real view of a parameter's gradient or moment, ordered as the flat vector is."""
+        tensor = local_shard(tensor)
+        if tensor.is_complex():
+            return torch.view_as_real(tensor)
+        is_channels_last = not self._flat.parameters[position].is_contiguous()
+        return tensor.movedim(1, -1) if is_channels_last else tensor
+
+
+@functools.lru_cache(maxsize=64)
+def _overdue_shares(width: int, min_rate: float, beta: float, device: torch.device) -> Tensor:
+    """Return the (width + 1,) overdue shares q of a row, by its number of received elements.
+
+    If an element is sent with the probability p in each step, its gradients wait for a geometric
+    time t. Momentum would by then have applied the share q = 1 - E[beta^t] of them:
+
+        q = 1 - p / (1 - (1 - p) beta)
+
+    The estimate of p is the fraction of the row's other elements that arrive with it. A row that
+    arrives whole, such as that of a rare token, has not waited, and no element needs an age.
+    """
+    others = np.arange(width + 1) - 1
+    rates = np.maximum(others / max(width - 1, 1), min_rate)
+    shares = 1.0 - rates / (1.0 - (1.0 - rates) * beta)
+    return numpy_to_device(shares.astype(np.float32), device)
+
+
+def _sum_dense_squares(sum_RC: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Return each row's number of non-zeros, and the sums of squares of the rows and columns."""
+    squares_RC = sum_RC.square()
+    return sum_RC.count_nonzero(1), squares_RC.sum(1), squares_RC.sum(0)
+
+
+def _sum_sparse_squares(
+    matrix: _Matrix, indices_K: np.ndarray, values_K: np.ndarray
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Do what `_sum_dense_squares` does, for a matrix that is given by its non-zero elements."""
+    rows_K = indices_K // matrix.width
+    columns_K = indices_K - rows_K * matrix.width
+    squares_K = np.square(values_K, dtype=np.float64)
+    return (
+        torch.from_numpy(np.bincount(rows_K, minlength=matrix.height)),
+        torch.from_numpy(np.bincount(rows_K, squares_K, matrix.height)),
+        torch.from_numpy(np.bincount(columns_K, squares_K, matrix.width)),
+    )
+
+
+@contextmanager
+def _adding_sparse(
+    moment_RC: Tensor, gradient_RC: Tensor, shares_R: Tensor, received: _Received
+) -> Iterator[None]:
+    """Add each row's share of the received elements to the moment, within a `with` block."""
+    indices_K = received.indices_K
+    assert indices_K is not None
+    overdue_K = shares_R.numpy().repeat(received.counts_R.numpy())
+    overdue_K *= gradient_RC.numpy().take(indices_K)
+    moment_N = moment_RC.view(-1).numpy()
+    np.add.at(moment_N, indices_K, overdue_K)
+    try:
+        yield
+    finally:
+        np.subtract.at(moment_N, indices_K, overdue_K)
+
+
+@contextmanager
+def _adding_dense(
+    moment_RC: Tensor,
+    gradient_RC: Tensor,
+    shares_R: Tensor,
+    grad_scale: Tensor | None,
+    found_inf: Tensor | None,
+) -> Iterator[None]:
+    """Add each row's share of the gradient to the moment, within a `with` block.
+
+    The product is computed twice, because keeping it would take as much memory as the gradient.
+    """
+
+    def add(factors_R: Tensor, sign: int) -> None:
+        finite_RC = gradient_RC if found_inf is None else gradient_RC.where(found_inf == 0, 0.0)
+        moment_RC.addcmul_(finite_RC, factors_R.unsqueeze(1), value=sign)
+
+    add(shares_R if grad_scale is None else shares_R / grad_scale, 1)
+    try:
+        yield
+    finally:
+        add(shares_R, -1)  # by now the optimizer has divided the gradient by `grad_scale`
