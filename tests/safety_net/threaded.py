@@ -55,7 +55,10 @@ CASES: dict[str, dict[str, Any]] = {
         f"topk-{name}": {"exchange": {"kind": "topk", "algorithm": name, **SPARSE}}
         for name in ("gather", "owner", "exclusive")
     },
-    "topk-adamw": {"exchange": {"kind": "topk", **SPARSE}, "optimiser": {"kind": "adamw"}},
+    "topk-adamw": {
+        "exchange": {"kind": "topk", "gives": "update", **SPARSE},
+        "optimiser": {"kind": "adamw"},
+    },
     "powersgd": {"exchange": {"kind": "powersgd", "start_step": 2}},
     **{kind: {"exchange": {"kind": kind}} for kind in ("quantise", "delayed")},
     **{

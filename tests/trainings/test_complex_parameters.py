@@ -131,6 +131,10 @@ CASES = {
     "replicas": REPLICAS | TORCH_ADAM,
     "qsparse": REPLICAS | {"sync": [{"kind": "qsparse", "every": 3}]},
     "topk": TOPK,
+    "topk after adamw": {
+        "exchange": TOPK["exchange"] | {"gives": "update"},
+        "optimiser": {"kind": "adamw"},
+    },
     "topk with adamw": TOPK | {"optimiser": {"kind": "adamw"}},
     "int4": {"exchange": {"wire_dtype": "int4"}},
     "powersgd": {"exchange": {"kind": "powersgd", "start_step": 2, "matrix_rank": 1}},

@@ -29,24 +29,30 @@ def test_drawn_loops_train_as_ddp_and_ignore_discarded_gradients(run_ranks, entr
 WITH_ADAMW = f"""
 import sys
 sys.path.insert(0, {str(SCRIPT.parent)!r})
+from unittest.mock import patch
 from drawn_loops import *
+from hpctrain.exchange.topk.adam_rule import AdamRule
 
 dist.init_process_group("gloo")
 loop = replace(draw_loop(0, "transformers", "exchange"), stop_at=None, master_dtype=None)
 world = mpi.start()
 for name, fit in LIBRARIES.items():
-    script = Script(loop, world.duplicate())
-    script.optimizers = [torch.optim.AdamW(script.weights)]
-    fit(script, LOSSY["exchange"][0], Path(sys.argv[1], name))
+    for kind in (torch.optim.AdamW, torch.optim.NAdam):
+        script = Script(loop, world.duplicate())
+        script.optimizers = [kind(script.weights)]
+        pay = AdamRule.paying_overdue_momentum
+        with patch.object(AdamRule, pay.__name__, autospec=True, side_effect=pay) as spy:
+            fit(script, LOSSY["exchange"][0], Path(sys.argv[1], name + kind.__name__))
+        assert spy.called == (kind is torch.optim.AdamW), (name, kind)
 world.barrier()
 dist.destroy_process_group()
 """
 
 
 @pytest.mark.frameworks(*CALLBACKS)
-def test_each_callback_warns_once_of_high_momentum_after_topk(run_ranks, tmp_path):
+def test_each_callback_uses_the_rule_for_adam_or_warns_once(run_ranks, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(WITH_ADAMW)
     done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", script, tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]
-    assert done.stderr.count("Try a first beta of 0.3") == len(CALLBACKS)
+    assert done.stderr.count("top-k cannot reach the momentum") == len(CALLBACKS)

@@ -81,6 +81,7 @@ def waits(monkeypatch):
         ({"optimiser": ADAMW, "batch": {"metric": "optimizer", "measure": "on"}}, 0),
         ({"exchange": BUCKETS}, 1),
         ({"exchange": BUCKETS | {"algorithm": "owner"}}, 2),
+        ({"exchange": BUCKETS | {"algorithm": "owner"}, "optimiser": ADAMW}, 2),
         ({"exchange": BUCKETS | {"algorithm": "exclusive"}}, 3),
         ({"exchange": BUCKETS | {"tune": {"cost": "bits"}}}, 2),
         ({"exchange": INT4}, 0),
@@ -89,7 +90,8 @@ def waits(monkeypatch):
     ],
     ids=[
         *("dense", "clipped", "sharded", "both", "own", "goodput", "metric"),
-        *("topk", "owner", "exclusive", "tuned", "int4", "int4 and clipped", "int4 and sharded"),
+        *("topk", "owner", "rule for Adam", "exclusive", "tuned"),
+        *("int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
 def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monkeypatch):

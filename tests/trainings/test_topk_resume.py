@@ -137,8 +137,13 @@ def test_a_resumed_run_is_the_same_bit_by_bit(exchange, node_of, tmp_path):
 
 
 @pytest.mark.parametrize("node_of", [FOUR, [0, 0, 1]], ids=str)
-def test_with_adamw_too(node_of, tmp_path):
-    config = tree(9) | {"optimiser": ADAMW, "lr": {"base": 0.01}, "checkpoint": {"every_steps": 5}}
+@pytest.mark.parametrize("gives", ["update", "gradient"])
+def test_with_adamw_too(gives, node_of, tmp_path):
+    config = tree(9, gives=gives) | {
+        "optimiser": ADAMW,
+        "lr": {"base": 0.01},
+        "checkpoint": {"every_steps": 5},
+    }
     reference = trained(config, node_of)
     parts = reference.left_at(5, tmp_path / "parts")
     train(config, node_of, parts, resume="auto")
@@ -149,7 +154,7 @@ def test_with_adamw_too(node_of, tmp_path):
 
 @pytest.mark.parametrize("after", [[0, 1], [0, 1, 2], [0, 0, 1, 1, 2, 2], [0, 1, 2, 3, 4, 5]])
 def test_another_number_of_nodes_takes_the_mean_of_adamws_second_moments(after, tmp_path):
-    config = tree(4) | {"optimiser": ADAMW, "lr": {"base": 0.01}}
+    config = tree(4, gives="update") | {"optimiser": ADAMW, "lr": {"base": 0.01}}
     folder = trained(config, FOUR).left_at(4, tmp_path / "run")
     again = config | {"train": {"steps": 6}}
     totals = loaded(again, after, folder)
@@ -159,6 +164,50 @@ def test_another_number_of_nodes_takes_the_mean_of_adamws_second_moments(after, 
         assert_equal_sums(scale * total, scale * share * written(folder, 4, name))
     train(again, after, folder, resume="auto")
     assert np.isfinite(step_losses(folder)).all()
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [(FOUR, [0, 0, 1]), (FOUR, [0]), ([0], FOUR)], ids=str
+)
+def test_the_rule_for_adam_keeps_its_running_means_on_other_nodes(before, after, tmp_path):
+    def mean_squares(step):
+        files = map(load_file, checkpoint(folder, step).glob("*.safetensors"))
+        (found,) = [
+            file["exchange/mean_squares"] for file in files if "exchange/mean_squares" in file
+        ]
+        return found
+
+    config = tree(4) | {"optimiser": ADAMW, "lr": {"base": 0.01}}
+    folder = trained(config, before).left_at(4, tmp_path / "run")
+    saved = mean_squares(4)
+    train(config | {"train": {"steps": 5}}, after, folder, resume="auto")
+    assert mean_squares(5).any()
+    assert (mean_squares(5) >= 0.99 * saved).all()
+
+
+@pytest.mark.parametrize("begun", [{"gives": "update"}, {"gives": "gradient", "rule": "plain"}])
+def test_a_begun_run_keeps_its_rule_with_a_file_that_names_none(begun, tmp_path):
+    tables = {"optimiser": ADAMW, "lr": {"base": 0.01}, "checkpoint": {"every_steps": 5}}
+    reference = trained(tree(9, **begun) | tables, FOUR)
+    folder = reference.left_at(5, tmp_path / "run")
+    (folder / "status.json").unlink()  # it is that of the complete run
+    train(tree(9) | tables, FOUR, folder, resume="auto")
+    assert_equal_checkpoints(folder, reference.folder, 9)
+
+
+def test_the_built_in_adamw_follows_the_rule_as_torchs_adam_does():
+    def final_loss(kind, **exchange):
+        optimizer = {"kind": kind, "clip_norm": 0.3} | (
+            {"weight_decay": 0.0} if kind == "adamw" else {}
+        )
+        config = tree(9, gives="gradient", **exchange) | {
+            "optimiser": optimizer,
+            "lr": {"base": 0.01},
+        }
+        return step_losses(trained(config, [0, 1]).folder)[8]
+
+    assert final_loss("adamw") == pytest.approx(final_loss("torch.optim:Adam"), rel=1e-4)
+    assert final_loss("adamw") != pytest.approx(final_loss("adamw", rule="plain"), rel=1e-3)
 
 
 ANY = ("gather", "exclusive", "owner")

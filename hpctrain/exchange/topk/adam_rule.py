@@ -171,6 +171,7 @@ class AdamRule:
             grad_scale: The scalar by which a fused optimizer will divide the gradients in place.
             found_inf: A scalar that is not zero if a fused optimizer will skip the step.
         """
+        find_shares = functools.cache(_overdue_shares)  # many matrices have the same width
         with ExitStack() as stack:
             for position, received in self._received.items():
                 moment = moments.get(position)
@@ -182,9 +183,7 @@ class AdamRule:
                 matrix = self._matrices[position]
                 moment_RC = self._in_memory_order(position, moment.values).view(matrix.height, -1)
                 gradient_RC = self._in_memory_order(position, gradient).reshape_as(moment_RC)
-                shares = _overdue_shares(
-                    matrix.width, received.min_rate, moment.beta, moment_RC.device
-                )
+                shares = find_shares(matrix.width, received.min_rate, moment.beta, moment_RC.device)
                 shares_R = shares[received.counts_R]
                 if moment.maximize:
                     shares_R.neg_()
@@ -207,7 +206,6 @@ class AdamRule:
         return tensor.movedim(1, -1) if is_channels_last else tensor
 
 
-@functools.lru_cache(maxsize=64)
 def _overdue_shares(width: int, min_rate: float, beta: float, device: torch.device) -> Tensor:
     """Return the (width + 1,) overdue shares q of a row, by its number of received elements.
 

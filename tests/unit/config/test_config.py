@@ -316,7 +316,8 @@ BATCH_CASES = [
     ([*ADASCALE, "optimiser.kind=adamw"], ["adascale", 'lr.kind = "sqrt"']),
     (["optimiser={momentum = 0.9, half_life_batch = 64}", "exchange.kind=topk"],
      ["half_life_batch", 'exchange.gives = "gradient"']),
-    (['optimiser={kind = "adamw", group = [{kind = "muon", match = ["*"]}]}', "exchange.kind=topk"],
+    (['optimiser={kind = "adamw", group = [{kind = "muon", match = ["*"]}]}', "exchange.kind=topk",
+      "exchange.gives=update"],
      ["[[optimizer.group]]", 'exchange.gives = "gradient"']),
 ]  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Top-k warns once if Adam's default momentum follows it."""
+"""Top-k warns once if it cannot reach the momentum of an optimizer like Adam."""
 
 from __future__ import annotations
 
@@ -14,25 +14,32 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
-ADVICE = "Try a first beta of 0.3"
+ADVICE = "top-k cannot reach the momentum of"
+
+
+class OwnStep(torch.optim.AdamW):
+    def step(self, closure=None):
+        return super().step(closure)
 
 
 @pytest.mark.parametrize(
-    ("make_optimizer", "dense_below", "node_of", "count"),
+    ("make_optimizer", "rule", "node_of", "count"),
     [
-        (torch.optim.AdamW, 0, [0, 1], 1),
-        (partial(torch.optim.AdamW, betas=(0.3, 0.999)), 0, [0, 1], 0),
-        (partial(torch.optim.SGD, momentum=0.9), 0, [0, 1], 0),
-        (torch.optim.AdamW, 70, [0, 1], 0),
-        (torch.optim.AdamW, 0, [0, 0], 0),
+        (torch.optim.AdamW, "auto", [0, 1], 0),
+        (torch.optim.Adam, "auto", [0, 1], 0),
+        (partial(torch.optim.SGD, momentum=0.9), "auto", [0, 1], 0),
+        (torch.optim.NAdam, "auto", [0, 1], 1),
+        (OwnStep, "auto", [0, 1], 1),
+        (torch.optim.NAdam, "plain", [0, 1], 0),
+        (torch.optim.NAdam, "auto", [0, 0], 0),
     ],
-    ids=["default", "recipe", "sgd", "mostly dense", "one node"],
+    ids=["adamw", "adam", "sgd", "relative", "subclass", "plain", "one node"],
 )
-def test_a_script_is_warned_once(make_optimizer, dense_below, node_of, count, capsys):
+def test_a_script_is_warned_once(make_optimizer, rule, node_of, count, capsys):
     def program(comm):
         model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 9))
         optimizer = make_optimizer(model.parameters(), lr=0.1)
-        with attach(model, optimizer, Topk(dense_below=dense_below), comm):
+        with attach(model, optimizer, Topk(dense_below=0, rule=rule), comm):
             for _ in range(2):
                 optimizer.zero_grad()
                 model(torch.ones(2, 8)).sum().backward()
@@ -45,7 +52,12 @@ def test_a_script_is_warned_once(make_optimizer, dense_below, node_of, count, ca
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "gives", "count"),
-    [("adamw", "gradient", 1), ("torch.optim:Adam", "gradient", 1), ("adamw", "update", 0)],
+    [
+        ("adamw", "gradient", 0),
+        ("torch.optim:Adam", "gradient", 0),
+        ("torch.optim:NAdam", "gradient", 1),
+        ("adamw", "update", 0),
+    ],
 )
 def test_a_configured_run_is_warned_once(optimizer, gives, count, tmp_path, capfd):
     keys = [f'exchange={{kind="topk", dense_below=0, gives="{gives}"}}', "train.steps=1"]

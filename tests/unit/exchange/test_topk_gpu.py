@@ -45,6 +45,7 @@ def run_exchange(comm, device, config, optimizer, steps=4, groups="node"):
     scopes = RankGroupResolver(comm, groups)
     exchange = config.build(ExchangeContext(flat, comm, reducers, optimizer, scopes=scopes))
     assert ("; slice leaders" in exchange.algorithm) == (groups != "node")
+    exchange.enable_adam_rule(range(len(SMALL)) if isinstance(optimizer, AdamW) else ())
     seen = []
     for step in range(steps):
         flat.zero_grad()
@@ -110,6 +111,16 @@ def test_parameters_and_state_are_those_of_the_cpu(case, monkeypatch):
 )
 def test_slice_leaders_give_the_results_of_the_cpu(keys, node_of, monkeypatch):
     arguments = {"config": Topk(**TINY, **keys), "optimizer": MOMENTUM, "groups": "nodes:2"}
+    assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, **arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "node_of", [[0, 0, 1, 1, 1, 2, 2], [0, 1, 2, 3, 4]], ids=["gather", "owner"]
+)
+def test_slice_leaders_weigh_for_adam_as_on_the_cpu(node_of, monkeypatch):
+    config = Topk(**TINY, gives="gradient")
+    arguments = {"config": config, "optimizer": AdamW(), "groups": "nodes:2"}
     assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, **arguments)
 
 

@@ -14,7 +14,7 @@ PAGE = Path(__file__).resolve().parents[3] / "docs/reference/support-matrix.md"
 COLUMNS = {
     "`dense`": [{}],
     "4-bit": [{"wire_dtype": "int4"}, {"wire_dtype": "auto"}],
-    "`topk` (update)": [{"kind": "topk"}],
+    "`topk` (update)": [{"kind": "topk", "gives": "update"}],
     "`topk` (gradient)": [{"kind": "topk", "gives": "gradient"}],
     "`powersgd`, `quantize`": [{"kind": "powersgd"}, {"kind": "quantise"}],
     "`delayed`": [{"kind": "delayed"}],

@@ -188,6 +188,7 @@ def test_a_parameter_reached_now_and_then_moves_as_in_one_process(
     [
         (TOPK, MOMENTUM),
         (TOPK, ADAMW),
+        (TOPK | {"gives": "update"}, ADAMW),
         (TOPK | {"algorithm": "owner"}, MOMENTUM),
         (TOPK | {"algorithm": "exclusive"}, MOMENTUM),
         (TOPK | {"gives": "gradient"}, MOMENTUM),
@@ -217,6 +218,7 @@ def test_between_two_losses_nothing_of_it_moves(exchange, optimiser, tmp_path):
         {"exchange": {"kind": "delayed", "delay": 2}},
         {"exchange": TOPK | {"algorithm": "owner"}},
         {"exchange": TOPK, "optimiser": ADAMW},
+        {"exchange": TOPK | {"gives": "update"}, "optimiser": ADAMW},
     ],
 )
 def test_a_run_that_was_stopped_between_two_of_its_losses_resumes(tree, tmp_path):
