@@ -14,6 +14,8 @@ from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from hpctrain.exchange.topk.adam_rule import AdamRule
 
 
@@ -40,6 +42,8 @@ class Exchange(AcceptsReleasedNames):
     """The part of the gradient whose sum this rank holds; None if it holds all of it."""
     bucket_names: Sequence[str] = ()
     """The name of each gradient bucket, for the watchdog's messages about a hang."""
+    always_has_residual: bool = False
+    """True spares `has_residual` a call of `state`, which may copy the residual."""
     adam_rule: AdamRule | None = None
     """Top-k's rule for Adam, inside whose `paying_overdue_momentum` the optimizer must step."""
     parameter_without_adam: str = ""
@@ -88,6 +92,14 @@ class Exchange(AcceptsReleasedNames):
 
         This cancels an earlier call of `arm`.
         """
+
+    def borrow_gradient(self, position: int, gradient_N: Tensor, scale: float) -> bool:
+        """Take a parameter's gradient where it lies, instead of in the flat vector. Local.
+
+        It is called after `arm`. The exchange reads `gradient_N` times `scale`, and `apply`
+        replaces it by the sum. The result is False if the caller must copy it after all.
+        """
+        return False
 
     def finish(self) -> bool:
         """Complete this step's gradient communication and wait for it. Collective.
@@ -205,3 +217,10 @@ class Exchange(AcceptsReleasedNames):
                 f"({', '.join(lost[:3])}). Resume with the [exchange] table the "
                 "run was started with"
             )
+
+
+def has_residual(exchange: Exchange) -> bool:
+    """Return True if the exchange carries an error-feedback residual between steps. Local."""
+    if getattr(exchange, "always_has_residual", False):  # a user's class may have another base
+        return True
+    return any(placed.pieces for placed in exchange.state().tensors.values())

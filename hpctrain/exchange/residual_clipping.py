@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.base import Exchange, has_residual
 from hpctrain.exchange.dense_allreduce import DenseExchange, has_gpu_residual
 from hpctrain.state import Placed, State
 from hpctrain.transport.pinned_memory import AsyncHostCopy
@@ -45,7 +45,7 @@ class ResidualClipping:
 
     def __init__(self, exchange: Exchange) -> None:
         self.exchange = exchange
-        self.enabled = _state_has_residual(exchange.state())
+        self.enabled = has_residual(exchange)
         self._usual_factor: float | Tensor = 1.0
         self._factor: float | Tensor | AsyncHostCopy | None = None
         """The clipping factor of the last update, until `scale_residual_if_outlier` uses it."""

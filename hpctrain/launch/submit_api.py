@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.config.toml_write import config_to_toml
+from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.exchange import Topk
 from hpctrain.launch import job_monitor, submit_options
 from hpctrain.launch import submit as launch
 from hpctrain.launch.job_request import build_job_from_request
@@ -222,7 +223,10 @@ def _write_config_as_toml(config: Mapping[str, Any], options: Mapping[str, Any])
     name = options.get("name") or (options["out"].name if "out" in options else config_name)
     if name is None:
         raise UsageError('submit({...}): a run folder is one run: give it a name="..."')
-    text = config_to_toml(run)
+    tree = run.model_dump(exclude_none=True)
+    if isinstance(run.exchange, Topk) and "gives" not in run.exchange.model_fields_set:
+        del tree["exchange"]["gives"]  # a run that has begun keeps its own default
+    text = dict_to_toml(tree)
     if '"__main__:' in text:
         raise UsageError(
             "submit({...}): a job does not see the functions of this notebook or script: put them "

@@ -38,7 +38,7 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
             counter.reset()
             exchange.arm()
             for parameter, gradient_N in gradients.items():
-                flat.put_gradient(parameter, gradient_N, 1 / comm.size)
+                flat.put_gradient(parameter, gradient_N, 1 / comm.size, exchange)
             exchange.finish_on_gpu()
             exchange.apply(keep=True)
             exchange.scale_residual(1.0)  # the GPU does not skip this in a step without an outlier

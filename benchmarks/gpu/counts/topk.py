@@ -16,13 +16,14 @@ from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import sparse_collectives_gpu
+from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.transport.nccl_reducer import NcclReducer
 
 
-def count_step(job: Job, **keys: Any) -> tuple[DeviceCounter, int]:
+def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCounter, int]:
     """Return the counts of a step of `Topk(**keys)`, and the number of parameters.
 
-    The copies from DDP's buckets and back are included.
+    The copies from DDP's buckets and back are included, and with `adam` so is the rule for Adam.
     """
     config = Topk(gives="gradient", **keys)
     flat = job.build_model(config.comes_last)
@@ -38,15 +39,21 @@ def count_step(job: Job, **keys: Any) -> tuple[DeviceCounter, int]:
         patch.object(sparse_collectives_gpu, "seal_messages", _seal_empty_messages),
     ):
         exchange = config.build(ExchangeContext(flat, comm, make_reducer))
+        by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}
+        moments = {i: FirstMoment(torch.empty_like(g), 0.9) for i, g in by_position.items()}
+        exchange.enable_adam_rule(moments)
         for _ in range(2):  # the first step allocates
             counter.reset()
             exchange.arm()
             for parameter, gradient_N in gradients.items():
-                flat.put_gradient(parameter, gradient_N, 1 / comm.size)
+                flat.put_gradient(parameter, gradient_N, 1 / comm.size, exchange)
             exchange.finish()
             exchange.apply(keep=True)
             for parameter, gradient_N in gradients.items():
                 gradient_N.copy_(flat.get_gradient(parameter))
+            if exchange.adam_rule:
+                with exchange.adam_rule.paying_overdue_momentum(moments, by_position):
+                    pass  # the optimizer's step is not counted
     return counter, flat.n_params
 
 
@@ -57,9 +64,11 @@ def _seal_empty_messages(messages_MB: np.ndarray, *header: Any) -> None:
 
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
-    for nodes in (job.nodes, 4 * job.nodes):
-        counter, n_params = count_step(replace(job, nodes=nodes))
+    for nodes, adam in ((job.nodes, False), (4 * job.nodes, False), (job.nodes, True)):
+        counter, n_params = count_step(replace(job, nodes=nodes), adam=adam)
         name = f"A top-k step on {nodes} nodes"
+        if adam:
+            name += " with the rule for Adam"
         yield f"{name}: device operations", f"{counter.operations.total():,}"
         traffic = counter.traffic_bytes / n_params
         yield f"{name}: device traffic per parameter", f"{traffic:.0f} bytes"

@@ -40,6 +40,7 @@ from torch import Tensor
 
 from hpctrain.compress.residual_buffers import ResidualBuffers
 from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
+from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
 from hpctrain.compress.topk.select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.transport.communicator import AsyncOpHandle
@@ -86,6 +87,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     """The weights of this step's selections; None ranks by magnitude."""
     decay = 1.0
     """This step's factor on all residuals of the shard. Any other than 1 excludes momentum."""
+    borrowed: BorrowedGradient | None = None
+    """This step's gradient, if it has not been copied to `grad_N`."""
 
     def __init__(
         self,
@@ -199,7 +202,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         if self._accumulated:
             return self.acc_N[region]
         rule = self._rule
-        grad: np.ndarray = self._grad_N[region].copy()
+        grad: np.ndarray = (
+            self.borrowed.read(region) if self.borrowed else self._grad_N[region].copy()
+        )
         for peer_grad in self._peer_grads:
             grad += peer_grad[region]
         if self._clip != 1.0:
@@ -233,6 +238,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         index = start // self._block_size
         grad = self._grad_blocks[index]
         acc = self._acc_blocks[index]
+        if self.borrowed:
+            grad = torch.from_numpy(self.borrowed.read(slice(start, stop)))
 
         # g <- c * (sum of the node's gradients) + weight_decay / M * w
         for peer_grad in self._peer_blocks[index]:
@@ -291,7 +298,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         terms = None
         if self._uses_residual and self._direction_is_gradient:
             # acc is just residual + lr * g, which the numba kernel can compute as it selects.
-            terms = ScaledSum(self.residual_N, self._grad_N, self._lr, self.decay)
+            terms = ScaledSum(self.residual_N, self.borrowed or self._grad_N, self._lr, self.decay)
         return selector.select_topk(
             self.acc_N,
             k,

@@ -29,6 +29,7 @@ import torch
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
+from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 BLOCK_ELEMENTS = 1 << 17
@@ -69,7 +70,7 @@ class ScaledSum:
     """The terms of `torch.add(decay * base_N, step_N, alpha=factor)`: contiguous, and float32."""
 
     base_N: np.ndarray
-    step_N: np.ndarray
+    step_N: np.ndarray | BorrowedGradient
     factor: float
     decay: float = 1.0
 

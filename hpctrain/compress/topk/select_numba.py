@@ -16,6 +16,7 @@ from numba import float32, int32, int64, types, uint32, uint64
 from numba.extending import intrinsic
 
 from hpctrain.compress.kernel_cache import inlined, kernel
+from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
 
 if TYPE_CHECKING:
     from hpctrain.compress.topk.select import ScaledSum
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 MAGNITUDE_BITS = 0x7FFFFFFF
 WORD = 64
 """Elements that are compared at once, giving one bit each."""
-_TILE = 1024
+_TILE = 512
 """Elements that are accumulated before they are searched."""
 FLOATS, INDICES = float32[::1], uint32[::1]
 _intrinsic: Any = intrinsic  # its annotations count the typing context among the arguments
@@ -91,10 +92,10 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
     return int64(end)
 
 
-_TERMS = types.Tuple((FLOATS, FLOATS, float32, float32))
+_TERMS = types.Tuple((FLOATS, FLOATS, int64, types.UniTuple(float32, 3)))
 _WEIGHTS = types.Tuple((FLOATS, int64[:, ::1], int64, int64, int64))
 _FOUND = types.Tuple((INDICES, FLOATS, FLOATS))
-_NO_TERMS = (np.empty(0, np.float32), np.empty(0, np.float32), np.float32(0.0), np.float32(0.0))
+_NO_TERMS = (np.empty(0, np.float32), np.empty(0, np.float32), 0, (np.float32(0.0),) * 3)
 _NO_WEIGHTS = (np.empty(0, np.float32), np.empty((4, 0), np.int64), 0, 1, 1)
 
 
@@ -104,10 +105,11 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
 
     Returns the number of entries written, and the index of the first element not yet processed.
     """
-    base_N, step_N, factor, decay = terms
+    base_N, part_N, part_start, (scale, factor, decay) = terms
     factors_F, matrices_4M, offset, block, stride = weights
     indices, values, scores = found
     limit = magnitude_bits(threshold)
+    ranked = tile_T if len(factors_F) else x_N
     count = 0
     matrix = 0
     row = 0
@@ -128,19 +130,17 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
         first = uint64(start)
         if len(base_N):
             for i in range(first, first + uint64(length)):
-                x_N[i] = _fma(step_N[i], factor, base_N[i] * decay)
+                x_N[i] = _fma(part_N[i - uint64(part_start)] * scale, factor, base_N[i] * decay)
         if len(factors_F):
             row_factor = factors_F[row]
             for i in range(uint64(length)):
                 tile_T[i] = x_N[first + i] * (row_factor * factors_F[uint64(column) + i])
-        else:
-            for i in range(uint64(length)):
-                tile_T[i] = x_N[first + i]
 
-        n_found = find_above(tile_T, 0, length, limit, indices, count)
+        place = 0 if len(factors_F) else start
+        n_found = find_above(ranked, place, place + length, limit, indices, count)
         for i in range(uint64(count), uint64(n_found)):
-            scores[i] = tile_T[indices[i]]
-            indices[i] += first
+            scores[i] = ranked[indices[i]]
+            indices[i] += start - place
             values[i] = x_N[indices[i]]
         start += length
         count = n_found
@@ -162,10 +162,10 @@ def add_and_find_above(
         triples of (K,) uint32 indices, (K,) float32 values and (K,) weighted values.
     """
     lengths = {len(x_N)}
-    summands: tuple[object, ...] = _NO_TERMS
+    terms_by_stop: dict[int, tuple[object, ...]] = {len(x_N): _NO_TERMS}
     if terms:
         lengths |= {len(terms.base_N), len(terms.step_N)}
-        summands = terms.base_N, terms.step_N, np.float32(terms.factor), np.float32(terms.decay)
+        terms_by_stop = _split_terms(terms)
     factors: tuple[object, ...] = _NO_WEIGHTS
     if weights:
         span = weights.span
@@ -183,10 +183,26 @@ def add_and_find_above(
     pieces = []
     capacity = (stop - start) // 64 + 2 * _TILE
     tile_T = np.empty(_TILE, np.float32)
-    while start < stop:
-        indices = np.empty(capacity, np.uint32)
-        values, scores = np.empty((2, capacity), np.float32)
-        found = indices, values, scores
-        count, start = _add_and_scan(x_N, summands, factors, threshold, start, stop, tile_T, found)
-        pieces.append((indices[:count], values[:count], scores[:count]))
+    for part_stop, summands in terms_by_stop.items():
+        end = min(part_stop, stop)
+        while start < end:
+            indices = np.empty(capacity, np.uint32)
+            values, scores = np.empty((2, capacity), np.float32)
+            found = indices, values, scores
+            count, start = _add_and_scan(
+                x_N, summands, factors, threshold, start, end, tile_T, found
+            )
+            pieces.append((indices[:count], values[:count], scores[:count]))
     return pieces
+
+
+def _split_terms(terms: ScaledSum) -> dict[int, tuple[object, ...]]:
+    """Return the kernel's `terms` for each contiguous part of the step, by where the part ends."""
+    step = terms.step_N
+    if not isinstance(step, BorrowedGradient):
+        step = BorrowedGradient({0: step})
+    numbers = np.float32(step.scale), np.float32(terms.factor), np.float32(terms.decay)
+    return {
+        start + len(part_N): (terms.base_N, part_N, start, numbers)
+        for start, part_N in step.parts.items()
+    }

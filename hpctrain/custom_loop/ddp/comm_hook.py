@@ -3,6 +3,7 @@
 DDP calls the hook for each of its buckets during the backward pass. The hook copies the gradients
 into the exchange's flat vector, and the exchange starts its own buckets as they become complete. At
 DDP's last bucket the hook waits for the exchange, copies the result back and completes all futures.
+Top-k on a node of one CPU rank needs neither copy (`Exchange.borrow_gradient`).
 
 No collective is started or awaited in a future's callback, so all ranks keep the same order.
 """
@@ -156,7 +157,7 @@ class DdpGradientReducer(LoopExchange):
         for parameter, gradient_N in _split_bucket(bucket):
             if self._has_overflowed(parameter):
                 gradient_N = torch.zeros_like(gradient_N)
-            self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size)
+            self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size, self.exchange)
             self._n_delivered += 1
             # For the next pass. All ranks have the same DDP buckets, in the order of backward.
             self.flat.arrival_order[self.flat.positions[parameter]] = len(self._buckets)
@@ -178,11 +179,10 @@ class DdpGradientReducer(LoopExchange):
         unused = self._agree_on_unused_parameters()
         unused = sorted({*unused, *self._find_positions(self._overflowed)})
         self.exchange.apply(keep=finite is not False, unreached=unused)
-        if finite is False:  # propagate it as a dense mean would, so that a GradScaler skips it
-            self.flat.grads_P.fill_(math.nan)
-        else:
-            for parameter in self._overflowed:
-                self.flat.get_gradient(parameter).fill_(math.nan)
+        # An overflow spreads as in a dense mean, so that a GradScaler skips the step.
+        spoiled = self.flat.parameters if finite is False else self._overflowed
+        for parameter in spoiled:
+            self.flat.get_gradient(parameter).fill_(math.nan)
         one_or_nan = torch.where(finite, 1.0, math.nan) if isinstance(finite, Tensor) else None
         self._return_buckets(one_or_nan)
         self._note_exchange(unused, finite=finite)
@@ -200,7 +200,7 @@ class DdpGradientReducer(LoopExchange):
         buckets, self._buckets = self._buckets, []
         for bucket, future in buckets:
             for parameter, gradient_N in _split_bucket(bucket):
-                if factor is None:
+                if factor is None:  # torch skips the copy of a lent gradient onto itself
                     gradient_N.copy_(self.flat.get_gradient(parameter))
                 else:
                     torch.mul(self.flat.get_gradient(parameter), factor, out=gradient_N)

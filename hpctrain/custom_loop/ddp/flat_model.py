@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import mmap
 from collections import OrderedDict
 from collections.abc import Callable, Collection
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from hpctrain.exchange.base import Exchange
 from hpctrain.params.flat import FlatModel, alias_with_own_storage
 
 
@@ -35,15 +38,36 @@ class DdpFlatModel(FlatModel):
         self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
             OrderedDict() for _ in self.parameters
         ]
+        self._lent: dict[nn.Parameter, Tensor] = {}
+        """The gradients that the exchange reads and overwrites in DDP's buckets."""
 
-    def put_gradient(self, parameter: nn.Parameter, gradient_N: Tensor, factor: float) -> None:
-        """Copy a parameter's part of a DDP bucket into the vector, multiplied by `factor`.
+    @cached_property
+    def grads_P(self) -> Tensor:
+        """The gradient vector. On a CPU, its zeros take neither time nor memory until written."""
+        if self.device.type != "cpu" or not self.n_params:
+            return super().grads_P
+        pages = mmap.mmap(-1, self.n_params * self.dtype.itemsize, mmap.MAP_PRIVATE)
+        return torch.frombuffer(pages, dtype=self.dtype)
+
+    def place_gradients(self, memory_P: Tensor) -> None:
+        """Make `memory_P` the gradient vector, which `put_gradient` overwrites before any use."""
+        self.grads_P = memory_P
+
+    def put_gradient(
+        self, parameter: nn.Parameter, gradient_N: Tensor, factor: float, exchange: Exchange
+    ) -> None:
+        """Lend the exchange a parameter's part of a DDP bucket times `factor`, or else copy that.
 
         An exchange that has all gradients of one of its own buckets then starts to send that.
         """
         position = self.positions[parameter]
         target_N = self.grads_P[self.slices[position]]
-        if gradient_N.dtype == self.dtype:
+        self._lent.pop(parameter, None)
+        if isinstance(exchange, Exchange) and exchange.borrow_gradient(
+            position, gradient_N, factor
+        ):
+            self._lent[parameter] = gradient_N
+        elif gradient_N.dtype == self.dtype:
             torch.mul(gradient_N, factor, out=target_N)
         else:  # `mul` would round the product to bfloat16
             target_N.copy_(gradient_N).mul_(factor)
@@ -51,7 +75,9 @@ class DdpFlatModel(FlatModel):
             hook(parameter)
 
     def get_gradient(self, parameter: nn.Parameter) -> Tensor:
-        """Return a parameter's (N,) part of the gradient vector, without a copy."""
+        """Return a parameter's (N,) gradient where the exchange has left it, without a copy."""
+        if parameter in self._lent:
+            return self._lent[parameter]
         return self.grads_P[self.slices[self.positions[parameter]]]
 
     def register_gradient_hook(

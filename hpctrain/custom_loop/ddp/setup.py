@@ -104,7 +104,8 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     if _needs_comm_hook(ddp, methods):
         reducer = build_reducer()
         record.add_exchange(reducer)
-        exchange_state = reducer.exchange.state()
+        if methods.rules:
+            exchange_state = reducer.exchange.state()
         if comm.rank == 0 and layout.replica_comm.size > 1:
             warn_if_gradients_are_widened(model, config)
     else:

@@ -22,7 +22,7 @@ from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Dense, ExchangeConfig
-from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.base import Exchange, has_residual
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
@@ -251,7 +251,7 @@ class LoopExchange:
             has_other_backend = self._config.for_device(on_cpu=context.on_host) is not self._config
             if has_other_backend or (self._names_groups and self._config.scope == "world"):
                 warn_user(f"exchange: {self.algorithm}")
-        self.has_residual = any(placed.pieces for placed in self.exchange.state().tensors.values())
+        self.has_residual = has_residual(self.exchange)
         """True if the exchange carries a residual from one pass to the next."""
         self._rollback = ResidualRollback(self.exchange, flat.slices)
         self._update_hooks.gradients.reads_values = self._needs_gradient_values

@@ -120,10 +120,18 @@ class AdamRule:
         """Count the last sum as `factor` times as large, because it was a clipped outlier."""
         self.set_squares(torch.lerp(self._earlier_squares_F, self.squares_F, factor**2))
 
-    def record_sum(self, densities: Mapping[int, float], step: int, *, accumulates: bool) -> None:
-        """Update the running means from the sum in the flat gradient, and count its elements.
+    def record_sum(
+        self,
+        sums: Mapping[int, Tensor],
+        densities: Mapping[int, float],
+        step: int,
+        *,
+        accumulates: bool,
+    ) -> None:
+        """Update the running means from the received sum, and count its elements.
 
         Args:
+            sums: Each parameter's part of it as a vector, by the parameter's index.
             densities: The fraction that each node has sent of each parameter's bucket.
             step: The number of earlier exchanges, which bounds how long an element has waited.
             accumulates: True if the optimizer's next step also gets the previous sum.
@@ -133,7 +141,7 @@ class AdamRule:
         fresh = []
         for position, matrix in self._matrices.items():
             density = densities[position]
-            sum_RC = self._flat.grads_P[self._flat.slices[position]].view(matrix.height, -1)
+            sum_RC = sums[position].view(matrix.height, -1)
             indices_K = None
             if sum_RC.device.type == "cpu" and density <= _MAX_SPARSE_DENSITY:
                 indices_K, values_K = self._selector.find_nonzero(sum_RC.view(-1).numpy())

@@ -133,10 +133,10 @@ class GpuSparseCollective(SparseCollective):
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         indices_SMC, values_SMC = self._decode_results([self._inbox], step)
         n_messages = self._size * self._results_per_group
-        indices_MC = indices_SMC.view(n_messages, -1).cpu()
-        values_MC = values_SMC.view(n_messages, -1).cpu()
+        indices_MC = indices_SMC.view(n_messages, -1).cpu().numpy()
+        values_MC = values_SMC.view(n_messages, -1).cpu().numpy()
         for indices_C, values_C in zip(indices_MC, values_MC, strict=True):
-            yield indices_C[values_C != 0.0].numpy(), values_C[values_C != 0.0].numpy()
+            yield indices_C[values_C != 0.0], values_C[values_C != 0.0]
 
     def add_results(
         self, inboxes: Sequence[np.ndarray], step: int, vector_N: Tensor, sign: int
@@ -343,8 +343,10 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         """Add all groups' messages to the owner's residual, and move its largest to a message."""
         rows = self._decode(self._scatter, [received])
         self._before_step_N = self._residual_N
-        sums_N = self._residual_N * feedback.decay
-        sums_N.index_put_((rows.indices_MC,), rows.values_MC, accumulate=True)
+        held_N = self._residual_N
+        if feedback.decay != 1.0:
+            held_N = held_N * feedback.decay
+        sums_N = held_N.index_put((rows.indices_MC,), rows.values_MC, accumulate=True)
         scores_N = self._weigh_parts(sums_N, self._held_parts, feedback.weights)
         largest = select_topk_row(sums_N, self._gather.capacity, scores_N)
         message_1B, sent_1C = self._gather.encode(largest)

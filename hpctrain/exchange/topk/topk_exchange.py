@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
+from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
@@ -70,6 +72,8 @@ class TopkExchange(Exchange):
         ConfigError: the model is not float32.
     """
 
+    always_has_residual = True
+
     def __init__(self, config: TopkSettings, context: ExchangeContext) -> None:
         requested_backend = config.dense_backend
         config = config.for_device(on_cpu=context.on_host)
@@ -120,6 +124,13 @@ class TopkExchange(Exchange):
         )
         self._deferred: list[int] = []
         """The ready buckets whose tasks start in `finish`."""
+        self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
+        # The node's other ranks, or Horovod, would need the gradient in the flat vector.
+        sums_alone = self._groups.intra_comm.size == 1 and self._reducer is None
+        self._can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
+        self._borrowed: dict[int, torch.Tensor] = {}
+        """This step's gradients that are not in the flat vector, by the parameter's index."""
+        self._borrowed_scale = 1.0
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
         reads_shifted_weights = context.moved and self.gives == "update"
         self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
@@ -217,6 +228,13 @@ class TopkExchange(Exchange):
         self._armed = False
         self._bucket_hooks.disarm()
 
+    def borrow_gradient(self, position: int, gradient_N: torch.Tensor, scale: float) -> bool:
+        if not self._can_borrow or self._policy.is_dense[self._bucket_of[position]]:
+            return False
+        self._borrowed[position] = gradient_N
+        self._borrowed_scale = scale
+        return True
+
     def finish(self) -> bool:
         """Wait until all gradient buckets are communicated; return True if finite. Collective.
 
@@ -265,6 +283,7 @@ class TopkExchange(Exchange):
         if self._policy.sums_use_gradient_memory or self._gpu_sums:
             # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
+        self._borrowed.clear()
         self._step += 1
         return unreached
 
@@ -398,7 +417,9 @@ class TopkExchange(Exchange):
             if not self._policy.is_dense[bucket.index]:
                 density = sum(shard.k for shard in shards) / (bucket.stop - bucket.start)
             densities |= dict.fromkeys(bucket.parameters, density)
-        self.adam_rule.record_sum(densities, self._step, accumulates=self._accumulates)
+        sums = {i: self._flat.grads_P[region] for i, region in enumerate(self._flat.slices)}
+        sums |= self._borrowed
+        self.adam_rule.record_sum(sums, densities, self._step, accumulates=self._accumulates)
 
     @property
     def _accumulates(self) -> bool:
@@ -502,6 +523,19 @@ class TopkExchange(Exchange):
             layout = shard.layout
             shard.feedback.weights = rule.weights(layout.start, layout.stop) if rule else None
             shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
+            if isinstance(shard.feedback, ErrorFeedback):
+                shard.feedback.borrowed = self._find_borrowed(bucket)
+
+    def _find_borrowed(self, bucket: int) -> BorrowedGradient | None:
+        """Return a bucket's gradient if `borrow_gradient` has taken it in this step. Local."""
+        region = self._buckets[bucket]
+        if region.parameters[0] not in self._borrowed:
+            return None
+        parts = {}
+        for position in sorted(region.parameters):
+            start = self._flat.slices[position].start - region.start
+            parts[start] = self._borrowed[position].numpy()
+        return BorrowedGradient(parts, self._borrowed_scale)
 
     def _exchange_shard(self, bucket: int) -> BucketTask:
         """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""
@@ -585,6 +619,10 @@ class TopkExchange(Exchange):
     ) -> None:
         """Write one bucket's sum to `target`, from wherever its collective has left it. Local."""
         is_dense = self._policy.is_dense[bucket]
+        if borrowed := self._find_borrowed(bucket):
+            assert shards[0].sparse is not None
+            borrowed.overwrite(shards[0].sparse.results(self._step, bucket))
+            return
         if is_dense and self._gpu_sums:  # NCCL has left the sum in the gradient
             if self.gives == "update":
                 region = self._buckets[bucket]

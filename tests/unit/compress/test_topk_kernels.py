@@ -11,6 +11,7 @@ from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk import select as topk_select
 from hpctrain.compress.topk import select_numba as topk_select_numba
 from hpctrain.compress.topk import sparse_rounds_numba
+from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
 from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import ScaledSum, TopkSelector
@@ -87,6 +88,31 @@ def test_a_direction_that_is_not_the_plain_gradient(options):
     grads_SN = vectors("heavy", 5000, 3)
     plain, fast = (feedback_steps(kernel, grads_SN, 50, 0.1, **options) for kernel in KERNELS)
     assert plain == fast
+
+
+@pytest.mark.usefixtures("threads")
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_a_borrowed_gradient_gives_the_bits_of_its_scaled_copy(kernel):
+    grads_SN = vectors("heavy", 20_011, 3)
+    expected = feedback_steps(kernel, grads_SN * np.float32(1 / 3), 200, 1.0)
+    unused_N = np.full(20_011, np.nan, np.float32)
+    feedback = ErrorFeedback(PreTopkUpdateRule(), unused_N, (), unused_N, block=3000)
+    selector = TopkSelector(20_011, 3000, kernel)
+    starts = [0, 7, 5000, 5001]
+    for grad_N, expected_bits in zip(grads_SN, expected, strict=True):
+        parts = dict(zip(starts, np.split(grad_N, starts[1:]), strict=True))
+        feedback.borrowed = BorrowedGradient(parts, 1 / 3)
+        sample_N = feedback.borrowed.read(slice(9, 7000, 13))
+        np.testing.assert_array_equal(sample_N, grad_N[9:7000:13] * np.float32(1 / 3))
+        feedback.begin_step(1.0)
+        picked = feedback.select_topk(selector, 200)
+        feedback.subtract_sent_values(picked.indices_K, picked.values_K)
+        feedback.commit_step()
+        assert bits(picked, feedback.residual_N) == expected_bits
+
+        feedback.borrowed.overwrite([(picked.indices_K, picked.values_K)] * 2)
+        np.testing.assert_array_equal(np.flatnonzero(grad_N), picked.indices_K)
+        np.testing.assert_array_equal(grad_N[picked.indices_K], 2 * picked.values_K)
 
 
 def test_torch_accumulates_where_it_rounds_twice(monkeypatch):

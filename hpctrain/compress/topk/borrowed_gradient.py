@@ -1,0 +1,48 @@
+"""A shard's gradient that stays in DDP's buckets, which saves a CPU two passes over it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import numpy as np
+
+
+@dataclass(frozen=True)
+class BorrowedGradient:
+    """A float32 vector whose parts lie apart in memory. All methods are local."""
+
+    parts: dict[int, np.ndarray]
+    """The contiguous parts, by their ascending starts in the vector."""
+    scale: float = 1.0
+    """The factor by which the parts are multiplied when they are read."""
+
+    def __len__(self) -> int:
+        return sum(len(part_N) for part_N in self.parts.values())
+
+    def read(self, region: slice) -> np.ndarray:
+        """Return a scaled copy of a slice of the vector."""
+        first, stop, stride = region.indices(len(self))
+        slices = []
+        for start, part_N in self.parts.items():
+            offset = first - start
+            if offset < 0:  # the slice has begun in an earlier part
+                offset %= stride
+            slices.append(part_N[offset : max(stop - start, 0) : stride])
+        values_K: np.ndarray = np.concatenate(slices)
+        values_K *= np.float32(self.scale)
+        return values_K
+
+    def overwrite(self, summands: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
+        """Replace the parts by a sum of sparse vectors, given as their indices and values."""
+        nothing = np.empty(0, np.int64), np.empty(0, np.float32)
+        all_indices, all_values = zip(nothing, *summands, strict=True)
+        indices_K = np.concatenate(all_indices)
+        # The stable sort keeps the summands' order, so that all ranks round alike.
+        order_K = np.argsort(indices_K, kind="stable")
+        indices_K = indices_K.take(order_K)
+        values_K = np.concatenate(all_values).take(order_K)
+        for start, part_N in self.parts.items():
+            first, stop = np.searchsorted(indices_K, (start, start + len(part_N)))
+            part_N.fill(0.0)
+            np.add.at(part_N, indices_K[first:stop] - start, values_K[first:stop])
