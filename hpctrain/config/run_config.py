@@ -108,14 +108,15 @@ class Run(Table):
                     return {**tree, "exchange": {"scope": "node"} | exchange}
         return tree
 
-    @field_validator("exchange")
-    @classmethod
-    def _default_to_adam_rule(cls, exchange: Any, info: ValidationInfo) -> Any:
+    @model_validator(mode="after")
+    def _default_to_adam_rule(self) -> Run:
         """Let top-k hand its gradients to AdamW by default, as its rule for Adam requires."""
-        has_rule = isinstance(exchange, Topk) and exchange.rule == "auto" and exchange.feedback
-        if has_rule and isinstance(info.data.get("optimiser"), AdamW):
-            return exchange.with_default_gives("gradient")
-        return exchange
+        topk = self.exchange
+        if not (isinstance(topk, Topk) and isinstance(self.optimiser, AdamW)):
+            return self
+        if topk.rule == "auto" and topk.feedback:
+            vars(self)["exchange"] = topk.with_default_gives("gradient")  # the model is frozen
+        return self
 
     @field_validator("sync")
     @classmethod
