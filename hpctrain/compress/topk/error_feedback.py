@@ -39,9 +39,9 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.residual_buffers import ResidualBuffers
+from hpctrain.compress.topk.accumulator_terms import BorrowedGradient, ScaledSum
 from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
-from hpctrain.compress.topk.select import BLOCK_ELEMENTS, ScaledSum, SparseEntries, TopkSelector
+from hpctrain.compress.topk.select import BLOCK_ELEMENTS, SparseEntries, TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.transport.communicator import AsyncOpHandle
 

@@ -29,7 +29,7 @@ import torch
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
-from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
+from hpctrain.compress.topk.accumulator_terms import ScaledSum
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 BLOCK_ELEMENTS = 1 << 17
@@ -63,16 +63,6 @@ class SparseEntries:
 
 NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), finite=True)
 """The empty selection."""
-
-
-@dataclass(frozen=True)
-class ScaledSum:
-    """The terms of `torch.add(decay * base_N, step_N, alpha=factor)`: contiguous, and float32."""
-
-    base_N: np.ndarray
-    step_N: np.ndarray | BorrowedGradient
-    factor: float
-    decay: float = 1.0
 
 
 @functools.cache

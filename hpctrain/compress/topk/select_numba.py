@@ -16,10 +16,9 @@ from numba import float32, int32, int64, types, uint32, uint64
 from numba.extending import intrinsic
 
 from hpctrain.compress.kernel_cache import inlined, kernel
-from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
+from hpctrain.compress.topk.accumulator_terms import BorrowedGradient, ScaledSum
 
 if TYPE_CHECKING:
-    from hpctrain.compress.topk.select import ScaledSum
     from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 MAGNITUDE_BITS = 0x7FFFFFFF

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
+from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.errors import ConfigError

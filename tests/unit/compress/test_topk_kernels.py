@@ -11,7 +11,7 @@ from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk import select as topk_select
 from hpctrain.compress.topk import select_numba as topk_select_numba
 from hpctrain.compress.topk import sparse_rounds_numba
-from hpctrain.compress.topk.borrowed_gradient import BorrowedGradient
+from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import ScaledSum, TopkSelector

@@ -1,4 +1,4 @@
-"""A shard's gradient that stays in DDP's buckets, which saves a CPU two passes over it."""
+"""The terms that top-k adds as it selects, with a gradient that may stay in DDP's buckets."""
 
 from __future__ import annotations
 
@@ -46,3 +46,13 @@ class BorrowedGradient:
             first, stop = np.searchsorted(indices_K, (start, start + len(part_N)))
             part_N.fill(0.0)
             np.add.at(part_N, indices_K[first:stop] - start, values_K[first:stop])
+
+
+@dataclass(frozen=True)
+class ScaledSum:
+    """The terms of `torch.add(decay * base_N, step_N, alpha=factor)`: contiguous, and float32."""
+
+    base_N: np.ndarray
+    step_N: np.ndarray | BorrowedGradient
+    factor: float
+    decay: float = 1.0
