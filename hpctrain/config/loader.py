@@ -117,7 +117,10 @@ def merge_config_layers(
         changes = parse_cli_overrides(overrides)
         if _asks_full_for_replicas(layers[0][1], changes):
             label += ", as the example full-leader because of exchange.scope"
-            layers[0] = (label, _read_packaged_example("full-leader"))
+            example = _read_packaged_example("full-leader")
+            if "micro_batch" not in layers[0][1]["batch"]:  # a copy from 0.7.0 keeps its passes
+                del example["batch"]["micro_batch"]
+            layers[0] = (label, example)
         layers.append(("--set", changes))
     tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}

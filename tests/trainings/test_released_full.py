@@ -78,6 +78,7 @@ def test_a_run_of_the_file_without_micro_batch_resumes(
     released = RELEASED / "configs/full-0.7.0.toml"
     run = tmp_path / "run"
     settings = [*overrides, *few_steps(tmp_path), "name=full"]
+    assert load_config(released, settings).run.batch.micro_batch is None
     for epochs, file in enumerate([released, released, FULL], start=1):
         train(load_config(file, [*settings, f"train.epochs={epochs}"]), run, 4, 2)
     assert [line["attempt"] for line in lines(run, "step")] == [1, 2, 3]

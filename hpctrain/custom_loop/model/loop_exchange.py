@@ -284,6 +284,8 @@ class LoopExchange:
             self._residual_scale = scale
         if self._adam_rule:
             self._adam_rule.loss_scale = scale
+            # A hook of the script may clip or zero the gradient from which momentum is paid.
+            self._update_hooks.runs_innermost = True
         self.exchange.remember()
 
     def _settle_residual(self) -> None:

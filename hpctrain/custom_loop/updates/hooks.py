@@ -114,12 +114,15 @@ class UpdateHooks:
     Attributes:
         given: The optimizers that the script has given with the model.
         gradients: The gradients that no step has applied yet.
+        runs_innermost: If True, the script's own step hooks run before `BEFORE_UPDATE` and after
+            `AFTER_UPDATE`, whenever it has registered them.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, scaler: GradScaler | None) -> None:
         self.model = model
         self.given = unwrap_optimizers(optimizer)
         self.scaler = scaler
+        self.runs_innermost = False
         self.gradients = PendingGradients(model, partial(self._report, Event.GRADIENTS_DISCARDED))
         self._listeners: dict[Event, list[tuple[Stage, Callable[[Any], object]]]] = {}
         self._hooks: WeakKeyDictionary[Optimizer, list[RemovableHandle]] = WeakKeyDictionary()
@@ -193,6 +196,10 @@ class UpdateHooks:
 
     def _examine(self, optimizer: Optimizer, *_: object) -> None:
         """Hook an optimizer if it belongs to the model; torch calls it before every step."""
+        if self.runs_innermost and optimizer in self._hooks:
+            pre_hook, post_hook = self._hooks[optimizer][:2]
+            _move_hook(pre_hook, last=True)
+            _move_hook(post_hook, last=False)
         n_params = sum(len(group["params"]) for group in optimizer.param_groups)
         if self._n_params.get(optimizer) == n_params:
             return
@@ -321,6 +328,13 @@ class UpdateHooks:
         method(scaler, *args, **kwargs)
         if scaler is self.scaler:
             self._report(Event.SCALER_UPDATED, scaler)
+
+
+def _move_hook(handle: RemovableHandle, *, last: bool) -> None:
+    """Make a hook the last or the first of its kind to run."""
+    hooks = handle.hooks_dict_ref()
+    if hooks and handle.id in hooks:
+        hooks.move_to_end(handle.id, last=last)
 
 
 def _may_call_base_step(optimizer: Optimizer) -> bool:

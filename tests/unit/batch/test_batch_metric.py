@@ -32,7 +32,7 @@ DIVEBATCH = METRIC | {"kind": "divebatch", "batch_max": 256}
             'set optimizer.group.kind = "muon"',
         ),
         ({"optimiser": {"kind": "adamw", "sharded": True}}, "sharded = true.*drop one"),
-        ({"exchange": {"kind": "topk"}}, 'set exchange.gives = "gradient"'),
+        ({"exchange": {"kind": "topk", "gives": "update"}}, 'set exchange.gives = "gradient"'),
         (RESET, '"reset" clears in every round; drop one'),
         ({"batch": METRIC | {"measure": "off"}}, 'no effect with measure = "off"'),
         ({"batch": DIVEBATCH}, "whole epoch.*drop metric"),

@@ -136,6 +136,31 @@ def test_the_overdue_share_is_that_of_the_clipped_gradient_in_a_closure(density)
     torch.testing.assert_close(train(clipped_step, density=density), expected)
 
 
+@SPARSE_AND_DENSE
+def test_the_hooks_of_a_script_may_clip_and_zero_the_gradient(density):
+    def zeroing_optimizer(parameters):
+        optimizer = ADAMW(parameters)
+        optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad(set_to_none=False))
+        return optimizer
+
+    def clipped_step(weight, optimizer, scaler, rank, step):
+        def clip(*_):
+            weight.grad *= 0.75
+
+        with optimizer.register_step_pre_hook(clip):
+            plain_step(weight, optimizer, scaler, rank, step)
+
+    found = train(clipped_step, zeroing_optimizer, density=density)
+    torch.testing.assert_close(found, follow_the_formulas(density, clip=0.75))
+
+
+def test_a_model_in_bfloat16_follows_the_rule():
+    found = train(device=torch.bfloat16, density=0.04)
+    errors = (found.float() - follow_the_formulas(0.04))[0].abs()
+    plain_errors = (found.float() - train(density=0.04, rule="plain"))[0].abs()
+    assert errors.mean() < 0.5 * plain_errors.mean()
+
+
 def test_accumulated_passes_are_all_paid_and_decay_the_residual_once():
     def two_passes(weight, optimizer, scaler, rank, step):
         (weight * gradient(rank, step)).sum().backward()
