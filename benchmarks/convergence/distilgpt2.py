@@ -101,8 +101,8 @@ def read_fine_tunings(log: Path = LOG) -> dict[str, Result]:
 
 
 def median_step_s(method: str) -> float:
-    """Return the median of a method's step times over the turns of `steps`."""
-    turns = [r for r in read_results(LOG) if r["method"] == method and not r["curve"]]
+    """Return the median of a method's step times over its stored jobs."""
+    turns = [r for r in read_results(LOG) if r["method"] == method]
     return float(median(median(turn["step_s"][SETTLING_STEPS:]) for turn in turns))
 
 
@@ -147,8 +147,11 @@ def main() -> None:
         run_jobs(args.methods, budget_s=0)
     else:
         print(format_table())
-        for method in ("alone", "topk", "plain", "int4"):
-            print(f"{LABELS[method]}: {median_step_s(method):.2f} s a step")
+        for run in read_results(LOG):
+            if "step_s" in run:
+                step_s = median(run["step_s"][SETTLING_STEPS:])
+                setup_s = sum(run["step_s"][:SETTLING_STEPS]) - SETTLING_STEPS * step_s
+                print(f"{run['method']}: {step_s:.2f} s a step, and {setup_s:.1f} s of set-up")
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ import hpctrain
 from hpctrain.exchange import Dense, Topk
 
 MODEL = "distilbert/distilgpt2"
-LEARNING_RATE = 1e-4
-"""The best of `distilgpt2.py tune`."""
+LEARNING_RATE = 3e-4
+"""In `distilgpt2.py tune`, 2e-4 and 4e-4 were level, and 1e-4 was worse."""
 WARMUP = 0.1
 EVALUATIONS = 4
 TIMED_STEPS = 9
