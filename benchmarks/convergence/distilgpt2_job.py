@@ -22,7 +22,7 @@ from hpctrain.sync import OrthoLoCo
 
 MODEL = "distilbert/distilgpt2"
 OURS: dict[str, dict[str, Any]] = {
-    "topk": {"exchange": Topk()},
+    "topk": {"exchange": Topk(rule="plain")},
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "ortholoco": {"sync": [OrthoLoCo()]},
 }

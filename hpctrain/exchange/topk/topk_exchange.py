@@ -113,27 +113,7 @@ class TopkExchange(Exchange):
         kernel = config.kernel if selects_on_cpu else "numpy"  # compile no unused kernel
         self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
 
-        # The overlap of communication with the backward pass.
-        self._pipeline = BucketPipeline(
-            threaded=flat.n_params >= MIN_THREADED_PARAMS and context.comm.any_thread,
-            device=flat.grads_P.device,
-            stream=self._gpu_sums.stream if self._gpu_sums else None,
-        )
-        self._bucket_hooks = ReadyBuckets(
-            flat, self._buckets, self._on_bucket_ready, any_order=self._reducer is None
-        )
-        self._deferred: list[int] = []
-        """The ready buckets whose tasks start in `finish`."""
-        self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
-        # The node's other ranks, or Horovod, would need the gradient in the flat vector.
-        sums_alone = self._groups.intra_comm.size == 1 and self._reducer is None
-        self._can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
-        self._borrowed: dict[int, torch.Tensor] = {}
-        """This step's gradients that are not in the flat vector, by the parameter's index."""
-        self._borrowed_scale = 1.0
-        # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
-        reads_shifted_weights = context.moved and self.gives == "update"
-        self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
+        self._connect_to_backward(context)
 
         self._fingerprint: dict[str, Counter] = {
             "gives": self.gives,
@@ -162,6 +142,30 @@ class TopkExchange(Exchange):
         """The step number and the bucket policy's counters that `undo` restores."""
         self._rollback_squares_F: torch.Tensor | None = None
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
+
+    def _connect_to_backward(self, context: ExchangeContext) -> None:
+        """Set up how gradients arrive, and how their communication overlaps backward. Local."""
+        flat = context.flat
+        self._pipeline = BucketPipeline(
+            threaded=flat.n_params >= MIN_THREADED_PARAMS and context.comm.any_thread,
+            device=flat.grads_P.device,
+            stream=self._gpu_sums.stream if self._gpu_sums else None,
+        )
+        self._bucket_hooks = ReadyBuckets(
+            flat, self._buckets, self._on_bucket_ready, any_order=self._reducer is None
+        )
+        self._deferred: list[int] = []
+        """The ready buckets whose tasks start in `finish`."""
+        self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
+        # The node's other ranks, or Horovod, would need the gradient in the flat vector.
+        sums_alone = self._groups.intra_comm.size == 1 and self._reducer is None
+        self._can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
+        self._borrowed: dict[int, torch.Tensor] = {}
+        """This step's gradients that are not in the flat vector, by the parameter's index."""
+        self._borrowed_scale = 1.0
+        # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
+        reads_shifted_weights = context.moved and self.gives == "update"
+        self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
 
     @property
     def current(self) -> int:
