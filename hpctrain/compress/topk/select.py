@@ -79,7 +79,7 @@ class TopkSelector:
     """Selects the k elements of largest magnitude on the CPU, reusing its buffers. Local.
 
     Args:
-        n: Maximum length of a vector, below 2^32.
+        n: Maximum length of a vector to select from, below 2^32.
         block: Elements per block.
         kernel: The implementation that finds the elements above the threshold.
     """
@@ -89,7 +89,7 @@ class TopkSelector:
             raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
         self._block = block
         self.kernel = choose_numba_or_numpy(TOPK, n, kernel)
-        self._numpy_scan = NumpyThresholdScan(min(block, n))
+        self._numpy_scan = NumpyThresholdScan(block)  # `find_nonzero` may get more than n elements
         self._calls = 0
 
     @np.errstate(over="ignore")

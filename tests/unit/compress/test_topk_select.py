@@ -132,6 +132,14 @@ def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
             selector.find_nonzero(block)
 
 
+@pytest.mark.parametrize("kernel", ["numpy", "numba"])
+def test_non_zeros_are_found_in_a_matrix_that_is_longer_than_any_shard(kernel):
+    x_N = np.zeros(1000, np.float32)
+    x_N[[3, 999]] = 2.0, -1.0
+    indices_K, values_K = TopkSelector(250, kernel=kernel).find_nonzero(x_N)
+    assert (indices_K.tolist(), values_K.tolist()) == ([3, 999], [2.0, -1.0])
+
+
 def test_small_vectors_are_not_worth_compiling():
     assert (TopkSelector(1000).kernel, TopkSelector(1 << 20).kernel) == ("numpy", "numba")
     assert TopkSelector(1000, kernel="numba").kernel == "numba"
