@@ -1,24 +1,24 @@
 """Time fine-tunings of distilgpt2 on two virtual nodes with 1 Gbit/s, beside DDP and its hooks.
 
-    python -m benchmarks.convergence.distilgpt2 train ddp float16 powersgd topk int4 ortholoco
-    python -m benchmarks.convergence.distilgpt2 steps alone topk int4
+    python -m benchmarks.convergence.distilgpt2 tune 1e-4 2e-4 4e-4
+    python -m benchmarks.convergence.distilgpt2 train ddp float16 powersgd topk int4
+    python -m benchmarks.convergence.distilgpt2 steps alone topk plain
     python -m benchmarks.convergence.distilgpt2 table
 
-`train` runs whole fine-tunings, and `steps` one turn of nine steps for each method. Both need root,
-an idle core for each node, `transformers`, and the novels in $HPCTRAIN_DATA.
+`tune` tries learning rates of dense training in one process. `train` gives each method the same
+time, and `steps` runs one turn of nine steps; both need root and an idle core for each node. All
+need `transformers`, and `hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import lzma
 import os
 import re
 import shutil
 import sys
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
@@ -42,45 +42,61 @@ LABELS = {
     "powersgd": "DDP's PowerSGD hook",
     "topk": "hpctrain, top-k",
     "int4": "hpctrain, 4 bits",
-    "ortholoco": "hpctrain, OrthoLoCo",
+    "plain": "hpctrain, plain top-k",
 }
 NODES = 2
-STEPS = 48
+TUNING_STEPS = 150
+BUDGET_S = 330
 CONTEXT = 128
-HELD_OUT_WINDOWS = 12
+HELD_OUT_WINDOWS = 32
 SETTLING_STEPS = 3
 """The first steps allocate memory, and DDP rebuilds its buckets in them."""
 
 
-def draw_windows(split: str, count: int) -> torch.Tensor:
-    """Return (count, CONTEXT) tokens, drawn from the first million characters of a split."""
+def draw_windows() -> tuple[torch.Tensor, torch.Tensor]:
+    """Return shuffled (windows, CONTEXT) tokens to train on, and some of the text's last tenth."""
     from transformers import AutoTokenizer
 
-    path = Path(os.environ["HPCTRAIN_DATA"], f"text/novels-{split}.txt.xz")
-    tokenizer = AutoTokenizer.from_pretrained(distilgpt2_job.MODEL)
-    with lzma.open(path, "rt", encoding="utf-8") as text:
-        tokens_N = torch.tensor(tokenizer(text.read(1_000_000))["input_ids"])
+    text = Path(os.environ["HPCTRAIN_DATA"], "text/tinyshakespeare.txt").read_text()
+    tokens_N = torch.tensor(AutoTokenizer.from_pretrained(distilgpt2_job.MODEL).encode(text))
     windows_BT = tokens_N.unfold(0, CONTEXT, CONTEXT)
     order_B = torch.randperm(len(windows_BT), generator=torch.Generator().manual_seed(1))
-    return windows_BT[order_B[:count]]
+    is_held_out_B = order_B >= 0.9 * len(windows_BT)
+    shuffled_BT = windows_BT[order_B]
+    return shuffled_BT[~is_held_out_B], shuffled_BT[is_held_out_B][:HELD_OUT_WINDOWS]
 
 
-def run_jobs(methods: Sequence[str], n_steps: int, evaluate_every: int) -> None:
-    """Run one job for each method on the virtual cluster, and store its result."""
-    from transformers import AutoModelForCausalLM
+def try_learning_rate(rate: float) -> None:
+    """Fine-tune without compression on the batches of all nodes, and store the held-out loss."""
+    train_BT, held_out_BT = draw_windows()
+    model = distilgpt2_job.load_model()
+    optimizer = torch.optim.AdamW(model.parameters(), rate, fused=True)
+    for step, batch_BT in enumerate(train_BT.split(NODES)[:TUNING_STEPS]):
+        distilgpt2_job.make_step(model, optimizer, batch_BT, step / TUNING_STEPS)
+    curve = [[TUNING_STEPS, None, distilgpt2_job.evaluate(model, held_out_BT)]]
+    store_result(LOG, {"method": "tuning", "rate": rate, "curve": curve})
 
-    AutoModelForCausalLM.from_pretrained(distilgpt2_job.MODEL)  # the nodes read it from the cache
-    tokens = draw_windows("train", NODES * STEPS), draw_windows("valid", HELD_OUT_WINDOWS)
-    launch = ["env", "OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", f"PYTHONPATH={ROOT}"]
+
+def run_jobs(
+    methods: Sequence[str], budget_s: float, *, package: Path = ROOT, has_views: bool = True
+) -> None:
+    """Run one job for each method, with the hpctrain in `package`, and store its result."""
+    flags = [] if has_views else ["--no-views"]
+    variant = flags if package == ROOT else [package.name, *flags]
+    distilgpt2_job.load_model()  # the nodes read it from the cache
+    tokens = draw_windows()
+    launch = ["env", "OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", f"PYTHONPATH={package}"]
+    # Without huge pages, much of every method's step goes to the page faults of new gradients.
+    launch.append("THP_MEM_ALLOC_ENABLE=1")
     launch += [sys.executable, "-m", "hpctrain", "run", "--ddp", "--out", "run", "--", "job.py"]
     with start_cluster(NODES, rate="1gbit") as (cluster, folder):
         torch.save(tokens, folder / "tokens.pt")
         shutil.copy(distilgpt2_job.__file__, folder / "job.py")
         for method in methods:
-            command = [*launch, method, "tokens.pt", str(n_steps), str(evaluate_every)]
+            command = [*launch, method, "tokens.pt", str(budget_s), *flags]
             output = cluster.run(command, ranks=NODES, per_node=1, timeout_s=1800, cwd=folder)
             (result,) = re.findall(r"RESULT (\{.*?\})", output)
-            store_result(LOG, {"method": method} | json.loads(result))
+            store_result(LOG, {"method": " ".join([method, *variant])} | json.loads(result))
             shutil.rmtree(folder / "run", ignore_errors=True)
 
 
@@ -91,35 +107,19 @@ def read_fine_tunings(log: Path = LOG) -> dict[str, Result]:
 
 
 def median_step_s(method: str) -> float:
-    """Return the median of a method's step times over the turns of `steps`."""
-    turns = [r for r in read_results(LOG) if r["method"] == method and not r["curve"]]
+    """Return the median of a method's step times over its stored jobs."""
+    turns = [r for r in read_results(LOG) if r["method"] == method]
     return float(median(median(turn["step_s"][SETTLING_STEPS:]) for turn in turns))
-
-
-def target_loss(runs: dict[str, Result]) -> float:
-    """Return the held-out loss after 95% of DDP's improvement."""
-    first, *_, last = (loss for _, _, loss in runs["ddp"]["curve"])
-    return float(first - 0.95 * (first - last))
-
-
-def seconds_to(target: float, run: Result) -> float | None:
-    """Return when a run first reaches a loss, between two evaluations; None if it never does."""
-    for (_, start_s, before), (_, end_s, after) in pairwise(run["curve"]):
-        if after <= target:
-            return float(start_s + (end_s - start_s) * (before - target) / (before - after))
-    return None
 
 
 def format_table() -> str:
     """Return the manual's table of the whole fine-tunings."""
-    runs = read_fine_tunings()
     rows = []
-    for method, run in runs.items():
-        target_s = seconds_to(target_loss(runs), run)
-        reached = "not reached" if target_s is None else f"{target_s:.0f} s"
-        _, total_s, loss = run["curve"][-1]
-        rows.append([LABELS[method], reached, f"{total_s:.0f} s", f"{loss:.3f}"])
-    return markdown_table(["Method", "Time to the target", "Whole run", "Final loss"], rows)
+    for method, run in read_fine_tunings().items():
+        steps, _, loss = run["curve"][-1]
+        step_s = median(run["step_s"][SETTLING_STEPS:])
+        rows.append([LABELS[method], f"{step_s:.2f} s", str(steps), f"{loss:.3f}"])
+    return markdown_table(["Method", "A step", "Steps", "Held-out loss"], rows)
 
 
 def draw(results: Path) -> Figure:
@@ -131,8 +131,6 @@ def draw(results: Path) -> Figure:
         _, seconds, losses = zip(*run["curve"], strict=True)
         style = "-" if method in distilgpt2_job.OURS else "--"
         panel.plot(seconds, losses, style, marker=".", label=LABELS[method])
-    target_label = "95% of DDP's improvement"
-    panel.axhline(target_loss(runs), color=figures.BLACK, linewidth=0.6, label=target_label)
     panel.set(xlabel="Seconds of training", ylabel="Held-out loss")
     panel.legend(frameon=False)
     return figure
@@ -142,17 +140,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("table")
-    for name in ("train", "steps"):
-        commands.add_parser(name).add_argument("methods", nargs="+", choices=LABELS)
+    commands.add_parser("train").add_argument("methods", nargs="+", choices=LABELS)
+    steps = commands.add_parser("steps")
+    steps.add_argument("methods", nargs="+", choices=LABELS)
+    steps.add_argument("--no-views", action="store_true", help="without gradient_as_bucket_view")
+    steps.add_argument("--package", type=Path, default=ROOT, help="a checkout of another release")
+    commands.add_parser("tune").add_argument("rates", nargs="+", type=float)
     args = parser.parse_args()
-    if args.command == "train":
-        run_jobs(args.methods, STEPS, evaluate_every=4)
+    if args.command == "tune":
+        for rate in args.rates:
+            try_learning_rate(rate)
+    elif args.command == "train":
+        run_jobs(args.methods, BUDGET_S)
     elif args.command == "steps":
-        run_jobs(args.methods, 9, evaluate_every=0)
+        run_jobs(args.methods, 0, package=args.package.resolve(), has_views=not args.no_views)
     else:
         print(format_table())
-        for method in ("alone", "topk", "int4"):
-            print(f"{LABELS[method]}: {median_step_s(method):.2f} s a step")
+        for run in read_results(LOG):
+            if "step_s" in run:
+                step_s = median(run["step_s"][SETTLING_STEPS:])
+                setup_s = sum(run["step_s"][:SETTLING_STEPS]) - SETTLING_STEPS * step_s
+                print(f"{run['method']}: {step_s:.2f} s a step, and {setup_s:.1f} s of set-up")
 
 
 if __name__ == "__main__":

@@ -78,7 +78,7 @@ def format_link_errors() -> str:
 
 def distilgpt2_error(name: str) -> float:
     """Return the relative error of the forecast for the stored steps of distilgpt2."""
-    work = Workload(81_912_576, distilgpt2.median_step_s("alone"), distilgpt2.STEPS)
+    work = Workload(81_912_576, distilgpt2.median_step_s("alone"), distilgpt2.TUNING_STEPS)
     (method,) = (each for each in METHODS if each.name == name)
     predicted = forecast(work, Network(parse_network_link("1gbit")), method, distilgpt2.NODES, 0)
     return predicted.step_s / distilgpt2.median_step_s(name) - 1

@@ -6,6 +6,7 @@ parameters. Sync rules, such as local SGD's periodic averaging, synchronize diff
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
@@ -109,7 +110,8 @@ def build_exchange_and_optimizer(
         optimizer = run.optimiser.build(flat, exchange.shard)
         if isinstance(exchange, Exchange):  # a user's class may have another base
             exchange.enable_adam_rule(optimizer.first_moments())
-            optimizer.around_update = partial(_paying_overdue_momentum, exchange, optimizer, flat)
+            proxy = weakref.proxy(optimizer)  # a cycle would keep a finished run's memory
+            optimizer.around_update = partial(_paying_overdue_momentum, exchange, proxy, flat)
     optimizer.distribute_work(replicas.replica_comm)
 
     replicas = replicas.with_compression_group_counts(comm, exchange.state())
