@@ -46,7 +46,8 @@ LABELS = {
 }
 NODES = 2
 TUNING_STEPS = 150
-BUDGET_S = 330
+BUDGET_S = 465
+"""Gives the fastest method about `TUNING_STEPS` steps on a Xeon of 2 GHz."""
 CONTEXT = 128
 HELD_OUT_WINDOWS = 32
 SETTLING_STEPS = 3
@@ -86,8 +87,8 @@ def run_jobs(
     distilgpt2_job.load_model()  # the nodes read it from the cache
     tokens = draw_windows()
     launch = ["env", "OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", f"PYTHONPATH={package}"]
-    # Without huge pages, much of every method's step goes to the page faults of new gradients.
-    launch.append("THP_MEM_ALLOC_ENABLE=1")
+    # Unless malloc keeps freed memory, the page faults of new gradients slow every method's step.
+    launch += ["MALLOC_MMAP_MAX_=0", f"MALLOC_TRIM_THRESHOLD_={2**34}"]
     launch += [sys.executable, "-m", "hpctrain", "run", "--ddp", "--out", "run", "--", "job.py"]
     with start_cluster(NODES, rate="1gbit") as (cluster, folder):
         torch.save(tokens, folder / "tokens.pt")
