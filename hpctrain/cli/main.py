@@ -257,6 +257,11 @@ COMMAND_SECTIONS = {
         "data": "download_data",
         "schema": "print_config",
     },
+    "Cluster setup": {
+        "horovod": "install_horovod",
+        "site": "site_profiles",
+        "container": "container",
+    },
     "Results": {
         "report": "report",
         "evaluate": "evaluate",
@@ -264,22 +269,19 @@ COMMAND_SECTIONS = {
         "export": "main",
         "publish": "publish_metrics",
     },
-    "Tuning and scaling": {
-        "sweep": "sweep",
-        "plan": "plan_scaling",
-        "calibrate": "calibrate_batch_size",
-        "diversity": "gradient_diversity",
-    },
     "Diagnostics": {
         "doctor": "doctor",
         "verify": "verify_script",
         "profile": "profile_run",
         "topology": "doctor",
     },
-    "Cluster setup": {
-        "horovod": "install_horovod",
-        "site": "site_profiles",
-        "container": "container",
+    "Tuning and scaling": {
+        "plan": "plan_scaling",
+        "sweep": "sweep",
+    },
+    "Research": {
+        "calibrate": "calibrate_batch_size",
+        "diversity": "gradient_diversity",
     },
 }
 """The commands under their headings, in the order in which `hpctrain --help` lists them.

@@ -19,17 +19,17 @@ EXAMPLES_DIR = Path(__file__).with_name("examples")
 """The directory of the example files; in the repository, a link to configs/."""
 STARTING_POINTS = {
     "digits": "a first run, with no download",
+    "full": "combine Horovod, top-k, multi-leader groups and an adaptive batch size",
+    "fashion-cnn": "classify images with a dense all-reduce",
+    "shakespeare-gpt": "train a small transformer language model",
     "csv-table": "predict one column of your CSV or Parquet file",
     "fields": "forecast a field of your NetCDF, HDF5 or Zarr files with a U-Net",
     "image-folder": "classify your images, in one folder for each class",
     "image-folder-resnet50": "fine-tune a pretrained ResNet-50 on your images",
-    "fashion-cnn": "classify images with a dense all-reduce",
-    "shakespeare-gpt": "train a small transformer language model",
     "shakespeare-distilgpt2": "fine-tune a pretrained language model",
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
-    "full": "combine Horovod, top-k, multi-leader groups and an adaptive batch size",
 }
-"""The examples that are listed by default, each with its purpose."""
+"""The examples that are listed by default, each with its purpose; the core comes first."""
 UNLISTED_EXAMPLES = ("flagship", "full-leader", "full-qsparse", "gpt-flagship")
 """Examples of earlier releases that `full` has superseded. No table describes them."""
 

@@ -105,8 +105,9 @@ class JobResourceOptions:
     max_attempts: Annotated[
         int,
         CliOption(
-            "Maximum number of attempts. Those with progress count only if you set it. Otherwise "
-            "a job with --checkpoints has 200 in total.",
+            "End the job after this many attempts, including the first. Without this option, only "
+            "attempts that make no progress count, but a job with --checkpoints ends after "
+            "200 attempts in total.",
             minimum=1,
         ),
     ] = 20

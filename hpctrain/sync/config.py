@@ -654,8 +654,8 @@ class Qsparse(RuleTable):
             return ""
         return (
             f"on {count} nodes, top-k rounds send {ratio:.2g} times as much as 4-bit rounds, whose "
-            'traffic does not grow with the job; with AdamW, use kind = "ortholoco", or '
-            "OrthoLoCo() in a script"
+            "traffic does not grow with the job. With AdamW on up to 24 nodes, use "
+            'kind = "ortholoco", or OrthoLoCo() in a script; otherwise see docs/methods/choosing.md'
         )
 
     def describe(self) -> str:

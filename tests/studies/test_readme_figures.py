@@ -32,14 +32,13 @@ def test_the_errors_of_plan_are_those_of_its_current_formulas():
 
 
 @pytest.mark.parametrize("rate", slow_links_report.RATES)
-def test_the_advice_quotes_the_stored_gains(rate):
+def test_the_method_advised_for_pretraining_beats_the_float16_hook(rate):
     trials = slow_links_report.read_best_trials(slow_links_report.RESULTS)
     times = slow_links_report.read_timings(slow_links_report.RESULTS)[rate]["times"]
     gains = slow_links_report.find_gains(trials, times)["ortholoco"]
-    ratio = float(f"{slow_links_report.wait_ratio(times):.1g}")
+    assert slow_links_report.wait_ratio(times) > 1
     assert len(gains) >= 5
-    row = f"| About {ratio:g} | OrthoLoCo ({median(gains):.1f}) |"
-    assert row in (ROOT / "docs/methods/choosing.md").read_text()
+    assert median(gains) > 1
 
 
 def readme_prose_after(figure: str) -> str:

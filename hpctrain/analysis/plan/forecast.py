@@ -19,7 +19,7 @@ from statistics import harmonic_mean
 from typing import Literal
 
 from hpctrain.analysis.plan.memory import training_state_bytes, usable_bytes
-from hpctrain.analysis.plan.methods import METHODS, Method
+from hpctrain.analysis.plan.methods import ADVISED_METHODS, METHODS, Method
 from hpctrain.analysis.plan.network import Network
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
@@ -149,8 +149,9 @@ def forecast(
         step_s += (_encode_s(work, method, nodes) + transfer_s) / period
         sent /= period
     relative_steps, limit = method.steps.get(work.optimizer), ""
-    if method.max_nodes and nodes > method.max_nodes:
-        limit = f"its loss is known to hold on at most {method.max_nodes} nodes"
+    max_nodes = method.max_nodes.get(work.optimizer)
+    if max_nodes and nodes > max_nodes:
+        limit = f"its loss is known to hold on at most {max_nodes} nodes"
     size = estimate_bytes_per_parameter(run, nodes, work.ranks_per_node)
     assert size is not None
     return ScalingForecast(
@@ -176,18 +177,42 @@ def forecast(
 def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
     """Return the forecast to choose for each node count. Local, pure.
 
-    It is that of the simplest method that reaches the loss within `MODEL_ERROR` of the fastest.
-    A node count on which no method fits the GPUs has none.
+    It is that of the first of `ADVISED_METHODS` that reaches the loss within `MODEL_ERROR` of the
+    fastest. A node count on which no method fits the GPUs has none.
     """
-    order = [method.name for method in METHODS]
     chosen = []
-    possible = [fc for fc in results if fc.fits and fc.relative_steps and not fc.limit]
+    possible = [fc for fc in results if _is_advisable(fc)]
     for nodes in sorted({fc.nodes for fc in possible}):
         known = [fc for fc in possible if fc.nodes == nodes]
         enough_s = (1 + MODEL_ERROR) * min(fc.time_to_loss_s for fc in known)
         close = (fc for fc in known if fc.time_to_loss_s <= enough_s)
-        chosen.append(min(close, key=lambda fc: (order.index(fc.method), fc.time_to_loss_s)))
+        best = min(close, key=lambda fc: (ADVISED_METHODS.index(fc.method), fc.time_to_loss_s))
+        chosen.append(best)
     return chosen
+
+
+def recommend_for_fine_tuning(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
+    """Return top-k's forecasts where a fine-tuning with AdamW should use it instead. Local, pure.
+
+    As in docs/methods/choosing.md, that is where dense training waits longer than it computes.
+    """
+    by_job = {(fc.method, fc.nodes, fc.batch): fc for fc in results}
+    alternatives = []
+    for chosen in recommend(results):
+        if chosen.method in ("dense", "topk"):
+            continue
+        dense = by_job["dense", chosen.nodes, chosen.batch]
+        topk = by_job["topk", chosen.nodes, chosen.batch]
+        wait_s = dense.step_s - dense.own_s
+        is_fast_enough = topk.time_to_loss_s <= (1 + MODEL_ERROR) * chosen.time_to_loss_s
+        if wait_s > dense.own_s and is_fast_enough and _is_advisable(topk):
+            alternatives.append(topk)
+    return alternatives
+
+
+def _is_advisable(fc: ScalingForecast) -> bool:
+    reaches_loss = fc.relative_steps is not None and not fc.limit
+    return fc.method in ADVISED_METHODS and fc.fits and reaches_loss
 
 
 def crosses_uplinks(network: Network | None, nodes: int) -> bool:

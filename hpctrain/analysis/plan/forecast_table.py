@@ -15,9 +15,10 @@ from hpctrain.analysis.plan.forecast import (
     Workload,
     crosses_uplinks,
     recommend,
+    recommend_for_fine_tuning,
 )
 from hpctrain.analysis.plan.memory import ACTIVATION_SHARE, training_state_bytes, usable_bytes
-from hpctrain.analysis.plan.methods import METHODS, Method
+from hpctrain.analysis.plan.methods import ADVISED_METHODS, METHODS, Method
 from hpctrain.analysis.plan.network import Network
 from hpctrain.units import format_bytes, format_duration
 
@@ -100,28 +101,40 @@ def format_advice(
     """Yield the method to choose for each node count, and the lines that select it. Local, pure."""
     chosen = recommend(results)
     for fc in chosen:
-        batch = f", batch {fc.batch}" if fc.batch else ""
-        waste = "; more than half of the allocation is wasted" if fc.efficiency < 0.5 else ""
-        time = format_duration(fc.time_to_loss_s)
-        method = fc.method + " with FSDP2" * fc.sharded
-        memory = f"{format_bytes(fc.held_bytes)} per {'GPU' if work.has_gpus else 'rank'}"
-        yield f"on {_format_nodes(fc.nodes)}: {method}{batch}, about {time}, {memory}{waste}"
+        yield _format_choice(fc, work)
+    if work.optimizer == "adamw":
+        for fc in recommend_for_fine_tuning(results):
+            yield f"for fine-tuning {_format_choice(fc, work)}"
+            chosen.append(fc)
     advised = {fc.nodes for fc in chosen}
     if unfit := [fc for fc in results if fc.nodes not in advised]:
         yield from _explain_lack_of_memory(unfit, work)
     if not chosen:
         return
-    for name, limit in dict.fromkeys((fc.method, fc.limit) for fc in results if fc.relative_steps):
-        if limit:
+    limits = {fc.method: fc.limit for fc in results if fc.relative_steps}  # of the largest job
+    for name, limit in limits.items():
+        if name not in ADVISED_METHODS:
+            yield f"{name} is a research method, and is listed only for comparison"
+        elif limit:
             yield f"{name} is not advised on more nodes, because {limit}"
     if any(fc.checkpoint_bytes > max(10**11, 4 * results[0].checkpoint_bytes) for fc in chosen):
         yield "checkpoint.compact = true keeps a checkpoint below twice the size of a dense one"
     yield f"These are estimates; within their error of {MODEL_ERROR:.0%}, the simpler method wins."
     # One recipe serves all node counts of a method, so the largest job decides on the groups.
+    chosen.sort(key=lambda fc: fc.nodes)
     largest = {(fc.method, fc.sharded): fc.nodes for fc in chosen}
     for each, sharded in product(METHODS, (False, True)):
         if nodes := largest.get((each.name, sharded)):
             yield from _format_recipe(each, nodes, network, sharded=sharded)
+
+
+def _format_choice(fc: ScalingForecast, work: Workload) -> str:
+    method = f"{fc.method} with FSDP2" if fc.sharded else fc.method
+    batch = f", batch {fc.batch}" if fc.batch else ""
+    time = format_duration(fc.time_to_loss_s)
+    memory = f"{format_bytes(fc.held_bytes)} per {'GPU' if work.has_gpus else 'rank'}"
+    waste = "; more than half of the allocation is wasted" if fc.efficiency < 0.5 else ""
+    return f"on {_format_nodes(fc.nodes)}: {method}{batch}, about {time}, {memory}{waste}"
 
 
 def _format_nodes(nodes: int) -> str:

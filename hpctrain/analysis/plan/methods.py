@@ -21,7 +21,8 @@ from typing import Literal
 OPTIMIZERS = ("adamw", "sgd", "muon")
 _INT4_BYTES = 0.51
 """The bytes of a 4-bit value, with its share of a block's scale."""
-_SAME_STEPS = dict.fromkeys([*OPTIMIZERS, "other"], 1.0)
+_ANY_OPTIMIZER = (*OPTIMIZERS, "other")
+_SAME_STEPS = dict.fromkeys(_ANY_OPTIMIZER, 1.0)
 _NODES = 'exchange={scope="node"}'
 
 
@@ -48,8 +49,8 @@ class Method:
     """Each rank's further memory: the flat gradient of an exchange, beside the buckets of DDP."""
     uses_groups: bool = False
     """True if it can sum inside groups of nodes first (multi-leader groups)."""
-    max_nodes: int | None = None
-    """The most nodes on which its steps were checked, if they depend on that number."""
+    max_nodes: Mapping[str, int] = field(default_factory=dict)
+    """The most nodes on which `steps` hold, for the optimizers with which they depend on that."""
     group_memory: float = 0.0
     """The slice leaders' residual and its copy for a rollback, which the nodes of a group share."""
 
@@ -108,7 +109,7 @@ METHODS = (
         'exchange=Dense(wire_dtype="int4")',
         "slices",
         _INT4_BYTES,
-        dict.fromkeys(_SAME_STEPS, 1.02),
+        dict.fromkeys(_ANY_OPTIMIZER, 1.02),
         cpu_ns=6.3,  # from a profile of distilgpt2 under DDP
         gpu_ns=0.11,
         node_memory=8.0,
@@ -121,13 +122,14 @@ METHODS = (
         "exchange=Topk()",
         "slices",
         0.01 * 4,
-        {"sgd": 1.0},
+        {"sgd": 1.0, "adamw": 1.0},
         cpu_ns=5.5,
         gpu_ns=0.15,
         node_memory=16.0,
         group_memory=8.0,
         rank_memory=4.0,
         uses_groups=True,
+        max_nodes={"adamw": 4},  # GPTs matched dense training on 4, and fell behind on 16
     ),
     Method(
         "ortholoco",
@@ -140,7 +142,7 @@ METHODS = (
         gpu_ns=0.07,
         node_memory=10.0,
         uses_groups=True,
-        max_nodes=24,  # it held on 24 in a simulation, and fell behind on 32
+        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 24),  # it held on 24, and fell behind on 32
     ),
     Method(
         "sparseloco",
@@ -151,7 +153,7 @@ METHODS = (
         cpu_ns=4.0,
         gpu_ns=0.05,
         node_memory=12.0,
-        max_nodes=8,
+        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 8),
     ),
     Method(
         "qsparse",
@@ -163,7 +165,7 @@ METHODS = (
         cpu_ns=4.0,
         gpu_ns=0.05,
         node_memory=12.0,
-        max_nodes=4,
+        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 4),
     ),
     Method(
         "leader",
@@ -175,7 +177,12 @@ METHODS = (
         cpu_ns=2.0,
         gpu_ns=0.01,
         node_memory=4.0,
-        max_nodes=4,
+        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 4),
     ),
 )
 """From the method that changes training least to the one that changes it most."""
+ADVISED_METHODS = ("dense", "bfloat16", "int4", "ortholoco", "topk")
+"""The methods of docs/methods/choosing.md. Of two that are equally fast, the earlier one is chosen.
+
+OrthoLoCo precedes top-k, because it ended at lower losses in pretraining with AdamW.
+"""

@@ -123,6 +123,37 @@ def test_the_recommendation(link, optimizer, expected):
     assert [fc.method for fc in recommend(results)] == expected
 
 
+def test_topk_is_advised_for_fine_tuning_with_adamw_on_few_nodes():
+    text = plan("--parameters 1e9 --step-time 0.5s --gpus-per-node 4 --nodes 4,16 --link 10gbit")
+    assert "\non 4 nodes: ortholoco" in text
+    assert "for fine-tuning on 4 nodes: topk" in text
+    assert "exchange=Topk()" in text
+    assert "for fine-tuning on 16" not in text
+    assert "topk is not advised on more nodes" in text
+
+
+@pytest.mark.parametrize(("link", "is_advised"), [("1gbit", True), ("2gbit", False)])
+def test_fine_tuning_gets_topk_only_if_steps_wait_longer_than_they_compute(link, is_advised):
+    text = plan(f"--parameters 82e6 --step-time 1.5s --nodes 2 --link {link}")
+    assert ("for fine-tuning on 2 nodes: topk" in text) == is_advised
+
+
+def test_a_research_method_is_not_recommended_even_if_it_is_fastest():
+    work = Workload(10**8, 0.2, 100, optimizer="sgd")
+    results = list(iter_forecasts(work, GIGABIT, [4]))
+    times = {fc.method: fc.time_to_loss_s for fc in results}
+    assert times["qsparse"] < times["topk"] / 2
+    assert [fc.method for fc in recommend(results)] == ["topk"]
+
+
+def test_the_manual_has_the_same_limits_on_nodes():
+    page = (Path(__file__).parents[3] / "docs/methods/choosing.md").read_text()
+    topk_nodes = BY_NAME["topk"].max_nodes["adamw"]
+    ortholoco_nodes = BY_NAME["ortholoco"].max_nodes["adamw"]
+    assert f"| Fine-tuning on up to {topk_nodes} nodes | Top-k |" in page
+    assert f"| Pretraining on up to {ortholoco_nodes} nodes | OrthoLoCo |" in page
+
+
 def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
     assert parse_network_link("25gbit,2us") == NetworkLink(2e-6, 25e9 / 8)
     assert parse_network_link("100 Mbit/s").bytes_per_s == 12.5e6
@@ -200,8 +231,9 @@ def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
     lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
-    int4, rounds = (load_config(None, line[1::2]).run for line in lines)
+    int4, topk, rounds = (load_config(None, line[1::2]).run for line in lines)
     assert (int4.exchange.wire_dtype, int4.topology.groups) == ("int4", "nodes:32")
+    assert topk.exchange.kind == "topk"
     assert rounds.sync[0].outer.kind == "orthogonal"
 
 

@@ -74,6 +74,11 @@ def test_everyday_commands_come_first_and_all_others_have_a_heading(help_text):
     assert {"submit", "status", "stop"} <= set(names)
 
 
+def test_core_commands_precede_supported_ones_and_research_comes_last(help_text):
+    order = ["Cluster setup", "Results", "Tuning and scaling", "Research"]
+    assert [heading for heading in headings(help_text("")) if heading in order] == order
+
+
 def test_submit_lists_its_options_under_their_headings(help_text):
     text = help_text("submit")
     assert (headings(text)[0], headings(text)[-1]) == ("Arguments", "Other options")

@@ -85,6 +85,7 @@ def test_the_short_list_has_the_starting_points_of_the_index(capsys):
     rows = [re.split(" {2,}", line) for line in table.splitlines()[1:]]
     first_section = (ROOT / "configs/README.md").read_text().split("\n## ")[1]
     assert [name for name, _, _ in rows] == re.findall(r"\[([\w-]+)\.toml\]", first_section)
+    assert [name for name, _, _ in rows[:2]] == ["digits", "full"]
     assert len(rows) <= 10
     assert [name for name, _, purpose in rows if "slow network" in purpose] == ["gpt-many-nodes"]
     assert f"{len(CONFIGS) - len(rows)} more: hpctrain config --example all" in footer
