@@ -39,7 +39,7 @@ N_PARAMS = (512 + 1) * 256 + (256 + 1) * 10
 CASES: dict[str, dict[str, Any]] = {
     "dense": {},
     "4 bits": {"exchange": {"kind": "dense", "wire_dtype": "int4"}},
-    "top-k": {"exchange": {"kind": "topk"}},
+    "top-k": {"exchange": {"kind": "topk", "gives": "update"}},
     "full": {
         "exchange": {"kind": "dense", "scope": "node"},
         "topology": {"groups": "nodes:2"},

@@ -20,7 +20,7 @@ from hpctrain.exchange import Dense, ExchangeConfig, Topk
 
 EXCHANGES: dict[str, ExchangeConfig] = {
     "int4": Dense(wire_dtype="int4"),
-    "topk": Topk(hierarchy=False),
+    "topk": Topk(hierarchy=False, rule="plain"),
 }
 STEPS = 6
 

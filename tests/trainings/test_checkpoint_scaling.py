@@ -30,6 +30,7 @@ exchange = {kind = "dense", wire_dtype = "int4"}
 """
 NODE_REPLICAS = {"exchange": {"scope": "node"}}
 OTHER_METHODS = {
+    "top-k for Adam": {"exchange": {"kind": "topk"}},
     "powersgd": {"exchange": {"kind": "powersgd", "start_step": 0}},
     "diloco": NODE_REPLICAS | {"sync": [{"kind": "diloco"}]},
     "elastic": NODE_REPLICAS | {"sync": [{"kind": "elastic", "every": 1}]},
