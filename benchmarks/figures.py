@@ -25,7 +25,6 @@ FIGURES = {
     "four_methods": "benchmarks.convergence.four_methods:draw",
     "distilgpt2": "benchmarks.convergence.distilgpt2:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",
-    "slow_links": "benchmarks.convergence.slow_links_report:draw",
     "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
     "critical_batch": "studies.critical_batch:draw",

@@ -160,32 +160,6 @@ def format_table(results: Path = RESULTS) -> str:
     return markdown_table(header, rows)
 
 
-def draw(results: Path) -> Figure:
-    """Draw the final loss of every run against its bytes."""
-    title = "A GPT of 0.41 million parameters on 4 nodes: lower and further left is better"
-    figure, (panel,) = create_panels(1, 1, (7.5, 4.2), title)
-    for trial in read_trials(results):
-        losses = [run["curve"][-1][2] for run in trial.runs]
-        sent = [trial.bytes_sent] * len(losses)
-        if len(losses) == 1:
-            panel.plot(sent, losses, "x", color=GREY, label="other trials")
-            continue
-        marker, color = ("s-", RED) if trial.optimizer == "Muon" else ("o-", BLUE)
-        panel.plot(sent, losses, marker, color=color, label=f"{trial.optimizer}, two seeds")
-        anchor = trial.bytes_sent, min(losses)
-        text = trial.label.removeprefix("DDP's ").removesuffix(" hook")
-        panel.annotate(text, anchor, (0, -13), textcoords="offset points", ha="center")
-    handles, labels = panel.get_legend_handles_labels()
-    legend = dict(sorted(zip(labels, handles, strict=True), key=lambda entry: entry[0]))
-    panel.legend(legend.values(), legend.keys(), frameon=False)
-    panel.set_xscale("log")
-    panel.xaxis.set_major_formatter("{x:g}")
-    panel.margins(0.1)
-    panel.set_xlabel("Bytes that a node sends per parameter and step")
-    panel.set_ylabel("Final validation loss")
-    return figure
-
-
 def draw_gains(results: Path) -> Figure:
     """Draw each method's gain over DDP's float16 hook against the wait ratio."""
     title = "Gain over DDP's float16 hook: a GPT of 0.41 million parameters on 4 nodes"

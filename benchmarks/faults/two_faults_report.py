@@ -42,10 +42,9 @@ def format_summary(results: list[Result]) -> str:
         faults = [fault for job in jobs for fault in job["faults"]]
         proven = [sum(fault[key] for fault in faults) for key in ("struck", "resumed")]
         totals = [sum(job[key] for job in jobs) for key in _TOTALS]
-        commits = sorted({job["commit"] for job in jobs})
-        cells = [scheduler, len(jobs), *proven, *totals, commits]
+        cells = [scheduler, len(jobs), *proven, *totals]
         rows.append([format_cell(cell) for cell in cells])
-    header = ["scheduler", "jobs", "faults", "resumes", *_TOTALS.values(), "commit"]
+    header = ["scheduler", "jobs", "faults", "resumes", *_TOTALS.values()]
     return markdown_table(header, rows)
 
 

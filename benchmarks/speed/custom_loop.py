@@ -26,7 +26,6 @@ from typing import Any
 from benchmarks.speed.gated_job import GatedJob, time_block
 from benchmarks.speed.harness import (
     describe_setup,
-    format_setup,
     make_parser,
     ratio_interval,
     write_results,
@@ -79,7 +78,7 @@ def format_table(record: dict[str, Any]) -> str:
         mean, low, high = result[f"attach over {fastest}"]["mean_low_high_95"]
         times = " | ".join(f"{step_ms[name]:.1f} ms" for name in ("attach", "horovod", "ddp"))
         rows.append(f"| {TASKS.get(task, task)} | {times} | {mean:.2f} ({low:.2f} to {high:.2f}) |")
-    return "\n".join([*rows, "", format_setup(record)])
+    return "\n".join(rows)
 
 
 def main() -> None:

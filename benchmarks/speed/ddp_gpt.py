@@ -2,10 +2,7 @@
 
 The loop, the loader, the optimizer, the clipping and the scheduler are torch's. The model, its
 initial weights, the samples with their order, and all hyperparameters are read from a
-configuration, so that the script can be compared with `hpctrain train`. As a program it trains with
-the configuration's rules as `sync=`, and rank 0 prints the last validation loss.
-
-    mpirun -n 4 hpctrain run --ddp python -m benchmarks.speed.ddp_gpt RUN CONFIG [KEY=VALUE ...]
+configuration, so that the script can be compared with `hpctrain train`.
 """
 
 from __future__ import annotations
@@ -13,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,7 +22,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-import hpctrain
 from benchmarks.speed.harness import python_module
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
@@ -39,7 +34,7 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
-DENSE, SPARSE = (ROOT / "configs" / f"gpt-{name}.toml" for name in ("dense", "sparse"))
+DENSE = ROOT / "configs" / "gpt-dense.toml"
 
 
 class GptTask:
@@ -70,14 +65,6 @@ class GptTask:
         """Return the schedule's factor on the learning rate after so many steps."""
         lr, per_epoch = self.run.lr, len(self.data.train)
         return lr.lr_at(step * self.batch, self.samples, per_epoch, self.batch) / lr.base
-
-    @torch.no_grad()
-    def validation_loss(self, net: nn.Module) -> float:
-        """Return the mean loss of a model on the whole validation set."""
-        windows: Any = self.data.test.batch(np.arange(len(self.data.test)), epoch=0)
-        inputs, targets = windows
-        logits = torch.cat([net(part) for part in inputs.split(self.run.evaluate.batch)])
-        return float(F.cross_entropy(logits.flatten(0, 1), targets.flatten()))
 
 
 class GptTraining:
@@ -159,23 +146,3 @@ def update_results(out: Path, key: str, value: object) -> None:
     print(json.dumps(value))
     results = json.loads(out.read_text()) if out.exists() else {}
     out.write_text(json.dumps(results | {key: value}, indent=1) + "\n")
-
-
-def main() -> None:
-    """Train in the run folder of the first argument, with a configuration and its overrides."""
-    out, config, *overrides = sys.argv[1:]
-    dist.init_process_group("gloo")
-    task = GptTask(Path(config), overrides)
-    training = GptTraining(task, ddp={})
-    model, optimizer, rules = training.model, training.optimizer, task.run.sync
-    with hpctrain.track(model, optimizer, sync=rules, out=out, **training.objects) as track:
-        for _ in track.epochs(1):
-            for inputs, targets in training.loader:
-                track.record(loss=training.step(inputs, targets))
-    if dist.get_rank() == 0:
-        report({"loss": task.validation_loss(training.net)})
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main()

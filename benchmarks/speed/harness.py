@@ -53,11 +53,6 @@ def describe_setup() -> dict[str, Any]:
     return describe_checkout() | {"machine": describe_machine()}
 
 
-def format_setup(record: dict[str, Any]) -> str:
-    """Return the sentence under a table that says where its times come from."""
-    return f"Measured at commit {record['commit']} on an {record['machine']['cpu']}."
-
-
 def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -> tuple[Any, ...]:
     """Return a module's flat model, the exchange of an [exchange] section, and its optimizer.
 

@@ -20,7 +20,6 @@ from typing import Any
 from benchmarks.speed.harness import (
     build_exchange,
     describe_setup,
-    format_setup,
     make_parser,
     parse_result,
     python_module,
@@ -146,7 +145,7 @@ def format_table(record: dict[str, Any]) -> str:
     for name, seconds in record["median_s"].items():
         megabytes = record["link_bytes"][name] / 1e6
         rows.append(f"| {LABELS[name]} | {1e3 * seconds:.0f} ms | {megabytes:.2f} MB |")
-    return "\n".join([*rows, "", format_setup(record)])
+    return "\n".join(rows)
 
 
 def main() -> None:

@@ -67,7 +67,7 @@ def format_table(record: dict[str, Any]) -> str:
         for key in ("stop_s", "resume_s"):
             cells += [f"{median(turn[way][key] for turn in turns):.1f} s" for way in WAYS]
         rows.append(f"| {' | '.join(cells)} |")
-    return "\n".join([*rows, "", harness.format_setup(record)])
+    return "\n".join(rows)
 
 
 def main() -> None:

@@ -29,7 +29,6 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import hpctrain
 from benchmarks.speed.harness import (
     describe_setup,
-    format_setup,
     make_parser,
     ratio_interval,
     write_results,
@@ -100,7 +99,7 @@ def format_table(record: dict[str, Any]) -> str:
         for key in ("plain_s", "tracked_s"):
             cells.append(f"{1e3 * statistics.geometric_mean(model[key]):.1f} ms")
         rows.append(f"| {' | '.join(cells)} | {mean:.2f} ({low:.2f} to {high:.2f}) |")
-    return "\n".join([*rows, "", format_setup(record)])
+    return "\n".join(rows)
 
 
 def measure_checkpoint_cost(epochs: int) -> str:

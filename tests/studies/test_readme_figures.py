@@ -85,6 +85,9 @@ def test_the_readme_quotes_the_stored_results_of_the_four_methods():
 def test_a_table_of_times_is_that_of_the_stored_results(script, results, page):
     record = json.loads((ROOT / "benchmarks/results" / results).read_text())
     assert script.format_table(record) in page.read_text()
+    (command_row,) = (row for row in page.read_text().splitlines() if script.__name__ in row)
+    (cpu,) = re.findall("EPYC|Xeon", record["machine"]["cpu"])
+    assert f"| {record['commit']} ({cpu}) |" in command_row
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():

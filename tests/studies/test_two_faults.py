@@ -19,7 +19,7 @@ PAGE = ROOT / "docs/benchmarks/fault-injection.md"
 FAULT = {"kind": "GPU error", "step": 60, "struck": True, "resumed": True}
 GOOD = {
     "job": 1, "scheduler": "SLURM", "faults": [FAULT, FAULT], "attempts": 3, "requeues": 0,
-    "unattended": True, "identical": True, "commit": "abc",
+    "unattended": True, "identical": True,
 }  # fmt: skip
 
 
@@ -90,10 +90,12 @@ def test_a_trial_that_could_not_be_made_is_listed_and_not_counted(monkeypatch, t
 
 def test_a_repeated_job_does_not_hide_the_failed_one():
     summary = format_summary([GOOD | {"identical": False}, GOOD])
-    assert "| SLURM | 2 | 4 | 4 | 6 | 0 | 2 | 1 | abc |" in summary
+    assert "| SLURM | 2 | 4 | 4 | 6 | 0 | 2 | 1 |" in summary
 
 
 def test_the_page_has_the_stored_results_of_all_jobs():
     results = read_results(RESULTS_FILE)
     assert {result["job"] for result in results if "error" not in result} == set(PLAN)
     assert format_summary(results) in PAGE.read_text()
+    commits = sorted({result["commit"] for result in results if "error" not in result})
+    assert f"| Two faults | {', '.join(commits)} |" in PAGE.read_text()

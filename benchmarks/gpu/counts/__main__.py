@@ -3,8 +3,12 @@
     python -m benchmarks.gpu.counts [PART ...]
 
 One process runs hpctrain's own code as one of 4 x 4 ranks, for a GPT of 1.3 billion parameters.
-Meta tensors, which have shapes but no values, stand for the GPU's memory. The result is the table
-of docs/benchmarks/overhead.md.
+Meta tensors, which have shapes but no values, stand for the GPU's memory. The main counts are in
+docs/benchmarks/overhead.md.
+
+Views and allocations do not count as operations, and a Triton kernel's traffic is the size of its
+arguments. A 4-bit step includes the copies from DDP's buckets and back. A round's peak includes
+`track.average()`, but no checkpoint.
 """
 
 from __future__ import annotations
