@@ -127,34 +127,39 @@ def print_tables() -> None:
 
 
 def draw(results: Path) -> Figure:
-    """Draw the accuracy against the number of nodes."""
-    runs = [run for run in whole_runs.read_results(results / LOG.name) if not run["settings"]]
+    """Draw the accuracy beside the traffic, as means of the reported seeds."""
+    runs = whole_runs.read_results(results / LOG.name)
+    runs = [run for run in runs if run["seed"] in SEEDS and not run["settings"]]
 
-    def accuracy_by_nodes(variant: str) -> dict[int, float]:
-        """Return the mean of the reported seeds, or else that of the others."""
-        means = {}
-        for nodes in sorted({run["nodes"] for run in runs if run["variant"] == variant}):
-            found = [run for run in runs if (run["variant"], run["nodes"]) == (variant, nodes)]
-            reported = [run for run in found if run["seed"] in SEEDS]
-            means[nodes] = 100 * mean(run["accuracy"] for run in reported or found)
-        return means
+    def mean_of(field: str, variant: str, nodes: int) -> float:
+        found = [run for run in runs if run["variant"] == variant and run["nodes"] == nodes]
+        return float(mean(run[field] for run in found))
 
-    figure, (panel,) = figures.create_panels(1, 1, (6.4, 3.2), "A CNN on Fashion-MNIST")
-    # These two are linear in the gradient, so the number of nodes hardly matters to them.
-    dense = 100 * mean(run["accuracy"] for run in runs if run["variant"] == "dense")
-    panel.axhline(dense, color=figures.BLACK, linestyle="--", label="Dense, fixed batch size")
-    powersgd = accuracy_by_nodes("powersgd")[NODES]
-    panel.axhline(powersgd, color=figures.GREY, label="PowerSGD, as measured on 4 nodes")
-    for variant, color, label in (
-        ("full", figures.BLUE, "full: top-k with slice leaders"),
-        ("full-leader", figures.RED, "full-leader: Leader SGD between pairs of nodes"),
+    def format_share(percent: float) -> str:
+        return "100%" if percent == 100 else f"{percent:.1f}% (1/{100 / percent:.0f})"
+
+    # Dense training computes the same on any number of nodes, and its traffic grows as nodes - 1.
+    dense_accuracy = mean(run["accuracy"] for run in runs if run["variant"] == "dense")
+    dense_mb_per_added_node = mean_of("mb_between_nodes", "dense", NODES) / (NODES - 1)
+    accuracy = {"Dense training": [100 * dense_accuracy]}
+    traffic = {"Dense training": [100.0]}
+    for name, variant, nodes in (
+        ("PowerSGD", "powersgd", 4),
+        ("full.toml", "full", 4),
+        ("full.toml", "full", 16),
+        ("full.toml", "full", 64),
     ):
-        means = accuracy_by_nodes(variant)
-        panel.plot(list(means), list(means.values()), "o-", color=color, label=label)
-    panel.set_xscale("log", base=2)
-    panel.set_xticks([4, 16, 64], ["4", "16", "64"])
-    panel.set(xlabel="Simulated nodes", ylabel="Test accuracy, %")
-    panel.legend(frameon=False)
+        label = f"{name}, {nodes} nodes"
+        dense_mb = dense_mb_per_added_node * (nodes - 1)
+        accuracy[label] = [100 * mean_of("accuracy", variant, nodes)]
+        traffic[label] = [100 * mean_of("mb_between_nodes", variant, nodes) / dense_mb]
+
+    title = "A CNN on Fashion-MNIST, on simulated nodes"
+    figure, (left, right) = figures.create_panels(1, 2, (7.5, 2.6), title, sharey=True)
+    figures.draw_bars(left, accuracy, "{:.2f}%".format, labels={}, highlight="full")
+    figures.draw_bars(right, traffic, format_share, labels={}, highlight="full")
+    left.set(xlabel="Test accuracy, %", xticks=range(0, 101, 25))
+    right.set(xlabel="Traffic between nodes, % of dense training's", xticks=range(0, 101, 25))
     return figure
 
 
