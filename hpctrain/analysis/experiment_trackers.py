@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from hpctrain.config.loader import load_config
+from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.errors import BackendError, ConfigError, DataError, HpctrainError, UsageError
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS, check_file_format_version
@@ -50,6 +51,8 @@ class StepMetrics:
     step: int
     time_s: float
     values: dict[str, float]
+    has_late_loss: bool = False
+    """True if the training loss among the values was logged at a later step."""
 
 
 class ExperimentTracker(ABC):
@@ -231,7 +234,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     after = -1 if tracker.replaces_history else int(progress.get("step", -1))
     points = list(iter_new_metrics(metrics, after))
     if status is None or status.state not in _ENDED:
-        points = points[:-1]  # an evaluation of that step may follow
+        points = _drop_open_steps(run, points)
     with _wrap_tracker_errors(to):
         run_id = tracker.start_run(run.resolve().name, settings, progress.get("id"))
         try:
@@ -254,6 +257,19 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     if points:
         save_progress(step=points[-1].step)
     return len(points), run_id
+
+
+def _drop_open_steps(run: Path, points: list[StepMetrics]) -> list[StepMetrics]:
+    """Leave out the steps of an unfinished run that must wait, since W&B cannot go back a step."""
+    config = load_checkpoint_config(run, "")
+    may_log_late = config is not None and bool(config.sync) and not config.is_asynchronous
+    points_with_loss = [point for point in points if "train/loss" in point.values]
+    if may_log_late and not points_with_loss:
+        return []
+    if points_with_loss and points_with_loss[-1].has_late_loss:
+        # The next loss may belong to any step after this one.
+        return [point for point in points[:-1] if point.step <= points_with_loss[-1].step]
+    return points[:-1]  # an evaluation of that step may follow
 
 
 def upload_until_run_ends(
@@ -349,15 +365,39 @@ def read_flat_config(run: Path) -> dict[str, str]:
 
 def iter_new_metrics(path: Path, after: int) -> Iterator[StepMetrics]:
     """Yield the merged training and evaluation metrics of each step after `after`, in order."""
-    lines = [row for row in _read_metrics_after_step(path, after) if row.get("kind") in _PREFIXES]
+    lines: list[Line] = []
+    for row in _read_metrics_after_step(path, after):
+        if row.get("kind") in _PREFIXES:
+            lines += [line for line in _split_off_late_loss(row) if line["step"] > after]
+    lines.sort(key=lambda line: line["step"])
     for step, group in groupby(lines, key=lambda line: int(line.get("step") or 0)):
         numbers: dict[str, float] = {}
         at = 0.0
+        has_late_loss = False
         for line in group:
             numbers |= _flatten_metrics(line)
             at = max(at, float(line.get("time_s") or 0.0))
+            has_late_loss |= "is_late" in line
         if numbers:
-            yield StepMetrics(step, at, numbers)
+            yield StepMetrics(step, at, numbers, has_late_loss)
+
+
+def _split_off_late_loss(line: Line) -> list[Line]:
+    """Move a loss and accuracy that were logged late to the middle of the steps that they cover."""
+    rest = dict(line)
+    first = rest.pop("loss_from_step", None)
+    last = rest.pop("loss_to_step", None)
+    if first is None or last is None:
+        return [rest]
+    late = {
+        "kind": line["kind"],
+        "step": (first + last) // 2,
+        "time_s": line.get("time_s"),
+        "loss": rest.pop("loss", None),
+        "accuracy": rest.pop("accuracy", None),
+        "is_late": True,
+    }
+    return [late, rest]
 
 
 def _read_metrics_after_step(path: Path, after: int) -> Sequence[Line]:

@@ -194,3 +194,34 @@ def test_following_a_run_outlasts_an_error(tmp_path):
     assert lines[0] == lines[-1] == "1 steps sent"
     assert "RETRIES=9` to wait longer; tried again in 0.001 s" in lines[1]
     assert sent_steps(tracker) == [1, 2]
+
+
+@pytest.mark.parametrize("follows", [False, True])
+def test_a_late_loss_is_sent_once_and_in_order_at_the_steps_that_it_covers(tmp_path, follows):
+    replicas = load_config(None, ['exchange={kind="none"}', 'sync=[{kind="average", every=4}]'])
+    (tmp_path / "config.toml").write_text(config_to_toml(replicas.run))
+    state(tmp_path, "running")
+    tracker = FakeTracker()
+    for line in [
+        ("eval", 12, {"loss": 5.0}),
+        ("eval", 24, {"loss": 4.0}),
+        ("step", 32, {"loss": 3.0, "lr": 0.2, "loss_from_step": 1, "loss_to_step": 16}),
+        ("eval", 36, {"loss": 2.0}),
+        ("step", 48, {"loss": 1.0, "accuracy": 0.5, "loss_from_step": 17, "loss_to_step": 32}),
+        ("eval", 48, {"loss": 0.5}),
+    ]:
+        append(tmp_path, line)
+        if follows:
+            upload_run_metrics(tmp_path, "wandb", tracker)
+    assert sent_steps(tracker) == ([8, 12, 24] if follows else [])
+
+    state(tmp_path, "complete")
+    upload_run_metrics(tmp_path, "wandb", tracker)
+    assert [point for call in tracker.calls if call[0] == "send" for point in call[1]] == [
+        (8, {"train/loss": 3.0}),
+        (12, {"eval/loss": 5.0}),
+        (24, {"eval/loss": 4.0, "train/loss": 1.0, "train/accuracy": 0.5}),
+        (32, {"train/lr": 0.2}),
+        (36, {"eval/loss": 2.0}),
+        (48, {"eval/loss": 0.5}),
+    ]
