@@ -75,7 +75,8 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
-    as written. Up to 0.4.0, a code such as 01 in a table was read as the number 1.
+    as written. Up to 0.4.0, a code such as 01 in a table was read as the number 1. Up to 0.7.0,
+    the EXIF orientation of photos was ignored.
     """
     if not isinstance(run.data, ImageFolder | NamedColumns | ItemSource):
         return run
@@ -91,6 +92,8 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
     elif run.data.kind == "images":
         if saved.get("every_folder", saved.get("kind") == "images"):
             updates["every_folder"] = True
+        if saved.get("kind") == "images" and not saved.get("exif_orientation"):
+            updates["exif_orientation"] = False
     else:
         if saved.get("codes_as_numbers", saved.get("kind") == "table"):
             updates["codes_as_numbers"] = True

@@ -360,9 +360,8 @@ class ImageFolder(OnDisk, Images):
     """[data] kind = "images": image files in one folder per class, FOLDER/CLASS/anything.jpg.
 
     Classes are numbered alphabetically; hidden folders and folders without images are skipped.
-    Files are decoded on demand by `workers` processes per rank and transferred as uint8. EXIF
-    orientation is ignored, as in torchvision. An unreadable image is replaced by the next one of
-    its class, with a warning.
+    Files are decoded on demand by `workers` processes per rank and transferred as uint8. An
+    unreadable image is replaced by the next one of its class, with a warning.
     """
 
     kind: Literal["images"] = "images"
@@ -385,6 +384,10 @@ class ImageFolder(OnDisk, Images):
     """Number of image-decoding processes per rank, each reading one batch at a time. With 0, the
     rank's main process reads the data. Default: 2; on a GPU, one per spare core of the rank, up to
     16.
+    """
+    exif_orientation: bool = True
+    """Turn each photo upright as its EXIF orientation says. With false, photos are read as in
+    torchvision's ImageFolder. Runs started with hpctrain up to 0.7.0 keep false automatically.
     """
     every_folder: bool = False
     """Treat every folder as a class and include hidden image files, as hpctrain 0.1.0 did. Runs

@@ -78,7 +78,9 @@ def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
 
 
 def _read_images(config: ImageFolder, path: Path, size: int) -> Iterator[InputBatch]:
-    read = image_folder.make_image_batch_reader(config.side, "none", 0)
+    read = image_folder.make_image_batch_reader(
+        config.side, "none", 0, exif_orientation=config.exif_orientation
+    )
     files = _iter_image_files(path) if path.is_dir() else iter([str(path)])
     while batch := list(islice(files, size)):
         images, damaged = read((batch, False), range(len(batch)), 0)

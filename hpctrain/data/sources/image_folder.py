@@ -93,7 +93,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
     else:
         selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
     has_warned = any(_TIFF_RECIPE in warning for warning in warnings)
-    args = (config.side, config.augment, seed, has_warned)
+    args = (config.side, config.augment, seed, has_warned, config.exif_orientation)
     n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
     workers = None
     if n_procs:
@@ -373,7 +373,7 @@ class ImageFileDataset:
 
 
 def make_image_batch_reader(
-    side: int, augment: str, seed: int, has_warned: bool = False
+    side: int, augment: str, seed: int, has_warned: bool = False, exif_orientation: bool = True
 ) -> BatchReader:
     """Return a function that decodes, crops and resizes a batch of image files. Local.
 
@@ -392,7 +392,8 @@ def make_image_batch_reader(
         for slot, file in enumerate(files):
             rng = None if bits is None else np.random.Generator(np.random.PCG64(int(bits[slot])))
             try:
-                images[slot] = _decode_image(file, side, rng).transpose(2, 0, 1)
+                pixels = _decode_image(file, side, rng, exif_orientation)
+                images[slot] = pixels.transpose(2, 0, 1)
             except _CorruptImageError as error:
                 loss = _describe_tiff_loss(file)
                 damaged[slot] = f"{error}; it {loss}. {_TIFF_RECIPE}" if loss else str(error)
@@ -409,12 +410,16 @@ class _CorruptImageError(Exception):
     """Raised for a file that exists but cannot be decoded as an image."""
 
 
-def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.ndarray:
+def _decode_image(
+    file: str, side: int, rng: np.random.Generator | None, exif_orientation: bool
+) -> np.ndarray:
     """Decode an image to (side, side, 3): a random crop and flip with `rng`, else a center crop."""
     from PIL import Image
 
     try:
         with Image.open(file) as opened:
+            if exif_orientation:
+                _turn_upright(opened)
             image = _to_8_bit(opened, file).convert("RGB")
             width, height = image.size
             box = _random_crop_box(width, height, rng) if rng else _center_crop_box(width, height)
@@ -428,6 +433,16 @@ def _decode_image(file: str, side: int, rng: np.random.Generator | None) -> np.n
         raise _CorruptImageError(f"cannot be read as an image: {error}") from None
     pixels = np.asarray(small)
     return pixels[:, ::-1] if rng is not None and rng.random() < 0.5 else pixels
+
+
+def _turn_upright(image: Any) -> None:
+    """Apply an image's EXIF orientation in place, if it has one that can be read."""
+    from PIL import ImageOps
+
+    image.load()  # damaged pixels must raise
+    # Pillow raises many kinds of errors for damaged EXIF data, which leave the pixels usable.
+    with suppress(Exception):
+        ImageOps.exif_transpose(image, in_place=True)
 
 
 def _to_8_bit(image: Any, file: str) -> Any:
