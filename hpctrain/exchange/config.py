@@ -88,6 +88,10 @@ class ExchangeSettings(KindConfig):
         """True if bfloat16 gradients travel as float32 although no key asks for that. Local."""
         return False
 
+    def for_bfloat16_model(self) -> ExchangeSettings:
+        """Return the settings for a model whose gradients are mostly bfloat16. Local."""
+        return self
+
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the subgroups of `comm` that the exchange asks its NCCL reducer for. Local.
 
@@ -192,8 +196,9 @@ class Dense(ExchangeTable):
     every scope.
     """
     wire_dtype: Literal["native", "float32", "float16", "bfloat16", "int4", "auto"] = "native"
-    """Number format on the network; native is the gradient's dtype (float32, or float64 with
-    train.dtype = "float64"). The 16-bit formats halve the bytes and round once in each direction.
+    """Number format on the network; native is the gradient's dtype: float32, float64 with
+    train.dtype = "float64", or bfloat16 if most parameters that a script trains are bfloat16.
+    The 16-bit formats halve the bytes and round once in each direction.
     int4 sends an eighth of the bytes between nodes, with error feedback. auto chooses 16 or 4 bits
     by measured step time.
     """
@@ -236,8 +241,14 @@ class Dense(ExchangeTable):
 
     @property
     def widens_bfloat16(self) -> bool:
-        """True for the native format, which is that of the float32 gradient vector. Local."""
-        return self.wire_dtype == "native"
+        """True for the native format over Horovod, which has no bfloat16. Local."""
+        return self.wire_dtype == "native" and self.dense_backend == "horovod"
+
+    def for_bfloat16_model(self) -> Dense:
+        """Return these settings with bfloat16 as the native format, as DDP sends it. Local."""
+        if self.wire_dtype != "native" or self.widens_bfloat16:
+            return self
+        return self.model_copy(update={"wire_dtype": "bfloat16"})
 
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int

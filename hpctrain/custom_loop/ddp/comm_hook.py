@@ -108,7 +108,7 @@ class DdpGradientReducer(LoopExchange):
         replica_of_rank: Sequence[int],
         scopes: RankGroupResolver | None = None,
     ) -> None:
-        super().__init__(config, comm, hooks, scopes)
+        super().__init__(ddp, config, comm, hooks, scopes)
         self.flat = flat
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._pool.replica_group = script_groups.find(torch_ranks)

@@ -98,7 +98,7 @@ class GradientReducer(LoopExchange):
                 "have had another scale, and at first none: a GradScaler cannot take them. Use "
                 "torch.autocast with bfloat16, which needs no scaler, or another exchange"
             )
-        super().__init__(config, comm, hooks)
+        super().__init__(module, config, comm, hooks)
         self.module = self.user_model = module
         self.optimizer = optimizer
         self.is_accumulating = False

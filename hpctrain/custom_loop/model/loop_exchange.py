@@ -42,6 +42,9 @@ if TYPE_CHECKING:
     from hpctrain.exchange.topk.adam_rule import AdamRule
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
+_BFLOAT16_KEY = "bfloat16_model"
+"""A counter of checkpoints. Runs that began up to 0.7.0 lack it, and go on sending float32."""
+
 
 def choose_exchange_config(
     model: nn.Module, optimizer: torch.optim.Optimizer, requested: ExchangeConfig | None
@@ -77,16 +80,19 @@ def choose_exchange_config(
 
 def warn_if_gradients_are_widened(model: nn.Module, config: ExchangeConfig) -> None:
     """Warn if a model that is mostly bfloat16 sends float32 without having asked for it. Local."""
-    if not config.widens_bfloat16:
-        return
-    trained = [p for p in model.parameters() if p.requires_grad]
-    n_bfloat16 = sum(p.numel() for p in trained if p.dtype == torch.bfloat16)
-    if 2 * n_bfloat16 > sum(p.numel() for p in trained):
+    if config.widens_bfloat16 and _is_mostly_bfloat16(model.parameters()):
         warn_user(
-            "warning: Dense() sends this model's bfloat16 gradients as float32, which is twice "
-            'what DDP sends. Give exchange=Dense(wire_dtype="bfloat16") to halve the traffic, or '
+            "warning: Horovod sends this model's bfloat16 gradients as float32, which is twice "
+            "what DDP sends. Leave dense_backend out to halve the traffic, or give "
             'wire_dtype="float32" to keep it without this warning'
         )
+
+
+def _is_mostly_bfloat16(parameters: Iterable[Tensor]) -> bool:
+    """Return True if more than half of the trained elements are bfloat16."""
+    trained = [p for p in parameters if p.requires_grad]
+    n_bfloat16 = sum(p.numel() for p in trained if p.dtype == torch.bfloat16)
+    return 2 * n_bfloat16 > sum(p.numel() for p in trained)
 
 
 class LoopExchange:
@@ -96,6 +102,7 @@ class LoopExchange:
     scale. If the loop discards the gradient of a parameter, its residual is rolled back.
 
     Args:
+        model: The model, or this rank's shards of it.
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
         hooks: Those of the model's optimizers.
@@ -108,6 +115,7 @@ class LoopExchange:
 
     def __init__(
         self,
+        model: nn.Module,
         config: ExchangeConfig,
         comm: Communicator,
         hooks: UpdateHooks,
@@ -120,6 +128,9 @@ class LoopExchange:
         self._names_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
+        whole_parameters = map(self._script_parameter, model.parameters())  # shards differ by rank
+        self._is_bfloat16_model = _is_mostly_bfloat16(whole_parameters)
+        """Decided when the run begins, so that its rounding never changes."""
         self._pool = LazyCollectivesPool(comm)
         """It outlives an exchange that is built again, so that NCCL connects only once."""
         self._update_hooks = hooks
@@ -152,6 +163,12 @@ class LoopExchange:
         return self.exchange.algorithm.replace(self._described_allreduce, self.comm.algorithm)
 
     @property
+    def _effective_config(self) -> ExchangeConfig:
+        if self._is_bfloat16_model:
+            return cast("ExchangeConfig", self._config.for_bfloat16_model())
+        return self._config
+
+    @property
     def _adam_rule(self) -> AdamRule | None:
         return getattr(self.exchange, "adam_rule", None)  # a user's class may have another base
 
@@ -168,7 +185,7 @@ class LoopExchange:
             self.exchange.remove_hooks()
 
     def restore_buckets(self, saved: State) -> None:
-        """Adopt the resumed run's buckets and groups, before its residual is read. Collective.
+        """Adopt the resumed run's buckets, groups and wire format, before its residual. Collective.
 
         A script builds its exchange before the run folder is known, so it may have to be rebuilt.
         """
@@ -179,7 +196,11 @@ class LoopExchange:
         scopes = self._scopes and self._scopes.resumed_from(saved.counters)
         regroups = may_lose_leaders or scopes is not self._scopes
         self._scopes = scopes
-        if regroups or self._bucket_sizing.may_differ_from(before, self.flat.grads_P):
+        built_config = self._effective_config
+        self._is_bfloat16_model = _BFLOAT16_KEY in saved.counters
+        changes_format = self._effective_config != built_config
+        resizes = self._bucket_sizing.may_differ_from(before, self.flat.grads_P)
+        if regroups or changes_format or resizes:
             self.exchange.close()
             self._build_exchange(self.flat, **self._build_options, prints=regroups)
 
@@ -237,7 +258,7 @@ class LoopExchange:
                 scopes=self._scopes,
             )
             self._bucket_sizing = context.bucket_sizing
-            self.exchange: Exchange = alias_renamed_methods(self._config.build(context))
+            self.exchange: Exchange = alias_renamed_methods(self._effective_config.build(context))
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
         if self._may_use_adam_rule and isinstance(self.exchange, Exchange):
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
@@ -392,6 +413,8 @@ class LoopExchange:
         state = self._bucket_sizing.add_to(self._rollback.without_unapplied(snapshot))
         if self._scopes:
             state.counters |= self._scopes.counters
+        if self._is_bfloat16_model:
+            state.counters |= {_BFLOAT16_KEY: True}
         return State(state.tensors, state.counters | {"scaled": self._residual_scale})
 
     def load_error_feedback_state(self, state: State) -> None:

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from hpctrain import attach
+from hpctrain.custom_loop.model import loop_exchange
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.params.flat import FlatModel
@@ -38,7 +39,9 @@ def test_the_mean_is_computed_in_float32_and_rounded_once():
     def rank_program(comm):
         model = Mixed(comm.rank)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with attach(model, optimizer, Dense(bucket_mib=1e-4), comm=comm) as sync:
+        with attach(
+            model, optimizer, Dense(wire_dtype="float32", bucket_mib=1e-4), comm=comm
+        ) as sync:
             with sync.accumulate():
                 model(comm.rank + 4).backward()
             model(comm.rank).backward()
@@ -86,15 +89,61 @@ def test_an_exchange_trains_as_in_float32(exchange):
     assert (train(Mixed()) - expected).norm() < 0.2 * expected.norm()
 
 
-@pytest.mark.parametrize(("wire_dtype", "count"), [("native", 1), ("float32", 0), ("bfloat16", 0)])
-def test_doubled_traffic_is_reported_once_unless_it_was_chosen(capfd, wire_dtype, count):
+@pytest.mark.parametrize(
+    ("exchange", "trains_body", "itemsize", "n_warnings"),
+    [
+        (None, True, 2, 0),
+        (Dense(), True, 2, 0),
+        (Dense(), False, 4, 0),
+        (Dense(wire_dtype="float32"), True, 4, 0),
+        (Dense(dense_backend="horovod"), True, 4, 1),
+        (Dense(dense_backend="horovod", wire_dtype="float32"), True, 4, 0),
+    ],
+)
+def test_bfloat16_gradients_are_sent_as_such_by_default(
+    capfd, exchange, trains_body, itemsize, n_warnings
+):
     def rank_program(comm):
-        model = Mixed()
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        attach(model, optimizer, Dense(wire_dtype=wire_dtype), comm=comm).join()
+        body = nn.Linear(100, 100).bfloat16().requires_grad_(trains_body)
+        model = nn.ModuleList([body, nn.Linear(100, 50)])
+        trained = [p for p in model.parameters() if p.requires_grad]
+        optimizer = torch.optim.SGD(trained, lr=0.1)
+        with attach(model, optimizer, exchange, comm=comm):
+            before = comm.ledger.bytes_sent_intra
+            sum(p.sum() for p in trained).backward()
+            optimizer.step()
+            return (comm.ledger.bytes_sent_intra - before) / sum(p.numel() for p in trained)
 
-    run_threads(2, rank_program, only_waits=True)
-    assert capfd.readouterr().err.count('Dense(wire_dtype="bfloat16")') == count
+    assert run_threads(2, rank_program, only_waits=True) == pytest.approx([itemsize] * 2, abs=0.2)
+    assert capfd.readouterr().err.count("twice what DDP sends") == n_warnings
+
+
+@pytest.mark.slow
+def test_a_begun_run_keeps_its_wire_format(tmp_path, monkeypatch):
+    def train(name, steps, **keys):
+        def rank_program(comm):
+            model = Mixed()
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+            with attach(model, optimizer, Dense(**keys), comm=comm) as sync:
+                sync.track(out=tmp_path / name)
+                for step in sync.steps(steps):
+                    optimizer.zero_grad()
+                    model(2 * step + comm.rank).backward()
+                    optimizer.step()
+            return flatten(model.parameters()).tolist()
+
+        return run_threads(2, rank_program, only_waits=True)[0]
+
+    with monkeypatch.context() as release_0_7:
+        release_0_7.setattr(loop_exchange, "_is_mostly_bfloat16", lambda parameters: False)
+        train("old", 1)
+    train("old", 2)
+    train("new", 2)
+    old = train("old", 3)
+    new = train("new", 3)
+    assert old == train("float32", 3, wire_dtype="float32")
+    assert new == train("bfloat16", 3, wire_dtype="bfloat16")
+    assert old != new
 
 
 def test_the_check_for_nan_reads_the_gradients_that_the_optimizer_gets():
