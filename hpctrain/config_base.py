@@ -150,6 +150,11 @@ class TopologyConfig(Table):
     Only for that purpose, "auto" means SLURM's leaf switches, or else about √M of the M nodes each.
     From 16 nodes on, it merges neighboring switches into groups of at least four nodes.
     """
+    simulated_nodes: int | None = Field(default=None, ge=2)
+    """Treat the ranks of one machine as this many nodes, to try the methods that act between nodes.
+    Consecutive ranks share a node, so 4 ranks on 3 nodes are 2+1+1. Traffic is counted as on such
+    nodes, but no network is simulated. Cores, GPUs and node-hours remain those of one machine.
+    """
 
 
 class Evaluate(Table):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 from hpctrain.config.run_config import Run
@@ -43,9 +44,12 @@ def job_layout_warnings(
         gpus: True if the job has GPUs, which `train.device = "auto"` then uses.
     """
     levels = HardwareHierarchy.from_node_and_rank_counts(nodes, ranks_per_node)
-    groups = run.topology.groups
-    topology, scopes = levels.topology, partial(levels.group_id_per_rank, groups=groups)
+    topology = levels.topology
     try:
+        if run.topology.simulated_nodes:
+            topology = topology.with_simulated_nodes(run.topology.simulated_nodes)
+            levels = replace(levels, topology=topology)
+        scopes = partial(levels.group_id_per_rank, groups=run.topology.groups)
         run.batch.require_ranks(topology.size)
         if run.depends_on_detected_hardware():
             return list(small_batch_warnings(run, topology.size))

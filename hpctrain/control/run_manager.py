@@ -45,6 +45,7 @@ from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.mpich_ring import MpichRing
+from hpctrain.transport.topology import Topology
 
 _RING_PART = "random"
 """The component whose counters hold the choice of the ring, since every kind of run has it."""
@@ -219,6 +220,11 @@ class RunManager:
                 for part, state in parts.items()
             }
         self.checkpointer.preallocate_host_buffers(parts)
+
+    @property
+    def topology(self) -> Topology:
+        """The job's real nodes, even if the run simulates others."""
+        return self._comm.topology
 
     @property
     def _is_compact(self) -> bool:

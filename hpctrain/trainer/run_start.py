@@ -94,7 +94,7 @@ def log_run_start(
         config = add_version_header(ctx.config_toml)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
         all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
-        description = environment_info.collect_environment_info(ctx.comm.topology, all_facts)
+        description = environment_info.collect_environment_info(run_manager.topology, all_facts)
         claimed_run.folder.write_startup_files(None if checkpoint else config, description)
         write_data_description(claimed_run.folder.path, ctx.data)
         if checkpoint:

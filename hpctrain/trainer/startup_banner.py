@@ -89,18 +89,12 @@ def format_startup_summary(
     """
     run, data, comm = loaded.run, ctx.data, ctx.comm
     location, policy = _describe_data_location(run), _describe_adaptive_batch(run)
-    placement = f"{comm.topology.describe()}, {describe_device(ctx.device)}"
-    if ctx.device.type == "cpu":
-        threads = torch.get_num_threads()
-        placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
-    if cores.idle_cores_warning:
-        placement += f"; {cores.idle_cores_warning}"
     dtype: str = run.train.dtype
     if run.train.precision == "bfloat16":
         dtype += ", mixed precision in bfloat16"
     lines = [
         f"hpctrain {__version__}  {run.name} ({loaded.source})",
-        f"ranks     {placement}",
+        f"ranks     {_describe_placement(ctx, cores)}",
         f"data      {run.data.kind}: {len(data.train):,} training samples, "
         f"{len(data.test):,} for validation, {format_bytes(data.nbytes)} per node{location}",
         *([f"columns   {data.columns}"] if data.columns else []),
@@ -164,6 +158,21 @@ def format_startup_summary(
     if ctx.watchdog.note and comm.size > 1:
         lines.append(f"watchdog  {ctx.watchdog.note}")
     return lines
+
+
+def _describe_placement(ctx: TrainingContext, cores: CpuAffinity) -> str:
+    """Describe the ranks' nodes, device and threads, for the startup summary."""
+    topology = ctx.comm.topology
+    placement = topology.describe()
+    if ctx.config.topology.simulated_nodes == topology.n_nodes:
+        placement += " simulated on one machine"
+    placement += f", {describe_device(ctx.device)}"
+    if ctx.device.type == "cpu":
+        threads = torch.get_num_threads()
+        placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
+    if cores.idle_cores_warning:
+        placement += f"; {cores.idle_cores_warning}"
+    return placement
 
 
 def _describe_adaptive_batch(run: Run) -> str:

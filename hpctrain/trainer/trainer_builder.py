@@ -31,7 +31,7 @@ from hpctrain.control.run_manager import RunManager
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts
 from hpctrain.data.spec import DataSets
-from hpctrain.errors import warn_user
+from hpctrain.errors import ConfigError, warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.hugging_face import set_class_names
@@ -124,6 +124,7 @@ def build_or_resume_trainer(
         keeper = TensorKeeper() if is_on_cpu else None
         loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog, keeper)
         run = loaded.run
+        training_comm = _simulate_nodes(run, comm, options)
         watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
         if run_manager.claimed_run:
             # The default would come first, and knows no signs of life. But only abort_s notices
@@ -149,7 +150,7 @@ def build_or_resume_trainer(
         resumed = run_manager.resume_checkpoint
         checkpoint = resumed.path if resumed else options.checkpoint
         flat = build_model(run, data, device, rng, comm, checkpoint)
-        ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
+        ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
         trainer, exchange = Trainer(ctx), ctx.exchange
         watchdog.set_buckets_and_async_mode(
             exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
@@ -175,6 +176,25 @@ def build_or_resume_trainer(
         ctx.exchange_connections.close()
         ctx.loader.close()
         data.close()
+
+
+def _simulate_nodes(run: Run, comm: Communicator, options: TrainCommandOptions) -> Communicator:
+    """Return the ranks as the methods see them, on `topology.simulated_nodes` if set. Collective.
+
+    Devices, threads, the data's memory and node-hours follow the real nodes of `comm`.
+    """
+    # Probing the model in one process and evaluating a checkpoint exchange no gradients.
+    only_needs_model = options.dry_run and (comm.size == 1 or options.checkpoint is not None)
+    if run.topology.simulated_nodes is None or only_needs_model:
+        return comm
+    if run.train.share_gpus and run.train.device != "cpu":
+        raise ConfigError(
+            "topology.simulated_nodes does not work with train.share_gpus = true, because nodes "
+            'cannot share a GPU; set train.device = "cpu", or give each rank its own GPU'
+        )
+    simulated = comm.duplicate()
+    simulated.topology = comm.topology.with_simulated_nodes(run.topology.simulated_nodes)
+    return simulated
 
 
 def build_run_manager(

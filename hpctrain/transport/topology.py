@@ -11,6 +11,8 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+from hpctrain.errors import ConfigError
+
 
 @dataclass(frozen=True)
 class Topology:
@@ -93,6 +95,26 @@ class Topology:
         """
         hosts = [self.hosts[rank] for rank in ranks]
         return Topology.from_node_labels([self.node_of[rank] for rank in ranks], hosts)
+
+    def with_simulated_nodes(self, n_nodes: int) -> Topology:
+        """Divide the ranks of one machine evenly into nodes, of which the first is a largest.
+
+        Raises:
+            ConfigError: The ranks are on several machines, or fewer than the nodes.
+        """
+        setting = f"topology.simulated_nodes = {n_nodes}"
+        if self.n_nodes > 1:
+            raise ConfigError(
+                f"{setting} is for one machine, but this job has {self.describe()}; leave the "
+                "key out to use the real nodes"
+            )
+        if self.size < n_nodes:
+            raise ConfigError(
+                f"{setting} needs at least {n_nodes} ranks, but this job has {self.size}; start "
+                f"more, as with mpirun -n {n_nodes + 1}, or leave the key out"
+            )
+        node_of = tuple(rank * n_nodes // self.size for rank in range(self.size))
+        return Topology(node_of, self.hosts)
 
     def describe(self) -> str:
         """Return a human-readable summary, such as "4 ranks on 2 nodes (2+2)"."""
