@@ -47,7 +47,7 @@ LABELS = {
 NODES = 2
 TUNING_STEPS = 150
 BUDGET_S = 465
-"""Gives the fastest method about `TUNING_STEPS` steps on a Xeon of 2 GHz."""
+"""Gives the fastest method at least `TUNING_STEPS` steps on a Xeon of 2 GHz."""
 CONTEXT = 128
 HELD_OUT_WINDOWS = 32
 SETTLING_STEPS = 3
@@ -108,9 +108,10 @@ def read_fine_tunings(log: Path = LOG) -> dict[str, Result]:
 
 
 def median_step_s(method: str) -> float:
-    """Return the median of a method's step times over its stored jobs."""
-    turns = [r for r in read_results(LOG) if r["method"] == method]
-    return float(median(median(turn["step_s"][SETTLING_STEPS:]) for turn in turns))
+    """Return a method's median step time in its last job."""
+    name = "alone --no-views" if method == "alone" else method  # without DDP, there are no buckets
+    *_, last = (result for result in read_results(LOG) if result["method"] == name)
+    return float(median(last["step_s"][SETTLING_STEPS:]))
 
 
 def format_table() -> str:

@@ -47,13 +47,13 @@ def readme_prose_after(figure: str) -> str:
     return " ".join(rest.partition("\n## ")[0].split())
 
 
-def test_the_readme_quotes_the_stored_times():
+def test_the_readme_quotes_the_stored_fine_tunings():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
-    seconds = {name: run["curve"][-1][1] for name, run in distilgpt2.read_fine_tunings().items()}
-    quoted = seconds["topk"], min(seconds["float16"], seconds["powersgd"]), seconds["ddp"]
-    assert re.findall(r"(\d+) s\b", readme_prose_after("distilgpt2")) == [
-        f"{s:.0f}" for s in quoted
-    ]
+    losses = {name: run["curve"][-1][2] for name, run in distilgpt2.read_fine_tunings().items()}
+    quoted = losses["topk"], min(losses["float16"], losses["powersgd"]), losses["ddp"]
+    prose = readme_prose_after("distilgpt2")
+    assert re.findall(r"\d\.\d+", prose) == [f"{loss:.2f}" for loss in quoted]
+    assert f"{distilgpt2.BUDGET_S} s" in prose
 
 
 def test_the_readme_quotes_the_stored_results_of_the_four_methods():
