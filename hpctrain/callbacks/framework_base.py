@@ -127,6 +127,7 @@ class FrameworkCheckpointer:
         handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
         self._manager = manager
         manager.position.has_known_end = True
+        manager.checkpoints.random_replay.disable_marks()
         # The library or a callback holds these; `AttributeCheckpointer` saves or names the others.
         assert isinstance(manager.listener, ScriptChecks)
         manager.listener.untracked.ignored_categories |= {"scheduler", "scaler", "average"}
@@ -134,7 +135,7 @@ class FrameworkCheckpointer:
         """The tracked wrappers of the framework's data loaders."""
         self.warn = manager.warnings.warn
         for name, loader in manager.loaders.items():
-            loader.passes_to_skip = 0  # the framework skips finished epochs itself
+            loader.skip_passes(0)  # the framework skips finished epochs itself
             if name not in manager.state.loader_wrappers:
                 loader.lookahead.rng = None  # the callback knows how the framework fetches
 

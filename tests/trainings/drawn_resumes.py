@@ -4,11 +4,12 @@
 
 `drawn_loops.py` draws what happens inside a step, and this module what happens around the steps:
 `epochs` and `steps`, `break`, changes between loops, every scheduler of PyTorch, stops and kills,
-other world sizes, and a second start of the complete run. Ranks are threads. A kill is an exception
-on all ranks, after which nothing is saved.
+shuffles by hand, other world sizes, and a second start of the complete run. Ranks are threads. A
+kill is an exception on all ranks, after which nothing is saved.
 
 At one world size, a script must end with the bits of the same script without hpctrain. After a
 change of size, it must end where the plain script ends, and keep the learning rate in its range.
+At any size, a whole epoch sees each sample once, and every rank has its own noise.
 """
 
 import contextlib
@@ -34,6 +35,7 @@ from hpctrain.custom_loop.checks.instance_finder import InstanceFinder
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.random_sources import SOURCES, RandomSource
 from tests.support.resuming import mlp
 
 PEAK = 0.05
@@ -104,6 +106,8 @@ class Script:
     jobs: tuple[Job, ...]
     rerun: Job
     first_step: int
+    sources: tuple[str, str]
+    """The generator that all ranks seed alike and shuffle with, and one that is seeded by rank."""
 
 
 def draw_script(seed):
@@ -136,6 +140,7 @@ def draw_script(seed):
         jobs=(*jobs, Job(next(sizes))),
         rerun=Job(next(sizes)),
         first_step=rng.choice([0, 0, 1]),
+        sources=tuple(rng.sample(SOURCES, 2)),
     )
 
 
@@ -151,6 +156,9 @@ class Outcome:
     epochs: float = 0.0
     """How much the run has trained in all its jobs."""
     schedule_step: int = 0
+    whole_epochs: list = field(default_factory=list)
+    """This rank's samples in each epoch that the job has trained from its start to its end."""
+    noise: list = field(default_factory=list)
 
 
 class Launch:
@@ -160,19 +168,23 @@ class Launch:
         self.script, self.job, self.comm = script, job, comm.duplicate()
         self.data = torch.randn(script.samples, 4, generator=torch.Generator().manual_seed(1))
         sampler = DistributedSampler(self.data, comm.size, comm.rank)
-        self.loader = DataLoader(self.data, sampler=sampler)
+        self.loader = DataLoader(range(script.samples), sampler=sampler)
         self.epoch_steps = script.fixed_epoch or len(self.loader)
         total = self.epoch_steps * sum(stage.epochs for stage in script.stages)
         self.model = mlp()
         self.optimizer = torch.optim.SGD(self.model.parameters(), PEAK, momentum=0.5)
         self.scheduler = SCHEDULERS[script.scheduler](self.optimizer, total, self.epoch_steps)
         self.state = {"epochs": 0.0}
+        self.shared = RandomSource(script.sources[0], seed=5)
+        self.own = RandomSource(script.sources[1], seed=6 + comm.rank)
+        self.seen = []
         self.outcome = Outcome()
         self.ticks = itertools.count(1)
         self.track = None
         self.epochs = self.steps = range
         if out:
             given = {"scheduler": self.scheduler, "state": self.state}
+            given |= self.shared.tracked | self.own.tracked
             if script.tracks_loader:
                 given["loader"] = self.loader
             self.track = hpctrain.track(self.model, self.optimizer, out=out, comm=comm, **given)
@@ -215,6 +227,8 @@ class Launch:
     def run_epochs(self, stage):
         for epoch in self.epochs(stage.epochs * (1 + stage.breaks)):
             self.loader.sampler.set_epoch(epoch)
+            self.order = self.shared.permutation(self.script.samples)
+            self.seen = []
             self.tick()
             self.model[0].bias.detach().mul_(0.9)  # a resumed epoch repeats this line
             if stage.loop == "nested":
@@ -225,6 +239,8 @@ class Launch:
             else:
                 for batch in self.loader:
                     self.train_step(batch)
+            if len(self.seen) == self.epoch_steps:
+                self.outcome.whole_epochs.append(list(self.seen))
             self.tick()
             if stage.breaks and epoch + 1 >= stage.epochs:
                 break
@@ -235,6 +251,7 @@ class Launch:
                 self.loader.sampler.set_epoch(epoch)
                 yield from self.loader
 
+        self.order = self.shared.permutation(self.script.samples)
         batches = endless()
         n_steps = stage.epochs * self.epoch_steps
         for step in self.count_steps(n_steps * (1 + stage.breaks)):
@@ -251,9 +268,14 @@ class Launch:
     def fetch(self, batches, step):
         if self.script.tracks_loader:
             return next(batches)
-        return self.data[None, (step * self.comm.size + self.comm.rank) % len(self.data)]
+        return (step * self.comm.size + self.comm.rank) % len(self.data)
 
-    def train_step(self, batch):
+    def train_step(self, position):
+        sample = self.order[int(position)]
+        noise = self.own.uniform()
+        self.seen.append(sample)
+        self.outcome.noise.append(noise)
+        batch = self.data[None, sample] + 0.1 * (noise - self.shared.uniform())
         self.optimizer.zero_grad()
         (self.model(batch) - batch.flip(1)).square().mean().div(self.comm.size).backward()
         gradients = [weight.grad for weight in self.model.parameters() if weight.requires_grad]
@@ -282,7 +304,14 @@ class Launch:
 
 def launch(script, job, out=None):
     """Run one job, and return the outcome of rank 0."""
-    return run_threads(job.ranks, lambda comm: Launch(script, job, comm, out).run())[0]
+    outcomes = run_threads(job.ranks, lambda comm: Launch(script, job, comm, out).run())
+    # A last batch is padded, as by DistributedSampler, so only distinct samples are counted.
+    for by_rank in zip(*(outcome.whole_epochs for outcome in outcomes), strict=True):
+        n_seen = len(set().union(*by_rank))
+        assert n_seen == script.samples, f"an epoch saw {n_seen} of {script.samples} samples"
+    streams = {tuple(outcome.noise) for outcome in outcomes}
+    assert streams == {()} or len(streams) == job.ranks, "several ranks drew the same noise"
+    return outcomes[0]
 
 
 def find_fault(script, out, counts):
@@ -346,6 +375,8 @@ def check_seeds(seeds):
                 fault = find_fault(draw_script(seed), Path(folder, "run"), counts)
             except RankError as error:
                 fault = repr(error.__cause__)
+            except AssertionError as error:
+                fault = str(error)
         if fault:
             faults[seed] = fault
     return faults, counts

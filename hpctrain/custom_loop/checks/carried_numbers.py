@@ -26,6 +26,7 @@ from torch import Tensor
 from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.checks.loop_source import (
     Loop,
+    find_carried_shuffles,
     find_carried_variables,
     is_library_frame,
     look_up_variable,
@@ -84,11 +85,26 @@ class CarriedNumbersCheck:
                     loops = loops[-1:]
                 for loop in loops:
                     lost.update(self._find_lost_numbers(loop, scope, frame))
+                    self._warn_of_carried_orders(loop, frame)
             if not in_resumable_loop:
                 break  # only the loop that reads the loader skips anything
         if names := sorted(lost - self._reported):
             self._reported |= lost
             self._warn("state", _format_warning(names))
+
+    def _warn_of_carried_orders(self, loop: Loop, frame: FrameType) -> None:
+        """Warn of a list that each iteration shuffles further, starting from the last order."""
+        for variable in find_carried_shuffles(loop):
+            name = ast.unparse(variable)
+            if name in self._reported or self._reads_saved_state(variable, frame):
+                continue
+            self._reported.add(name)
+            self._warn(
+                "data",
+                f"the loop shuffles {name} in place, but no checkpoint holds its earlier order. "
+                "A resumed epoch therefore gets another order, and may repeat some samples and "
+                "miss others. Shuffle a new list of indices in each epoch",
+            )
 
     def _find_lost_numbers(self, loop: Loop, scope: ast.AST, frame: FrameType) -> Iterator[str]:
         """Yield the numbers that one loop carries, other than timers and those that are saved."""

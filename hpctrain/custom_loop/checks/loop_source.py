@@ -82,6 +82,26 @@ def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) 
     return sorted(name for name in carried if not name.startswith(new_objects))
 
 
+def find_carried_shuffles(loop: Loop) -> list[ast.expr]:
+    """Return the variables that a loop passes to an in-place `shuffle`, and never assigns."""
+    assigned: set[str] = set()
+    shuffled = []
+    for node in ast.walk(loop):
+        match node:
+            case ast.Expr(
+                ast.Call(ast.Name("shuffle") | ast.Attribute(attr="shuffle"), [argument])
+            ):
+                shuffled.append(argument)
+            case ast.stmt():
+                assigned |= read_and_assigned_names(node)[1]
+    carried = []
+    for argument in shuffled:
+        read, _ = read_and_assigned_names(argument)
+        if read and read.isdisjoint(assigned):
+            carried.append(argument)
+    return carried
+
+
 class _ReadBeforeWriteAnalysis:
     """Static analysis that finds the variables which a loop body reads before assigning them.
 

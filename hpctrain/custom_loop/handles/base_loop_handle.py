@@ -339,7 +339,7 @@ class LoopHandle:
             observer.manager = manager.reporter
         if guard := self._context.abort_guard:
             # A weak reference, because the guard lives as long as the process.
-            weak_check = WeakMethod(manager.is_harmless_rerun_error)
+            weak_check = WeakMethod(manager.dismiss_rerun_error)
             guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
         return manager
 

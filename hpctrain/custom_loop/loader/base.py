@@ -52,10 +52,12 @@ class PositionTrackingLoader(ABC):
         """Called after each wait for a batch, with False if the pass has none left."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
         """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
-        self.passes_to_skip = 0
+        self._passes_to_skip = 0
         """Passes that were completed before the resume; they now yield nothing."""
         self.on_passes_skipped: Callable[[], None] | None = None
         """Called in the last of these passes."""
+        self.after_pass: Callable[[], None] | None = None
+        """Called when the script goes on after a pass, or after the last one that is skipped."""
         self.is_finished = False
         """True if training ended early in a previous attempt, so that all passes are empty."""
         self.passes_in_iteration = 0
@@ -65,9 +67,9 @@ class PositionTrackingLoader(ABC):
 
         Such a pass is a peek, as by `next(iter(loader))`.
         """
-        self.counts_in_iteration = True
+        self._counts_in_iteration = True
         """True if the current pass began in the current iteration, and so counts for it."""
-        self.batch_in_use = False
+        self._batch_in_use = False
         """True if the loop still needs its last batch, which is then repeated after a resume."""
         self.num_prefetched = 0
         """Batches that a framework has fetched but not trained on whenever it requests another."""
@@ -146,7 +148,7 @@ class PositionTrackingLoader(ABC):
         It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
         uninterrupted run does.
         """
-        resumes = self._is_resuming and not self.passes_to_skip and torch.is_grad_enabled()
+        resumes = self._is_resuming and not self._passes_to_skip and torch.is_grad_enabled()
         if self.is_iterating and self.lookahead.is_filling:  # a prefetcher begins when it is made
             return self._resumed_batch
         return self.batch if resumes else 0
@@ -169,14 +171,34 @@ class PositionTrackingLoader(ABC):
         """True while a training loop is in the middle of a pass over the loader. Local."""
         return self._active_reader is not None
 
-    def detect_endless_iterator(self) -> None:
-        """Detect whether the script reads this loader through an endless iterator. Local.
-
-        It is called when a loop over `sync.epochs` or `sync.steps` starts its next iteration. An
-        iterator that is still open then outlives the loop's iterations.
-        """
+    def begin_iteration(self) -> None:
+        """Count passes anew, because a loop over `epochs` or `steps` has moved on. Local."""
+        self.end_epoch_if_abandoned()
+        self.passes_in_iteration = 0
+        self._passes_to_skip = 0
+        self._counts_in_iteration = not self.is_iterating
         if not self._is_resuming:
-            self._endless = self.is_iterating
+            self._endless = self.is_iterating  # an open iterator outlives the loop's iterations
+
+    def skip_passes(self, count: int) -> None:
+        """Make the next passes yield nothing, because an earlier job has completed them. Local."""
+        self._passes_to_skip = count
+
+    def infer_passes_in_iteration(self, *, has_loops: bool) -> None:
+        """Set `passes_in_iteration` after restoring an old checkpoint that lacks it. Local."""
+        self.passes_in_iteration = 0 if has_loops else self.num_passes
+
+    def exclude_pass_from_iteration(self) -> None:
+        """Do not skip the current pass after a resume, since another loader drives it. Local."""
+        self._counts_in_iteration = False
+
+    def prepare_for_checkpoint(self, *, is_read_by_steps: bool) -> None:
+        """End an abandoned pass, and note whether a resume must repeat the last batch. Local.
+
+        That is so if the steps read other loaders, inside a loop over this one.
+        """
+        self.end_epoch_if_abandoned()
+        self._batch_in_use = self.is_iterating and not is_read_by_steps
 
     def _inspect_iter_call_site(self, loader: object) -> None:
         """Check how the script calls `iter(loader)`, for patterns that affect a resume.
@@ -190,7 +212,7 @@ class PositionTrackingLoader(ABC):
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
             self._endless = True
-            self.passes_to_skip = 0
+            self._passes_to_skip = 0
         if self._was_left_open and self._is_resuming:
             self._end_or_continue_open_pass(sys._getframe(2))
 
@@ -216,20 +238,24 @@ class PositionTrackingLoader(ABC):
             "delete the iterator before its loop ends, or share one iter(loader) between the loops",
         )
         if not continues:
-            self._is_resuming = self.counts_in_iteration = False
+            self._is_resuming = self._counts_in_iteration = False
             self.end_epoch_if_abandoned()
 
     def _iter_training_batches(self) -> Iterator[Any]:
         """Yield the next epoch's batches, except those trained on before the resumed checkpoint."""
         if self.is_finished:
             return
-        if self.passes_to_skip:
-            was_peek = bisect(self._peek_ranges, self.num_passes - self.passes_to_skip) % 2
-            self.passes_to_skip -= 1
-            if not self.passes_to_skip and self.on_passes_skipped and self._is_loop_thread():
+        if self._passes_to_skip:
+            was_peek = bisect(self._peek_ranges, self.num_passes - self._passes_to_skip) % 2
+            self._passes_to_skip -= 1
+            if not self._passes_to_skip and self.on_passes_skipped and self._is_loop_thread():
                 self.on_passes_skipped()
-            if was_peek:  # the script needs that batch again; the restore undoes its effects
-                yield from self._peek_batch()
+            try:
+                if was_peek:  # the script needs that batch again; the restore undoes its effects
+                    yield from self._peek_batch()
+            finally:
+                if not self._passes_to_skip:
+                    self._announce_pass_end()
             return
         self.end_epoch_early()
         if self._is_resuming:
@@ -246,6 +272,16 @@ class PositionTrackingLoader(ABC):
                 self._active_reader = None
                 if self._consumed:  # the loop has left the pass
                     self.lookahead.pause()
+                self._announce_pass_end()
+
+    def _announce_pass_end(self) -> None:
+        # Python may close an abandoned iterator in any thread, or while it shuts down.
+        if (
+            self.after_pass
+            and not sys.is_finalizing()
+            and threading.get_ident() == self.loop_thread
+        ):
+            self.after_pass()
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Set the function to call before each batch, where checkpoints are taken. Local.
@@ -338,16 +374,16 @@ class PositionTrackingLoader(ABC):
         """Count the current epoch as completed, and reset the batch position to 0."""
         self.num_passes = self.num_passes + 1
         self._consumed = 0
-        self.passes_in_iteration += self.counts_in_iteration
-        self._endless |= not self.counts_in_iteration
-        self.counts_in_iteration = True
+        self.passes_in_iteration += self._counts_in_iteration
+        self._endless |= not self._counts_in_iteration
+        self._counts_in_iteration = True
         self._pass_start = None
         self._fingerprint.reset_sample_order()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
         held = self.num_prefetched + self.lookahead.num_held
-        untrained = (self.batch_in_use + held) * self._batches_per_step
+        untrained = (self._batch_in_use + held) * self._batches_per_step
         is_inside_pass = self.is_iterating or self._is_resuming
         state = {
             "passes": self.num_passes,
@@ -360,7 +396,7 @@ class PositionTrackingLoader(ABC):
             "epochs": self._epochs.current_epochs if is_inside_pass else {},
             "endless": self._endless,
         }
-        if ahead := self.lookahead.states_to_repeat(self.batch_in_use):
+        if ahead := self.lookahead.states_to_repeat(self._batch_in_use):
             state["ahead"] = ahead
         if self._peek_size > 1:
             state["look size"] = self._peek_size

@@ -166,6 +166,7 @@ class LoopRngState(RngState):
         """Restore the RNG state of a checkpoint that was taken after `samples` samples. Local.
 
         If the world size has changed, this rank's generators are reseeded from `samples` instead.
+        `RandomReplay` then makes those equal again that were equal on all ranks.
         """
         shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
         same_size = "torch" in state.tensors

@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import cast
+
+from torch.utils.data import DataLoader
 
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
+from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.phases import TRANSITIONS, Phase, Place
+from hpctrain.custom_loop.resume.random_replay import START, RandomReplay
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.errors import warn_user
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.runs.checkpoint import restore
+from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize, extrapolate_size
 from hpctrain.runs.checkpoint.tensor_reader import KeptBytes
 from hpctrain.state import Counter, State, Stateful
@@ -29,6 +35,8 @@ log = logging.getLogger(__name__)
 
 MEASUREMENT = "measurement.0"
 """The checkpoint component of `diversity=` and `batch=`, which a resumed script may add or drop."""
+_RANDOM_MARKS = "random.marks"
+"""The component of `RandomReplay`, which checkpoints up to 0.7.0 lack."""
 
 
 class LoopCheckpoints:
@@ -64,6 +72,7 @@ class LoopCheckpoints:
         self._position = position
         self._components = components
         self.worker_starts = PersistentWorkerStarts()
+        self.random_replay = RandomReplay(comm, state.objects, state.gpu)
         self._phase = Phase.TRAINING
         self._restored: dict[str, State] = {}
         """The loaded checkpoint, kept during the replay."""
@@ -98,7 +107,7 @@ class LoopCheckpoints:
             return
         if MEASUREMENT in stored:
             current.setdefault(MEASUREMENT, State())
-        for name in self._components.keys() - stored.keys():
+        for name in {*self._components, _RANDOM_MARKS} - stored.keys():
             del current[name]
         template = state.checkpoint_parts_to_load(checkpoint.path, stored, current)
         large = {*state.modules, *state.adapters} - state.loaders.keys()
@@ -107,6 +116,8 @@ class LoopCheckpoints:
         self._phase = Phase.REPLAY_TO_BATCH
         if record.get("after_loop"):
             self._phase = Phase.REPLAY_TO_LOOP_END
+        marks = self._restored.get(_RANDOM_MARKS, State())
+        self.random_replay.begin_replay(marks, checkpoint.size, checkpoint.step)
         self.setup.restore_from_checkpoint(record)
         self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(record)
@@ -116,6 +127,24 @@ class LoopCheckpoints:
         for optimizer in state.optimizers:
             # Otherwise schedulers warn if the resumed epoch has no batch before their step.
             torch_compat.mark_optimizer_stepped(optimizer)
+
+    def watch_loaders(self, patches: ExitStack) -> None:
+        """Observe where data loaders draw random numbers, until `patches` is closed. Local."""
+        replay = self.random_replay
+        self.worker_starts.watch(patches)
+        observer = observe_method(DataLoader, torch_compat.GET_ITERATOR, replay.start_loader)
+        patches.enter_context(observer)
+        for name, loader in self._state.loaders.items():
+            loader.after_pass = partial(replay.visit, f"after_pass.{name}")
+            patches.callback(setattr, loader, "after_pass", None)
+
+    def return_to_script(self) -> None:
+        """Give the code after `track` the random numbers of the run's first job. Local."""
+        # A script without any tracked loop skips nothing, and trains on from its checkpoint.
+        trains_on = self._phase is Phase.REPLAY_TO_LOOP_END and not self._position.step
+        if trains_on:
+            self.random_replay.end_replay()
+        self.random_replay.visit(START)
 
     @property
     def phase(self) -> Phase:
@@ -130,6 +159,8 @@ class LoopCheckpoints:
         if restores:
             self._restore_again()
         self._phase = phase
+        if phase in (Phase.TRAINING, Phase.JOINING):
+            self.random_replay.end_replay()
         if phase is Phase.TRAINING:
             self._restored = {}  # frees its memory and its files
         return restores
@@ -220,6 +251,7 @@ class LoopCheckpoints:
         self._saved_point = self._position.resume_point
         self.has_unsaved_update = False
         specs = self._state.cross_rank_equality_specs(parts)
+        specs[_RANDOM_MARKS] = RankConsistencySpec()
         self._run_manager.start_checkpoint(progress, parts, specs)
 
     def save_final(self, *, after_loop: bool, was_complete: bool) -> None:
@@ -237,8 +269,10 @@ class LoopCheckpoints:
 
     def _collect(self, after_loop: bool = False) -> dict[str, State]:
         """Collect everything that a checkpoint holds, by name. Collective."""
-        record = self._position.record()
+        self._position.prepare_loaders_for_checkpoint()
+        record = self._position.loops.record()
         parts = self._state.collect_state() | {"random": self._rng.state()}
+        parts[_RANDOM_MARKS] = self.random_replay.state()
         record |= self.setup.checkpoint_entries()
         record |= self.worker_starts.checkpoint_entries()
         record["after_loop"] = after_loop
@@ -254,6 +288,7 @@ class LoopCheckpoints:
         """
         checkpoint = self._run_manager.resume_checkpoint
         assert checkpoint is not None
+        self.random_replay.observe_seeding()
         self._state.restore_objects(checkpoint.path, parts, at_batch=at_batch)
         if not at_batch:
             self._state.rescaler.compare_sizes(checkpoint.size, self._record)
@@ -262,3 +297,4 @@ class LoopCheckpoints:
             if name in parts or name != MEASUREMENT:
                 component.load_state(parts.get(name, State()))
         self._rng.restore(parts["random"], self._position.samples)
+        self.random_replay.adapt_to_world_size()

@@ -29,7 +29,7 @@ class ResumableLoopCounters:
         """The current iteration index of each loop."""
         self.step_ends: dict[str, int] = {}
         """The end with which the script has declared each loop over `steps`, by its number."""
-        self._next_loop = 0
+        self.next_loop = 0
         """The number of the loop that starts next."""
         self._resume_loop = -1
         """The number of the loop in which the script resumes; -1 once it has got there."""
@@ -56,30 +56,30 @@ class ResumableLoopCounters:
     @property
     def has_begun(self) -> bool:
         """True if the script has reached a loop in this job."""
-        return self._next_loop > 0
+        return self.next_loop > 0
 
     @property
     def is_before_saved_loop(self) -> bool:
         """True if the next loop precedes the outermost loop that the checkpoint has reached."""
-        return self._next_loop < self.outer_loop
+        return self.next_loop < self.outer_loop
 
     @property
     def is_at_saved_loop(self) -> bool:
         """True if the next loop is the last one that began before the checkpoint."""
-        return self._next_loop == self._resume_loop
+        return self.next_loop == self._resume_loop
 
     @property
     def resumes_in_inner_loop(self) -> bool:
         """True in an iteration that has yet to reach the nested loop of the checkpoint."""
-        return self._resume_loop >= self._next_loop
+        return self._resume_loop >= self.next_loop
 
     def next_loop_start(self, start: int) -> int:
         """Return the index at which the next loop begins: the checkpoint's, or else `start`."""
-        return self._indices[self._next_loop] if self._next_loop < len(self._indices) else start
+        return self._indices[self.next_loop] if self.next_loop < len(self._indices) else start
 
     def declare_steps(self, start: int, end: int, convert: Callable[[int, int, int], int]) -> None:
         """Record the next loop's end, and give it the index `convert(index, old_end, end)`."""
-        loop = self._next_loop
+        loop = self.next_loop
         if loop <= self._resume_loop:
             old_end = self.step_ends.get(str(loop), 0)
             first = int(start == 1)  # any other start is progress, and scales with the end
@@ -89,7 +89,7 @@ class ResumableLoopCounters:
 
     def resumable_range(self, start: int, end: int) -> Iterator[int]:
         """Like `range(start, end)`, but begin where a checkpoint has left this loop."""
-        loop = self._next_loop
+        loop = self.next_loop
         start = self.next_loop_start(start)
         is_outermost = not self.depth
         if self.is_before_saved_loop:
@@ -106,11 +106,17 @@ class ResumableLoopCounters:
                 try:
                     yield index
                 finally:
-                    self.n_iterations += self._next_loop == loop + 1
+                    self.n_iterations += self.next_loop == loop + 1
         finally:
             self._set_loop_index(loop, max(start, end))
             self.depth -= 1
             self.is_last_iteration &= not is_outermost
+
+    def count_epoch(self, *, idle: bool) -> None:
+        """Record the end of an epoch, which is `idle` if it has read no tracked loader."""
+        self.last_epoch_was_idle = idle
+        if idle:
+            self.n_idle_epochs += 1
 
     def record(self) -> LoopRecord:
         """Return the current index of each epoch or step loop, for a checkpoint."""
@@ -137,27 +143,24 @@ class ResumableLoopCounters:
             self.n_iterations = record["position"] or 0
             indices = [self.n_iterations] if self.n_iterations else []
             for loader in self._loaders:
-                loader.passes_in_iteration = 0 if indices else loader.num_passes
+                loader.infer_passes_in_iteration(has_loops=bool(indices))
         self._indices = indices
         self._resume_loop = len(indices) - 1
         for loader in self._loaders:
-            loader.passes_to_skip = loader.num_passes if indices else loader.passes_in_iteration
+            loader.skip_passes(loader.num_passes if indices else loader.passes_in_iteration)
 
     def _set_loop_index(self, loop: int, index: int) -> None:
         """Record the index of an epoch or step loop, and tell the data loaders what to skip.
 
         After a resume, each loader skips the epochs that it had completed before the checkpoint.
         """
-        self._next_loop = loop + 1
+        self.next_loop = loop + 1
         if loop > self._resume_loop or self._indices[loop] != index:
             self._indices[loop:] = [index]  # this also forgets the loops inside the last iteration
             self._resume_loop = -1
             for loader in self._loaders:
-                loader.end_epoch_if_abandoned()
-                loader.passes_in_iteration = loader.passes_to_skip = 0
-                loader.counts_in_iteration = not loader.is_iterating
-                loader.detect_endless_iterator()
+                loader.begin_iteration()
         elif loop == self._resume_loop:
             self._resume_loop = -1
             for loader in self._loaders:
-                loader.passes_to_skip = loader.passes_in_iteration
+                loader.skip_passes(loader.passes_in_iteration)

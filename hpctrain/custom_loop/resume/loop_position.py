@@ -6,7 +6,6 @@ from collections.abc import Mapping
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
-from hpctrain.custom_loop.resume.loop_record import LoopRecord
 
 _MAX_LEAD_LOADER_IDLE_BATCHES = 100
 """Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
@@ -90,26 +89,32 @@ class LoopPosition:
         """Return True if a checkpoint can name all batches that wrappers have fetched ahead."""
         return all(loader.lookahead.allows_checkpoint() for loader in self.loaders.values())
 
-    def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
-        """Return True if this loader's next batch begins a new training step. Local.
+    def note_batch_request(self, loader: PositionTrackingLoader) -> None:
+        """Record that the script asks a loader for a batch, and find the lead loader.
 
-        Of several loaders that are zipped or nested, the one that was read first (the lead loader)
-        begins the step. It does not once it is exhausted: the code after its loop belongs to the
-        last batch, and the other loaders' epochs are about to be abandoned.
+        Of several loaders that are zipped or nested, that is the one that was read first.
         """
         active = [other for other in self._active_loaders if other.is_iterating or other is loader]
         if loader not in active:
             active.append(loader)
-        loader.counts_in_iteration &= active[0] is loader
-        self._batches_since_lead = 0 if active[0] is loader else self._batches_since_lead + 1
+        if active[0] is loader:
+            self._batches_since_lead = 0
+        else:
+            self._batches_since_lead += 1
+            loader.exclude_pass_from_iteration()
         if self._batches_since_lead > _MAX_LEAD_LOADER_IDLE_BATCHES:
             active = [loader]
         self._active_loaders = active
-        return active[0] is loader and not loader.is_exhausted
 
-    def record(self) -> LoopRecord:
-        """Return the loop counters for a checkpoint, and prepare the loaders for it."""
+    def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
+        """Return True if the batch that was just requested begins a new training step.
+
+        The lead loader begins the step. It does not once it is exhausted: the code after its loop
+        belongs to the last batch, and the other loaders' epochs are about to be abandoned.
+        """
+        return self._active_loaders[0] is loader and not loader.is_exhausted
+
+    def prepare_loaders_for_checkpoint(self) -> None:
+        """Tell each loader that its position is about to be saved."""
         for loader in self.loaders.values():
-            loader.end_epoch_if_abandoned()
-            loader.batch_in_use = loader.is_iterating and loader not in self._active_loaders
-        return self.loops.record()
+            loader.prepare_for_checkpoint(is_read_by_steps=loader in self._active_loaders)

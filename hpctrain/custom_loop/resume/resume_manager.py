@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -31,12 +32,12 @@ from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.custom_loop.resume import script_completion
-from hpctrain.custom_loop.resume.changed_arguments import ChangedArgumentsCheck, script_checksum
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_timer import LoopTimer
 from hpctrain.custom_loop.resume.phases import Phase, Place
+from hpctrain.custom_loop.resume.relaunch import Relaunch
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.resume.run_reporter import RunReporter
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
@@ -51,7 +52,6 @@ from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.run_options import RunOptions
 from hpctrain.runs.stall_history import record_stall
-from hpctrain.runs.status import read_status
 from hpctrain.state import Stateful
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
@@ -134,10 +134,13 @@ class ResumeManager:
             )
             self.checkpoints.resume(keeper.kept)
             keeper.release()
+            self._relaunch = Relaunch(self._comm, lock.run.folder, self.position.step)
+            state.rescaler.may_be_extended |= self._relaunch.may_extend_run
             self._start_logging(lock, state)
             self._watch_script(state)
             watchdog.training_step = partial(self._step_if_training, threading.get_ident())
             watchdog.enforce_stall_limit(partial(record_stall, lock.run.folder.path))
+            self.checkpoints.return_to_script()
             on_error.pop_all()
 
     def note_last_step(self) -> None:
@@ -156,13 +159,9 @@ class ResumeManager:
     def _open_run(
         self, lock: RunDirectoryLock, config: CheckpointConfig, walltime_s: float | None
     ) -> None:
-        """Read the state of the run folder, and start watching for stop requests. Collective."""
+        """Open the run folder, and start watching for stop requests. Collective."""
         comm = self._comm
         folder = lock.run.folder.path
-        status = read_status(folder) if comm.rank == 0 else None
-        is_complete = status is not None and status.state == "complete"
-        is_finished = is_complete and script_completion.has_script_finished(folder)
-        self._was_complete, self._was_finished = comm.broadcast_json([is_complete, is_finished])
         self.lock = lock
         self._exit_stack = stack = lock.exit_stack
         self._run_manager = RunManager(comm, lock.run, config, walltime_s, stack, self._watchdog)
@@ -178,28 +177,17 @@ class ResumeManager:
         manager = self._run_manager
         checkpoint = manager.resume_checkpoint
         step = self.position.step
-        self._arguments: ChangedArgumentsCheck | None = None
         if comm.rank == 0:
             display = ProgressDisplay(None, "none")
             plans = bool(self.measurement and self.measurement.logs_decisions)
             manager.start_metrics_logger(RecordConfig(), display, step, plans=plans)
             facts: dict[str, Any] = {"script": lock.script_name}
-            facts["script_checksum"] = script_checksum()
             facts["exchange"] = [model.algorithm for model in state.models]
-            if self._was_complete:
-                self._arguments = ChangedArgumentsCheck(lock.run.folder, step)
-                facts |= self._arguments.facts
+            facts |= self._relaunch.facts
             environment = environment_info.collect_environment_info(comm.topology, facts)
             lock.run.folder.write_startup_files(None, environment)
             if checkpoint:
                 manager.logger.log_resume(self.position, checkpoint, "", ())
-        have_changed = self._arguments is not None and self._arguments.have_changed
-        self._has_new_arguments = self._was_complete and comm.broadcast_json(have_changed)
-        is_edited = self._arguments is not None and self._arguments.is_script_edited
-        if self._was_finished and comm.broadcast_json(is_edited):
-            self._was_finished = False  # the edit may have added stages or folds
-            state.rescaler.may_be_extended = True
-        state.rescaler.may_be_extended |= self._has_new_arguments
         self.reporter = RunReporter(comm, manager.logger, self.position, state, self.measurement)
         note = lock.run.note
         if checkpoint:
@@ -219,7 +207,7 @@ class ResumeManager:
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}
         for model in state.models:  # all of them, since the script may join one before the others
             self._exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
-        self.checkpoints.worker_starts.watch(self._exit_stack)
+        self.checkpoints.watch_loaders(self._exit_stack)
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
             self._exit_stack.callback(loader.set_batch_callback, None)
@@ -252,19 +240,32 @@ class ResumeManager:
             self._last_step = None
             self.listener.on_outer_loop(counts_steps=stops)
         loops = self.position.loops
+        replay = self.checkpoints.random_replay
+        loop = loops.next_loop
+        mark = f"iteration.{loops.depth}"
+        needs_mark = True
         for index in loops.resumable_range(start, end):
             is_boundary = stops or not self.loaders or loops.last_epoch_was_idle
             # A restore here would let the code before the inner loop take effect twice.
             if is_boundary and not loops.resumes_in_inner_loop:
                 self.on_batch_boundary()
+            if needs_mark:
+                replay.visit(mark)
             n_boundaries = self._stops.n_polls
             try:
                 yield index
             except GeneratorExit:
                 exit_code_tracking.record_system_exit()
+                if not sys.is_finalizing():
+                    replay.visit_loop_end(loop)
                 raise
+            finally:
+                replay.discard(mark)
+            # Plain steps must not pay for a mark. A step with an inner loop is like an epoch.
+            needs_mark = not stops or loops.next_loop > loop + 1
             if self.loaders and not stops:
                 self._record_epoch_end(idle=n_boundaries == self._stops.n_polls)
+        replay.visit_loop_end(loop)
         if not self.position.loops.depth:
             self._end_outer_loop()
 
@@ -275,6 +276,7 @@ class ResumeManager:
         Collective.
         """
         loops = self.position.loops
+        self.checkpoints.random_replay.observe_seeding()
         saved = loops.next_loop_start(start)
         if loops.is_before_saved_loop and saved < end:
             self.warnings.warn(
@@ -325,8 +327,7 @@ class ResumeManager:
             )
         if idle:
             self._reach(Place.IDLE_EPOCH)
-        self.position.loops.n_idle_epochs += idle
-        self.position.loops.last_epoch_was_idle = idle
+        self.position.loops.count_epoch(idle=idle)
 
     def on_batch_boundary(self, loader: PositionTrackingLoader | None = None) -> None:
         """Between batches, log metrics, checkpoint if due and stop if requested. Collective.
@@ -362,6 +363,8 @@ class ResumeManager:
         # Optimizers create their state in the first update, so its size is known only now.
         if self.checkpoints.has_unsaved_update and not self._has_host_buffers:
             self._after_first_update()
+        if loader is not None:
+            self.position.note_batch_request(loader)
         begins_step = loader is None or self.position.next_batch_begins_step(loader)
         if begins_step:
             for tracked in self.loaders.values():
@@ -409,8 +412,8 @@ class ResumeManager:
         self.reporter.flush()  # a resumed run does not record it again
         self.checkpoints.start(self.position)
 
-    def is_harmless_rerun_error(self, error: BaseException) -> bool:
-        """Return True, and warn, if an exception comes from rerunning a finished training. Local.
+    def dismiss_rerun_error(self, error: BaseException) -> bool:
+        """Warn, and return True, if an exception comes from rerunning a finished training. Local.
 
         The loops of a finished run yield nothing, so code after them may miss variables that only
         the loop body assigns. The exception ends the script, so it is harmless only if nothing
@@ -422,7 +425,7 @@ class ResumeManager:
         if loops.has_yielded or is_unrelated:
             return False
         may_continue = self.lock.is_named or loops.is_before_saved_loop or loops.is_at_saved_loop
-        if not self._was_finished or (may_continue and self._has_new_arguments):
+        if not self._relaunch.has_nothing_to_train(may_reach_more_loops=may_continue):
             if loops.has_begun and self._run_manager.resume_checkpoint:
                 self._print_on_rank_zero(
                     "a loop was skipped, because an earlier job has finished it. If the code after "
@@ -464,8 +467,8 @@ class ResumeManager:
         self.reporter.has_ended = True
         if self._comm.rank == 0 and not self._comm.is_simulated:
             self._record_script_progress(code)
-        if self._arguments and not code:
-            self._arguments.warn_if_ignored(self.position.step)
+        if self._comm.rank == 0 and not code:
+            self._relaunch.warn_of_ignored_arguments(self.position.step)
         if not code:
             account = self._run_manager.close_account(self.position.step, None)
             if account and self._has_warmed_up:  # not for a complete run that was started again
@@ -542,7 +545,7 @@ class ResumeManager:
         self.reporter.flush()
         if self.observer:
             self.observer.flush(collective=True)
-        self.checkpoints.save_final(after_loop=after_loop, was_complete=self._was_complete)
+        self.checkpoints.save_final(after_loop=after_loop, was_complete=self._relaunch.was_complete)
 
     def _print_on_rank_zero(self, text: str) -> None:
         """Print and log a message on rank 0."""

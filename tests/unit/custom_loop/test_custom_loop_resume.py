@@ -241,7 +241,7 @@ def test_relaunching_a_finished_script_tolerates_unset_loop_variables(tmp_path):
             for _ in sync.steps(count):
                 model(torch.ones(1, 2)).mean().backward()
                 sync.step()
-            was_complete = sync._context.resume_manager.is_harmless_rerun_error
+            was_complete = sync._context.resume_manager.dismiss_rerun_error
             return was_complete(NameError("loss")), was_complete(UsageError("no folder"))
 
     for count, past in ((2, False), (2, True), (3, False)):

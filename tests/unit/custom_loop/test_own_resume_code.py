@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.custom_loop.resume import changed_arguments
+from hpctrain.custom_loop.resume import relaunch
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense
 from hpctrain.runs import environment_info
@@ -79,7 +79,7 @@ def test_only_a_real_change_of_settings_is_named(tmp_path, momentum, lr, loads):
 @pytest.mark.slow
 def test_new_arguments_for_a_complete_run_are_named_but_not_quoted(tmp_path, monkeypatch, capsys):
     def warns(token, epochs=2):
-        for module in (environment_info, changed_arguments):
+        for module in (environment_info, relaunch):
             monkeypatch.setattr(module, "ARGV", ("train.py", "--token", token))
         job(tmp_path, lambda track: track.epochs(epochs))
         printed = capsys.readouterr().err

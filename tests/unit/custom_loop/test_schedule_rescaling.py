@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
 from hpctrain.custom_loop.batch_size.schedules import ScheduleFollower
-from hpctrain.custom_loop.resume import changed_arguments
+from hpctrain.custom_loop.resume import relaunch
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
@@ -197,7 +197,7 @@ def test_a_loop_over_steps_stays_with_a_schedule_that_cannot_move(build, tmp_pat
 @pytest.mark.parametrize(("arguments", "expected"), [([], []), (["--longer"], [*range(10, 20)])])
 def test_new_arguments_extend_a_complete_run(arguments, expected, tmp_path, monkeypatch):
     steps_job(tmp_path, 2, lr.CosineAnnealingLR)
-    monkeypatch.setattr(changed_arguments, "ARGV", [*changed_arguments.ARGV, *arguments])
+    monkeypatch.setattr(relaunch, "ARGV", [*relaunch.ARGV, *arguments])
     assert steps_job(tmp_path, 1, lr.CosineAnnealingLR) == expected
     assert bool(changes(tmp_path)) == bool(expected)
 

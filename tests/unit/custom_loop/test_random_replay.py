@@ -1,0 +1,165 @@
+"""A resumed script shuffles as it did, and its ranks' generators stay equal or apart."""
+
+import contextlib
+import random
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import hpctrain
+from hpctrain.custom_loop.resume.random_replay import RandomReplay
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.state import State
+from hpctrain.transport.threads import run_threads
+from tests.support.random_sources import SOURCES, RandomSource
+from tests.support.resuming import mlp
+
+N = 4
+
+
+def steps_in(outer):
+    def loop(track, source, loader):
+        for _ in getattr(track, outer, range)(3):
+            order = source.permutation(100)
+            for step in track.steps(N):
+                yield order[step]
+
+    return loop
+
+
+def passes_in(outer):
+    def loop(track, source, loader):
+        for _ in getattr(track, outer, range)(3):
+            order = source.permutation(100)
+            for index in loader:
+                yield order[index]
+
+    loop.tracks_loader = True
+    return loop
+
+
+LOOPS = {f"steps in {outer}": steps_in(outer) for outer in ("epochs", "steps", "range")}
+LOOPS |= {f"passes in {outer}": passes_in(outer) for outer in ("epochs", "range")}
+NESTED = LOOPS["steps in epochs"]
+
+
+def launch(out, ranks, stop_after=None, *, loop=NESTED, name="torch", by_rank=False, attach=False):
+    """Return the sample and the noise of each rank's steps."""
+
+    def script(comm):
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        source = RandomSource(name, seed=comm.rank if by_rank else 0)
+        loader = DataLoader(range(N))
+        given = source.tracked | ({"loader": loader} if hasattr(loop, "tracks_loader") else {})
+        if attach:
+            hpctrain.attach(model, optimizer, comm=comm)
+        drawn = []
+        track = hpctrain.track(model, optimizer, out=out, comm=comm, **given)
+        with contextlib.suppress(SystemExit), track:
+            for sample in loop(track, source, loader):
+                drawn.append((sample, source.uniform()))
+                model(torch.ones(1, 4)).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if len(drawn) == stop_after:
+                    track._context.resume_manager._run_manager.stop._stop_file_seen = True
+        return drawn
+
+    return run_threads(ranks, script)
+
+
+@pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
+def test_an_epoch_keeps_its_order_over_several_resumes(loop, tmp_path):
+    (expected,) = launch(tmp_path / "whole", 1, loop=loop)
+    jobs = [launch(tmp_path / "parts", 1, stop, loop=loop)[0] for stop in (2, 3, 1, None)]
+    assert all(jobs)
+    assert [step for job in jobs for step in job] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SOURCES)
+def test_a_shared_seed_continues_its_stream_on_any_world_size(name, tmp_path):
+    (expected,) = launch(tmp_path / "whole", 1, name=name)
+    for ranks, stop_after in ((1, 2), (3, 3), (2, None)):
+        drawn = launch(tmp_path / "parts", ranks, stop_after, name=name)
+        n_steps = len(drawn[0])
+        assert n_steps
+        assert drawn == [expected[:n_steps]] * ranks
+        del expected[:n_steps]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SOURCES)
+def test_seeds_by_rank_never_repeat_a_number_on_any_world_size(name, tmp_path):
+    noise = []
+    for ranks, stop_after in ((1, 2), (2, 3), (3, None)):
+        for drawn in launch(tmp_path, ranks, stop_after, name=name, by_rank=True):
+            assert drawn
+            noise += [number for _, number in drawn]
+    assert len(set(noise)) == len(noise)
+
+
+def test_attach_keeps_its_equal_orders_and_its_noise_by_rank_after_a_single_rank(tmp_path):
+    (expected,) = launch(tmp_path / "whole", 1, attach=True)
+    launch(tmp_path / "parts", 1, 5, attach=True)
+    first, second = launch(tmp_path / "parts", 2, attach=True)
+    assert first[0][0] == expected[5][0]
+    for (sample, noise), (other_sample, other_noise) in zip(first, second, strict=True):
+        assert sample == other_sample
+        assert noise != other_noise
+
+
+def test_seeding_by_rank_after_track_counts_after_a_single_rank(tmp_path):
+    def loop(track, source, loader):
+        torch.manual_seed(track.rank)
+        yield from NESTED(track, source, loader)
+
+    launch(tmp_path, 1, 5, loop=loop)
+    first, second = launch(tmp_path, 2, loop=loop)
+    assert first
+    assert set(first).isdisjoint(second)
+
+
+@pytest.mark.parametrize("by_rank", [False, True])
+def test_the_script_decides_after_a_checkpoint_without_marks(by_rank, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(RandomReplay, "state", lambda self: State())
+        launch(tmp_path, 3, 5, by_rank=by_rank)
+    first, second = launch(tmp_path, 2, by_rank=by_rank)
+    assert first
+    assert (first != second) == by_rank
+
+
+@pytest.mark.slow
+def test_the_workers_of_an_untracked_loader_do_not_repeat_the_first_job(tmp_path):
+    def loop(track, source, loader):
+        batches = iter(DataLoader(range(10_000), shuffle=True, num_workers=1))
+        drawn_later = source.uniform()
+        for _ in track.steps(N):
+            yield int(next(batches)), drawn_later
+
+    (first,) = launch(tmp_path, 1, 2, loop=loop)
+    (second,) = launch(tmp_path, 1, loop=loop)
+    samples, drawn_later = zip(*(pair for pair, _ in first + second), strict=True)
+    assert len(set(samples)) == N
+    assert len(set(drawn_later)) == 1
+
+
+def test_only_a_list_that_keeps_its_order_between_epochs_gets_a_warning(tmp_path):
+    def script(comm):
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        carried = [0, 1]
+        state = {"saved": [0, 1]}
+        with hpctrain.track(model, optimizer, state=state, out=tmp_path, comm=comm) as track:
+            for _ in track.epochs(2):
+                fresh = [0, 1]
+                random.shuffle(fresh)
+                random.shuffle(carried)
+                random.shuffle(state["saved"])
+
+    run_threads(1, script)
+    ((_, text),) = read_resume_warnings(tmp_path)
+    assert "shuffles carried in place" in text
