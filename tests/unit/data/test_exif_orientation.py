@@ -54,7 +54,7 @@ def test_a_begun_run_keeps_its_reading_in_training_and_prediction(tmp_path):
     def train(name, steps, **keys):
         tree = {
             "data": {"kind": "images", "train": str(photos), "side": 8, "workers": 0, **keys},
-            "model": {"kind": "logistic"},
+            "model": {"kind": "mlp", "widths": [8]},  # a logistic model ignores the pixel order
             "lr": {"base": 0.05},
             "batch": {"batch_global": 4},
             "train": {"steps": steps},
