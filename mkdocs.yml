@@ -65,7 +65,7 @@ nav:
       - Patched functions: reference/patched-functions.md
       - Glossary: reference/glossary.md
   - Benchmarks:
-      - Hardware and method: benchmarks/index.md
+      - Main results: benchmarks/index.md
       - Slow networks: benchmarks/slow-networks.md
       - Batch size: benchmarks/batch-size.md
       - Overhead: benchmarks/overhead.md

@@ -70,6 +70,7 @@ MOVED = {
     "custom_loop.replicas.setup": "custom_loop.handles.replica_setup",
     "custom_loop.residual_rollback": "custom_loop.model.residual_rollback",
     "custom_loop.resume.carried_numbers": "custom_loop.checks.carried_numbers",
+    "custom_loop.resume.changed_arguments": "custom_loop.resume.relaunch",
     "custom_loop.resume.instance_finder": "custom_loop.checks.instance_finder",
     "custom_loop.resume.loop_source": "custom_loop.checks.loop_source",
     "custom_loop.resume.non_resumable_loop_check": "custom_loop.checks.non_resumable_loop_check",
