@@ -20,7 +20,11 @@ from hpctrain.launch.launcher_command import (
     add_accelerate_config,
     parse_launcher_command,
 )
-from hpctrain.launch.mpi_launcher_check import MPI_LAUNCHERS, make_mpi_launcher_error
+from hpctrain.launch.mpi_launcher_check import (
+    MPI_LAUNCHERS,
+    find_mpi_launcher,
+    make_mpi_launcher_error,
+)
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit_options import SubmitRequest
 
@@ -43,8 +47,8 @@ _RENAMED_VARIABLES = {
 _WRAPPERS = r"\w+=.*|env|uv|conda|poetry|pixi|nohup|time|timeout|nsys|numactl|(ba)?sh"
 _LAUNCHER_CALL = (
     r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate launch)\s|deepspeed --num"
-    rf"|\b({MPI_LAUNCHERS})\s"
 )
+_ANY_LAUNCHER_CALL = rf"{_LAUNCHER_CALL}|\b({MPI_LAUNCHERS})\s"
 _KEEP_NOTE = (
     "{} stays in the command because of --ranks-per-node 1. It starts once on each node, and must "
     "connect the nodes itself. `track` does not work on its processes"
@@ -60,8 +64,9 @@ def translate_launcher(request: SubmitRequest, site: Site) -> SubmitRequest:
     gpus = parse_gpu_type_and_count(request.gpus_per_node)[1]
     command = parse_launcher_command(request.program, in_container=bool(request.container))
     if command is None:
-        _check_mpi_launcher(request, request.job_options.get("nodes", site.nodes))
-        if request.program and (request.ranks_per_node or gpus) > 1:
+        ranks = request.ranks_per_node or max(gpus, 1)
+        _check_mpi_launcher(request, request.job_options.get("nodes", site.nodes), ranks)
+        if request.program and ranks > 1:
             _check_wrapped_launcher(request.program)
         return request
     try:
@@ -191,16 +196,16 @@ def _parse_count(command: LauncherCommand, name: str, text: str) -> int:
     return int(text)
 
 
-def _check_mpi_launcher(request: SubmitRequest, nodes: int) -> None:
-    """Refuse mpirun and its like, unless the user has asked for a single rank that runs it."""
-    names = [Path(word).name for word in request.program]
-    for index, name in enumerate(names):
-        if re.fullmatch(rf"({MPI_LAUNCHERS})(\.(hydra|mpich|openmpi))?", name):
-            if nodes != 1 or request.ranks_per_node != 1:
-                raise make_mpi_launcher_error(request, index, nodes)
-            warn_user(_KEEP_NOTE.format(name))
-        if name.endswith((".py", ".sh")) or not re.fullmatch(_WRAPPERS, names[0]):
-            return  # the remaining words are the program's arguments
+def _check_mpi_launcher(request: SubmitRequest, nodes: int, ranks_per_node: int) -> None:
+    """Refuse mpirun and its like, unless the job has a single rank that runs it."""
+    index = find_mpi_launcher(request.program)
+    if index is None:
+        return
+    if index > 0 and not re.fullmatch(_WRAPPERS, Path(request.program[0]).name):
+        return  # it is an argument of the program
+    if nodes * ranks_per_node != 1:
+        raise make_mpi_launcher_error(request, index, nodes)
+    warn_user(_KEEP_NOTE.format(Path(request.program[index]).name))
 
 
 def _check_wrapped_launcher(program: Sequence[str]) -> None:
@@ -210,9 +215,12 @@ def _check_wrapped_launcher(program: Sequence[str]) -> None:
         "submit ... -- torchrun train.py`, or keep this command with --ranks-per-node 1"
     )
     before_script = re.split(r"\.(?:py|sh)\b", " ".join(program))[0]
-    if re.fullmatch(_WRAPPERS, Path(program[0]).name) and re.search(_LAUNCHER_CALL, before_script):
+    commands = [text.split() for text in re.split(r"[;&|()\n]", before_script)]
+    calls_mpi = any(find_mpi_launcher(words) is not None for words in commands)
+    calls_launcher = calls_mpi or re.search(_LAUNCHER_CALL, before_script)
+    if calls_launcher and re.fullmatch(_WRAPPERS, Path(program[0]).name):
         raise UsageError(f"{program[0]} calls a launcher, {problem}")
     for script in (word for word in program if word.endswith(".sh") and os.path.isfile(word)):
         with suppress(OSError, ValueError):
-            if re.search(_LAUNCHER_CALL, re.sub("#.*", "", Path(script).read_text())):
+            if re.search(_ANY_LAUNCHER_CALL, re.sub("#.*", "", Path(script).read_text())):
                 warn_user(f"warning: {script} seems to call a launcher, {problem}")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -15,6 +16,33 @@ from hpctrain.launch.submit_options import SubmitRequest
 
 MPI_LAUNCHERS = r"mpirun|mpiexec|horovodrun|srun"
 _PROGRAM = r"python[\d.]*|torchrun|accelerate|deepspeed|env|conda|uv|(ba)?sh|[^=]*\.(py|sh)"
+_ENVIRONMENT_OPTIONS = ("-n", "--name", "--prefix", "--python")  # of conda and uv
+
+
+def find_mpi_launcher(words: Sequence[str]) -> int | None:
+    """Return the index of the MPI launcher in a command or behind its wrapper. Local, pure."""
+    for index, word in enumerate(words):
+        if "=" in word:  # a variable or an option, as in MPIRUN=/usr/bin/mpirun
+            continue
+        name = Path(word).name
+        previous = words[index - 1] if index else ""
+        is_launcher = re.fullmatch(rf"({MPI_LAUNCHERS})(\.(hydra|mpich|openmpi))?", name)
+        if is_launcher and _starts_program(previous, words[index + 1 :]):
+            return index
+        is_program = re.fullmatch(r"python[\d.]*|.*\.(py|sh)", name)
+        if is_program and previous not in _ENVIRONMENT_OPTIONS:
+            break  # the remaining words are its arguments
+    return None
+
+
+def _starts_program(previous: str, following: Sequence[str]) -> bool:
+    """Return False if the words around a launcher's name show that it is only mentioned."""
+    if previous in _ENVIRONMENT_OPTIONS or not following or following[0] == "--version":
+        return False
+    if not re.fullmatch(r"--\w[\w-]*", previous) or not following[0].startswith("-"):
+        return True
+    # It may be an option's value, as in `uv run fit --launcher srun --lr 1`.
+    return any(re.fullmatch(rf"-np?|{_PROGRAM}", Path(word).name) for word in following)
 
 
 def make_mpi_launcher_error(request: SubmitRequest, start: int, nodes: int) -> UsageError:
@@ -31,6 +59,7 @@ def make_mpi_launcher_error(request: SubmitRequest, start: int, nodes: int) -> U
     program = [*request.program[:start], *(words[end:] or ["PROGRAM"])]
     return UsageError(
         f"{launcher}: the job starts the command once for each rank, under MPI, so every rank "
-        "would start all processes again. Leave out the launcher and its options, and give the "
+        "would start all processes again. Only a job with --nodes 1 --ranks-per-node 1 can keep "
+        "the launcher. Otherwise leave it out with its options, and give the "
         f"counts to hpctrain: hpctrain submit ... {shlex.join([*flags, '--', *program])}"
     )

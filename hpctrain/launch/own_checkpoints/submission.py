@@ -22,6 +22,15 @@ _EXAMPLE = "--resume-args '--resume {checkpoint}'"
 _MISPLACED = r"(?<!\$)\{(checkpoint|ckpt)\}"
 _MISSPELLED = r"(?<!\$)\{[\w -]*\}|[{<$](checkpoint|ckpt)(?![\w.:])|(?<![\w.])checkpoint\}"
 _DECORATED = r"[${]\{checkpoint\}"
+# Braces within a longer value may be the program's own template, as in {ckpt}-{epoch}.pt.
+_AS_PATH = r"""(^|[\s=])['"]?\{(checkpoint|ckpt)\}['"]?($|[\s/;])"""
+_AS_VALUE = r"""(^|[\s=])['"]?\{[\w -]*\}['"]?($|\s)"""
+_NEAR_MISS = r"""(^|[\s=])['"]?[{<$](checkpoint|ckpt)|\s\$\{(checkpoint|ckpt)\}|checkpoint\}"""
+# A loop without a list reads a shell's arguments too, and a script sourced last inherits them.
+_READS_ARGUMENTS = (
+    r"\$\{?!?[@*1-9]|\$#|\$\{!?#\}|BASH_ARGV|\bgetopts\b|\bfor \w+[;\s]+do\b"
+    r"|(^|[;&\n])\s*(source|\.) +[^\s;&]+[;\s]*$"
+)
 
 
 def review_submission(job: BatchJob) -> list[str]:
@@ -33,9 +42,9 @@ def review_submission(job: BatchJob) -> list[str]:
     own = job.own_checkpoints
     if own is None:
         return []
-    _check_placeholder(job, " ".join(own.resume_args))
+    _check_placeholder(job, own.resume_args)
     if own.resume_args:
-        _check_shell_command(job.user_argv)
+        _check_shell_command(job.user_argv, own.resume_args)
     limit = job.max_attempts * (1 if job.counts_all_attempts else TOTAL_ATTEMPTS_FACTOR)
     if job.after_stop != "exit":
         warn_user(f"the job ends after at most {limit} attempts in total (--max-attempts)")
@@ -49,37 +58,64 @@ def review_submission(job: BatchJob) -> list[str]:
         return [f"--checkpoints {own.pattern} cannot be checked here: {error}"]
 
 
-def _check_placeholder(job: BatchJob, resume_args: str) -> None:
+def _check_placeholder(job: BatchJob, resume_args: tuple[str, ...]) -> None:
+    """Refuse braces that stand for the checkpoint but are not filled in, and warn of others."""
+    text = " ".join(resume_args)
     for word in (*job.user_argv, *map("=".join, job.environment.items())):
         if re.search(_MISPLACED, word):
-            raise UsageError(
+            problem = (
                 f"{word}: the checkpoint's path is filled in only in --resume-args, not in the "
                 f"command or in --env. Move it there, as in {_EXAMPLE}"
             )
-    mistake = _DECORATED if PLACEHOLDER in resume_args else _MISSPELLED
-    if re.search(mistake, resume_args, re.IGNORECASE):
-        raise UsageError(
-            f"--resume-args {resume_args}: the only placeholder is {PLACEHOLDER}, as in {_EXAMPLE}"
-        )
+            # Whoever has spelled the placeholder correctly means something else by {ckpt}.
+            is_other_name = PLACEHOLDER in text and PLACEHOLDER not in word
+            if re.search(_AS_PATH, word) and not is_other_name:
+                raise UsageError(problem)
+            _warn_of_braces(problem)
+    mistake = _DECORATED if PLACEHOLDER in text else _MISSPELLED
+    if re.search(mistake, text, re.IGNORECASE):
+        problem = f"--resume-args {text}: the only placeholder is {PLACEHOLDER}, as in {_EXAMPLE}"
+        first_option = " ".join(resume_args[:2])
+        if re.search(_NEAR_MISS, text, re.IGNORECASE) or re.search(_AS_VALUE, first_option):
+            raise UsageError(problem)
+        _warn_of_braces(problem)
 
 
-def _check_shell_command(argv: tuple[str, ...]) -> None:
+def _warn_of_braces(problem: str) -> None:
+    warn_user(f"warning: {problem}. Ignore this if the program fills in the braces itself")
+
+
+def _check_shell_command(argv: tuple[str, ...], resume_args: tuple[str, ...]) -> None:
     """Refuse `bash -c TEXT` if the text does not get the appended arguments, or loses the first."""
     shell = ""
     for index, word in enumerate(argv[:-1]):
+        if word.endswith(".py"):
+            return  # the remaining words are the program's arguments
         if re.fullmatch(SHELLS, Path(word).name):
             shell = word
         elif shell and re.fullmatch(r"-[a-z]*c[a-z]*", word):
-            text, *arguments = argv[index + 1 :]
-            uses_arguments = re.search(r"\$\{?[@*1-9]", text)
-            # The first word after the text becomes $0.
-            if (uses_arguments and arguments) or (not arguments and "$0" in text):
+            start = index + 1
+            while argv[start].startswith("-") and start + 1 < len(argv):  # as in bash -c -- TEXT
+                start += 1
+            text, *arguments = argv[start:]
+            if _gets_resume_args(text, arguments, resume_args):
                 return
-            text += "" if uses_arguments else ' "$@"'
-            command = shlex.join([*argv[: index + 1], text, *(arguments or [shell])])
+            text += "" if re.search(_READS_ARGUMENTS, text) else ' "$@"'
+            command = shlex.join([*argv[:start], text, *(arguments or [shell])])
             raise UsageError(f"{shell} -c would drop --resume-args. Pass them on: -- {command}")
         elif not word.startswith("-") and not argv[index - 1].endswith("o"):  # as in -o pipefail
             shell = ""  # the following options are a script's
+
+
+def _gets_resume_args(text: str, arguments: list[str], resume_args: tuple[str, ...]) -> bool:
+    """Return True if a shell's text reads what is appended to its `arguments`."""
+    # The first word after the text becomes $0.
+    if arguments or re.fullmatch(rf"_|--|{SHELLS}", resume_args[0]):
+        return bool(re.search(_READS_ARGUMENTS, text))
+    numbers = {int(digit) for digit in re.findall(r"\$\{?(\d)", text)}
+    paths = {number for number, word in enumerate(resume_args) if PLACEHOLDER in word}
+    # As in `--load $1`. A text that also reads further words has miscounted.
+    return 0 in numbers or (bool(paths) and numbers == paths)
 
 
 def _review_checkpoints(pattern: str, run: Path) -> list[str]:

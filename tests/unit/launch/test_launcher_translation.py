@@ -162,3 +162,36 @@ def test_a_launcher_behind_another_command_is_noticed(capsys):
 @pytest.mark.parametrize("command", ["env A=b python a.py torchrun x", "fit --strategy deepspeed"])
 def test_other_commands_are_unchanged(command):
     assert shlex.join(build(command).user_argv) == command
+
+
+@pytest.mark.parametrize("gpus", ["0", "1"])
+def test_a_job_that_has_one_rank_by_default_may_run_an_mpi_launcher(gpus):
+    assert build("mpirun -n 2 python a.py", gpus_per_node=gpus).user_argv[0] == "mpirun"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "mpirun ./fit",
+        "conda run --no-capture-output mpirun -n 4 ./fit",
+        "uv run --python python3 srun a.py",
+        "bash -c 'cd a && mpirun python a.py'",
+    ],
+)
+def test_the_refusal_of_an_mpi_launcher_says_how_to_keep_it(command):
+    with pytest.raises(UsageError, match="--ranks-per-node 1"):
+        build(command)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "env MPI=/usr/bin/mpirun python a.py",
+        "env A=b python -m fit srun x",
+        "conda run -n srun python a.py",
+        "uv run fit --launcher srun --lr 1",
+        "bash -c 'which mpirun && mpirun --version; python a.py'",
+    ],
+)
+def test_a_command_may_mention_an_mpi_launcher(command):
+    assert shlex.join(build(command).user_argv) == command

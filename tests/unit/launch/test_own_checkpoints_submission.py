@@ -124,3 +124,38 @@ def test_a_container_sees_the_patterns_folder(tmp_path, monkeypatch):
 def test_wrong_options_are_refused(options):
     with pytest.raises(UsageError, match="--resume-args|--stop-signal"):
         parse_own_checkpoints(*options)
+
+
+@pytest.mark.parametrize(
+    ("command", "resume_args"),
+    [
+        ("a.py --format {checkpoint}-{epoch}.pt", ""),
+        ("a.py --format {ckpt}", RESUME),
+        ("a.py", "--resume {output_dir}/last.pt"),
+        ("a.py", "--resume latest --overrides {}"),
+        ("a.py", "path=${ckpt}"),
+    ],
+)
+def test_a_programs_own_braces_get_a_warning(command, resume_args, capsys):
+    build(command, resume_args=resume_args)
+    assert "fills in the braces itself" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "bash -c 'python a.py ${1:+--load $1}'",
+        "bash -c 'cd a && source train.sh' bash",
+        "bash -c -- 'python a.py $@' bash",
+        "bash -c 'for a; do P=$a; done; python a.py $P' bash",
+        "python a.py --shell bash -c a.yaml",
+    ],
+)
+def test_a_command_may_read_the_resume_arguments_in_other_ways(command):
+    assert shlex.join(build(command, resume_args=RESUME).user_argv) == command
+
+
+@pytest.mark.parametrize("text", ["'source activate && python a.py' bash", "'python a.py $1 $2'"])
+def test_a_shell_that_only_seems_to_pass_the_arguments_on_is_refused(text):
+    with pytest.raises(UsageError, match="would drop --resume-args"):
+        build(f"bash -c {text}", resume_args=RESUME)
