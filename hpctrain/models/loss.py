@@ -27,9 +27,10 @@ from torch.autograd.function import once_differentiable
 from hpctrain.compat import torch_compat
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
-from hpctrain.errors import ConfigError, DataError
+from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.params.complex_tensors import find_complex_tensors
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]
@@ -357,16 +358,32 @@ def _check_axis_order(outputs: tuple[int, ...], targets: tuple[int, ...]) -> Non
     """Raise ConfigError if flattening samples of these shapes would pair the wrong elements.
 
     That is safe only if one shape merges neighboring axes of the other, as (2, 48) does (2, 6, 8).
+    Shapes that show no moved axis get a warning, since both may divide one sequence into pieces.
     """
     if outputs == targets or math.prod(outputs) != math.prod(targets):
         return  # another size gets its own error
     output_cuts = set(accumulate(outputs, operator.mul, initial=1))
     target_cuts = set(accumulate(targets, operator.mul, initial=1))
-    if not (output_cuts <= target_cuts or target_cuts <= output_cuts):
+    if output_cuts <= target_cuts or target_cuts <= output_cuts:
+        return
+    output_axes = [length for length in outputs if length > 1]
+    target_axes = [length for length in targets if length > 1]
+    moves_channels = output_axes[0] == target_axes[-1] or output_axes[-1] == target_axes[0]
+    if moves_channels or sorted(output_axes) == sorted(target_axes):
         raise ConfigError(
             f"the model returns the shape {tuple(outputs)} for a sample, but a target has the "
             f"shape {tuple(targets)}. Give both the same order of axes; for arrays whose channels "
             'come last, set data.channels_last to "targets" or true'
+        )
+    _warn_once_of_shapes(tuple(outputs), tuple(targets))
+
+
+@cache
+def _warn_once_of_shapes(outputs: tuple[int, ...], targets: tuple[int, ...]) -> None:
+    if detect_launcher_from_env().rank == 0:
+        warn_user(
+            f"warning: the model returns the shape {outputs} for a sample, but a target has the "
+            f"shape {targets}. Both are flattened, so make sure that their elements correspond"
         )
 
 

@@ -34,7 +34,7 @@ def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
     """
     dimensions = file.list_dimensions(name)
     axes = [posixpath.basename(dimension) for dimension in dimensions]
-    if any(axis in _TIME_NAMES for axis in axes[1:]):
+    if any(axis in _TIME_NAMES for axis in axes) and axes[0] not in _TIME_NAMES:
         raise DataError(
             f"{file.path}:{name} has the axes {', '.join(axes)}, but data.lead counts along the "
             'first. Transpose it, or see the recipe for trajectories in the guide "Scientific data"'

@@ -305,3 +305,13 @@ def test_a_pattern_of_tables_is_refused():
     Path("1.csv").write_text("x,y\n1,2\n")
     with pytest.raises(DataError, match="only arrays and token ids can come from several files"):
         load(NamedColumns(train="*.csv", targets="y"))
+
+
+def test_a_forecast_may_have_a_second_time_axis():
+    with h5py.File("a.h5", "w") as file:
+        file["v"] = np.ones((40, 3))
+        file["v"].dims[0].label = "time"
+        file["v"].dims[1].label = "valid_time"
+    data = load_arrays(inputs="a.h5:v", targets="a.h5:v", lead=1)
+    data.close()
+    assert data.spec.input_shape == (3,)

@@ -82,6 +82,14 @@ def test_the_loss_refuses_another_order_of_axes_but_not_merged_axes():
         per_sample_loss(torch.nn.Identity(), spec, values, values.movedim(1, -1))
 
 
+def test_the_loss_warns_once_of_a_sequence_in_other_pieces(capsys):
+    spec = Spec("regression", (10, 6), "float32", 60)
+    values = torch.arange(60.0).reshape(1, 10, 6)
+    for _ in range(2):
+        assert per_sample_loss(torch.nn.Identity(), spec, values, values.view(1, 4, 15))[0] == 0
+    assert capsys.readouterr().err.count("Both are flattened") == 1
+
+
 def test_statistics_are_those_of_the_training_rows_without_their_gaps(monkeypatch):
     monkeypatch.setattr(statistics, "_BLOCK_VALUES", 16)
     values = normal(20, 2, 3, 4) + np.array([1e5, 3])[:, None, None]
