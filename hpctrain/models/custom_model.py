@@ -11,6 +11,7 @@ from torch.nn.parameter import is_lazy
 from hpctrain.config_base import import_user_function, import_user_object
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
+from hpctrain.models.eval_calls import record_eval_calls
 from hpctrain.models.hugging_face import find_hf_models
 from hpctrain.models.pretrained import (
     check_language_models,
@@ -38,10 +39,11 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
     else:
-        target = import_user_object(f'model.kind = "{config.kind}"', config.kind)
-        positional = [spec] if _takes_spec(target, config.args) else []
-        build = import_user_function("model", config.kind, *positional, **config.args)
-        module = build(*positional, **config.args)
+        with record_eval_calls():  # the import may build a part of the model too
+            target = import_user_object(f'model.kind = "{config.kind}"', config.kind)
+            positional = [spec] if _takes_spec(target, config.args) else []
+            build = import_user_function("model", config.kind, *positional, **config.args)
+            module = build(*positional, **config.args)
     if not isinstance(module, nn.Module):
         raise ConfigError(
             f'model.kind = "{config.kind}" returned {type(module).__name__}; '

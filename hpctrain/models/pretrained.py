@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import re
+import sys
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -18,6 +20,9 @@ from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
+
+_MAX_BYTE_VOCABULARY = 512
+"""The most embeddings that a model of bytes has, with its special tokens and padding."""
 
 
 def load_pretrained_model(config: CustomModel) -> Any:
@@ -52,12 +57,22 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
     """Check that no pretrained model in a module takes bytes or characters for its tokens. Local.
 
     Raises:
-        ConfigError: One surely does, and its vocabulary does not have their size.
+        ConfigError: One surely does, and its vocabulary is one of words or subwords.
     """
     if not isinstance(data, Text) or data.tokenizer or data.has_token_ids:
         return
     for model in _find_pretrained_text_models(module):
-        if _count_embeddings(model) != spec.n_outputs:
+        n_embeddings = _count_embeddings(model)
+        if n_embeddings == spec.n_outputs:
+            continue
+        is_similar = spec.n_outputs < n_embeddings <= max(_MAX_BYTE_VOCABULARY, 2 * spec.n_outputs)
+        if is_similar and not _has_subword_tokenizer(model):
+            _warn(
+                f"{type(model).__name__} has {n_embeddings:,} embeddings, and data.tokens = "
+                f'"{data.tokens}" gives {spec.n_outputs:,} tokens. If the model numbers them '
+                "differently, name its tokenizer in data.tokenizer"
+            )
+        else:
             _report_mismatch(module, model, data.describe_missing_tokenizer(model.name_or_path))
 
 
@@ -67,14 +82,51 @@ def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> 
     `is_loaded` says that `from_pretrained` returned the module, whatever marks its weights have.
 
     Raises:
-        ConfigError: the data have more tokens or longer windows than a model takes, or it does
-            not predict next tokens. A model inside the user's own module only gets a warning.
+        ConfigError: the data have more tokens or longer windows than a model takes, or a loaded
+            one does not predict next tokens. One inside the user's own module only gets a warning.
     """
     if spec.task == "language" and not hasattr(module, "per_sample_loss"):
         is_text_model = is_loaded and hasattr(module, "get_input_embeddings")
         models = [unwrap_peft(module)] if is_text_model else _find_pretrained_text_models(module)
         for model in models:
-            _check_lm_matches_data(module, model, spec)
+            _check_vocabulary(module, model, spec)
+            _check_window(module, model, spec)
+        if is_text_model and (problem := _describe_missing_causality(models[0], spec)):
+            raise ConfigError(problem)
+
+
+def check_causality(module: nn.Module, data: Source, spec: Spec) -> None:
+    """Check that the pretrained language model of a user's function predicts next tokens. Local.
+
+    Raises:
+        ConfigError: It does not, and the data are text. Other data may have other targets.
+    """
+    if spec.task != "language" or hasattr(module, "per_sample_loss"):
+        return
+    model = unwrap_peft(module)
+    if model not in _find_pretrained_text_models(module):
+        return
+    if problem := _describe_missing_causality(model, spec):
+        if isinstance(data, Text):
+            raise ConfigError(problem)
+        _warn(f"{problem}. Ignore this if your targets are not the next tokens")
+
+
+def _warn(text: str) -> None:
+    if detect_launcher_from_env().rank == 0:
+        warn_user(f"warning: {text}")
+
+
+def _has_subword_tokenizer(model: Any) -> bool:
+    """Return True if the tokenizer beside a model's weights has tokens of several characters."""
+    load = sys.modules["transformers"].AutoTokenizer.from_pretrained
+    try:
+        tokenizer = load(model.name_or_path, local_files_only=True, trust_remote_code=False)
+        ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()
+    except Exception:  # a model of bytes needs no tokenizer, and each class fails in its own way
+        return False
+    # Single bytes and special tokens have names such as <0x0A> and [PAD].
+    return any(len(token) > 1 and token[0] not in "<[" for token in ordinary)
 
 
 def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
@@ -107,15 +159,10 @@ def _report_mismatch(module: nn.Module, model: Any, problem: str) -> None:
     first = module[0] if type(module) is nn.Sequential else module
     if model is unwrap_peft(first) and not hasattr(module, "per_sample_loss"):
         raise ConfigError(problem)
-    if detect_launcher_from_env().rank == 0:
-        warn_user(
-            f"warning: {problem}. Ignore this if your module converts the inputs for "
-            f"{type(model).__name__}"
-        )
+    _warn(f"{problem}. Ignore this if your module converts the inputs for {type(model).__name__}")
 
 
-def _check_lm_matches_data(module: nn.Module, model: Any, spec: Spec) -> None:
-    """Check the vocabulary size, the context length and, if it gives the logits, the causality."""
+def _check_vocabulary(module: nn.Module, model: Any, spec: Spec) -> None:
     n_embeddings = _count_embeddings(model)
     if spec.n_outputs > n_embeddings:
         problem = (
@@ -123,22 +170,50 @@ def _check_lm_matches_data(module: nn.Module, model: Any, spec: Spec) -> None:
             f"{n_embeddings:,}; use the model's own tokenizer"
         )
         _report_mismatch(module, model, problem)
+
+
+def _check_window(module: nn.Module, model: Any, spec: Spec) -> None:
+    """Refuse a window beyond a table of positions, and warn of one beyond the trained length."""
     longest = getattr(model.config, "max_position_embeddings", None)
-    if longest and spec.input_shape and 0 < longest < spec.input_shape[0]:
-        problem = (
-            f"a window has {spec.input_shape[0]:,} tokens and the model takes at most "
-            f"{longest:,}; set data.context = {longest} or less"
+    if not (longest and spec.input_shape and 0 < longest < spec.input_shape[0]):
+        return
+    window = spec.input_shape[0]
+    remedy = f"set data.context = {longest} or less"
+    # A user's own `forward` may cut the window into chunks.
+    has_library_forward = type(model).forward.__module__.startswith("transformers")
+    rope = getattr(model.config, "rope_scaling", None) or {}
+    if has_library_forward and _has_position_table(model, longest):
+        problem = f"a window has {window:,} tokens and the model takes at most {longest:,}"
+        _report_mismatch(module, model, f"{problem}; {remedy}")
+    elif rope.get("rope_type") != "dynamic":  # that scaling adapts to any window
+        _warn(
+            f"a window has {window:,} tokens, and the model's max_position_embeddings is "
+            f"{longest:,}. Unless you mean to extend its context, {remedy}"
         )
-        _report_mismatch(module, model, problem)
-    gives_logits = model is unwrap_peft(module)
+
+
+def _has_position_table(model: nn.Module, longest: int) -> bool:
+    """Return True if a model looks its positions up in a table that ends at `longest`."""
+    for name, table in (*model.named_parameters(), *model.named_buffers()):
+        # OPT's learned table has two spare rows. So has XGLM's buffer, but that grows as needed.
+        lengths = (longest, longest + 2) if isinstance(table, nn.Parameter) else (longest,)
+        if re.search("wpe|position|pos_", name) and table.ndim == 2 and len(table) in lengths:
+            return True
+    return False
+
+
+def _describe_missing_causality(model: Any, spec: Spec) -> str:
+    """Return the error text if a model cannot predict the data's next tokens, or else ""."""
+    n_embeddings = _count_embeddings(model)
     # Data for a masked model, or with a label for each token, may be read in both directions.
     next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
-    if gives_logits and next_token and not _may_be_causal_language_model(model, n_embeddings):
-        raise ConfigError(
-            f"{type(model).__name__} is no causal language model: it has no logits for the next "
-            "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
-            'model.kind = "transformers:AutoModelForCausalLM.from_pretrained"'
-        )
+    if not next_token or _may_be_causal_language_model(model, n_embeddings):
+        return ""
+    return (
+        f"{type(model).__name__} is no causal language model: it has no logits for the next "
+        "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
+        'model.kind = "transformers:AutoModelForCausalLM.from_pretrained"'
+    )
 
 
 def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
@@ -161,12 +236,11 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     except Exception as error:
         # Kernels such as FlashAttention need the GPU and autocast, which the model gets only later.
         # Any other error recurs in the first batch.
-        if detect_launcher_from_env().rank == 0:
-            warn_user(
-                f"warning: {type(model).__name__} was not tested for causality, because it failed "
-                f"on {model.device} ({type(error).__name__}: {error}). Make sure that it cannot "
-                "see the tokens that it is to predict"
-            )
+        _warn(
+            f"{type(model).__name__} was not tested for causality, because it failed "
+            f"on {model.device} ({type(error).__name__}: {error}). Make sure that it cannot "
+            "see the tokens that it is to predict"
+        )
         return True
     finally:
         for part, mode in modes.items():

@@ -10,9 +10,12 @@ from collections.abc import Mapping
 
 from torch import nn
 
+from hpctrain.errors import warn_user
+from hpctrain.models.eval_calls import count_eval_calls
 from hpctrain.models.hugging_face import find_hf_models, package_of, unwrap_peft
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Counter
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 _EVAL_MODULES = "eval_modules"
 """Name of the checkpoint counter that lists the submodules in eval mode, as JSON."""
@@ -22,11 +25,16 @@ def switch_hf_models_to_training(module: nn.Module) -> None:
     """Switch the trainable Hugging Face models in a module from eval mode to training. Local.
 
     Frozen batch normalization stays in eval mode. Frozen models stay as they are, and so do
-    models on which the user has called `train()`.
+    models on which the user has called `train()`, and parts on which the user has called `eval()`.
     """
     # As in `FlatModel`, a root in eval mode means that no modes were chosen.
     is_root_in_eval = not module.training
-    stay_in_eval: list[nn.Module] = []
+    if is_root_in_eval and count_eval_calls(module) and detect_launcher_from_env().rank == 0:
+        warn_user(
+            "warning: eval() on the whole model is undone for training. Call it on the parts "
+            "that are to stay in eval mode"
+        )
+    stay_in_eval = _find_chosen_eval_parts(module)
     for model in find_hf_models(module):
         if _is_frozen(model):
             stay_in_eval += [part for part in model.modules() if not part.training]
@@ -63,6 +71,14 @@ def describe_modes(module: nn.Module) -> str:
         if not all(modes):
             counts.append(f"{modes.count(False)} of {len(modes)} {kind} layers")
     return f"{' and '.join(counts)} do not train (eval mode)" if counts else ""
+
+
+def _find_chosen_eval_parts(root: nn.Module) -> list[nn.Module]:
+    """Return the submodules that are in eval mode because the user has asked for it."""
+    # A call on the root reaches every part, and chooses none.
+    chosen = [part for part in root.modules() if count_eval_calls(part) > count_eval_calls(root)]
+    # An adapter that was added after the call has the mode of its layer.
+    return [inner for part in chosen for inner in part.modules() if not inner.training]
 
 
 def _is_wholly_in_eval(module: nn.Module) -> bool:

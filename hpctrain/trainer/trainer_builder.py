@@ -36,7 +36,7 @@ from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.loss import check_class_labels
-from hpctrain.models.pretrained import check_tokenizer_is_named
+from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
 from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
 from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
@@ -301,6 +301,8 @@ def build_model(
         restore_modes(module, stored.get("evaluation", State()).counters)
     else:
         module = run.model.build(data.spec)
+        if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
+            check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
     names_warning = set_class_names(module, data.classes)
     if names_warning and not checkpoint and comm.rank == 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import shutil
 from pathlib import Path
 
@@ -15,10 +16,12 @@ import hpctrain
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.data.config import ArrayFiles, Text
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import CustomModel
 from hpctrain.models.hugging_face import set_class_names
+from hpctrain.models.pretrained import check_causality
 from hpctrain.models.training_modes import describe_modes, switch_hf_models_to_training
 from hpctrain.params.flat import FlatModel
 from hpctrain.trainer.entrypoint import run_training
@@ -33,6 +36,7 @@ CHARACTERS = {"kind": "text", "train": "text.txt", "context": 8, "tokens": "char
 TEXT = CHARACTERS | {"tokens": "tokenizer", "tokenizer": "gpt"}
 PHOTOS = {"kind": "images", "train": "photos", "test": "photos", "side": 14, "workers": 0}
 TOKENS = torch.arange(8)[None]
+SPEC = Spec("language", (8,), "int64", 12)
 
 
 @pytest.fixture(scope="module")
@@ -126,6 +130,10 @@ def frozen_body(spec=None):
 
 def wrapped_resnet(spec):
     return nn.Sequential(resnet())
+
+
+def fixed_statistics(spec):
+    return nn.Sequential(resnet().eval())
 
 
 def wrapped_gpt(spec):
@@ -253,6 +261,8 @@ def test_modes_that_the_user_has_set_are_kept():
         (wrapped_resnet, False, 3),
         (frozen_body, False, 0),
         (frozen_body, True, 3),
+        (fixed_statistics, False, 0),
+        (fixed_statistics, True, 0),
     ],
 )
 def test_a_run_keeps_and_reports_the_modes_that_it_began_with(model, is_old, updates, capfd):
@@ -285,7 +295,8 @@ def test_a_module_that_converts_the_inputs_trains_with_warnings(monkeypatch):
 
 
 def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys):
-    model = CustomModel(kind=f"{__name__}:gpu_only").build(Spec("language", (8,), "int64", 12))
+    model = CustomModel(kind=f"{__name__}:gpu_only").build(SPEC)
+    check_causality(model, Text(**TEXT), SPEC)
     assert "was not tested for causality" in capsys.readouterr().err
     assert modes_in_training(model) == "7 of 7 dropout layers"
 
@@ -293,7 +304,9 @@ def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys
 @pytest.mark.parametrize("table", ["embed_tokens", "unknown_to_transformers"])
 def test_a_loaded_model_of_the_users_own_class_passes_the_checks(table):
     config = CustomModel(kind=f"{__name__}:own_architecture", args={"table": table})
-    assert config.build(Spec("language", (8,), "int64", 12)).training
+    model = config.build(SPEC)
+    check_causality(model, Text(**TEXT), SPEC)
+    assert model.training
 
 
 def test_random_weights_and_token_ids_need_no_tokenizer():
@@ -390,3 +403,103 @@ def test_the_pipeline_has_the_classes_and_the_preprocessing_of_the_run():
 def test_a_head_of_the_wrong_size_gets_the_arguments_for_a_new_one():
     with pytest.raises(ConfigError, match="num_labels = 2 and ignore_mismatched_sizes = true"):
         train(old_head, PHOTOS)
+
+
+def eval_on_a_part(spec):
+    model = resnet()
+    model.resnet.embedder.train(False)
+    return model
+
+
+def copied_body(spec):
+    return nn.Sequential(copy.deepcopy(resnet().eval().resnet))
+
+
+def eval_taken_back(spec):
+    return nn.Sequential(resnet().eval().train())
+
+
+def eval_on_the_root(spec):
+    return eval_on_a_part(spec).eval()
+
+
+@pytest.mark.parametrize(
+    ("model", "n_fixed"),
+    [(eval_on_a_part, 1), (copied_body, 3), (eval_taken_back, 0), (eval_on_the_root, 1)],
+)
+def test_only_the_users_own_eval_on_a_part_counts(model, n_fixed, capsys):
+    original = nn.Module.train
+    module = CustomModel(kind=f"{__name__}:{model.__name__}").build(SPEC)
+    assert nn.Module.train is original
+    FlatModel(module).train()
+    layers = [part for part in module.modules() if isinstance(part, nn.BatchNorm2d)]
+    assert sum(not layer.training for layer in layers) == n_fixed
+    assert ("is undone" in capsys.readouterr().err) == (model is eval_on_the_root)
+
+
+def test_a_run_of_release_0_7_goes_on_training_the_statistics():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hpctrain.models.training_modes.count_eval_calls", lambda module: 0)
+        train(fixed_statistics, PHOTOS, steps=1)
+    train(fixed_statistics, PHOTOS, steps=2)
+    buffers = hpctrain.load("run").named_buffers()
+    assert {int(count) for name, count in buffers if "num_batches" in name} == {2}
+
+
+def save_other(family, **keys):
+    import transformers
+
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "vocab_size": 16}
+    config = transformers.AutoConfig.for_model(family, max_position_embeddings=8, **sizes | keys)
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained("other")
+
+
+def other(spec):
+    import transformers
+
+    return transformers.AutoModelForCausalLM.from_pretrained("other")
+
+
+@pytest.mark.parametrize(
+    ("family", "keys"),
+    [
+        ("llama", {}),
+        ("xglm", {}),
+        ("llama", {"rope_scaling": {"rope_type": "dynamic", "factor": 2.0}}),
+    ],
+)
+def test_computed_positions_allow_a_longer_window(family, keys, capsys):
+    save_other(family, **keys)
+    model = CustomModel(kind=f"{__name__}:other").build(Spec("language", (12,), "int64", 12))
+    assert model(torch.arange(12)[None]).logits.shape == (1, 12, 16)
+    assert ("extend its context" in capsys.readouterr().err) == (not keys)
+
+
+@pytest.mark.parametrize("family", ["opt", "gptj"])
+def test_a_table_of_positions_limits_the_window(family):
+    save_other(family)
+    with pytest.raises(ConfigError, match="takes at most 8"):
+        train(other, TEXT | {"context": 9})
+
+
+@pytest.mark.parametrize(("tokens", "size"), [("byte", 258), ("char", 16)])
+def test_only_a_model_of_subwords_is_refused_on_bytes_or_characters(tokens, size, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hpctrain.models.pretrained.warn_user", warnings.append)
+    data = CHARACTERS | {"tokens": tokens}
+    save_other("gpt2", vocab_size=size)
+    assert train(other, data).complete
+    assert f"has {size} embeddings" in warnings[0]
+    save_other("gpt2", vocab_size=1000)
+    with pytest.raises(ConfigError, match="write tokenizer"):
+        train(other, data, out="subwords")
+
+
+def test_a_bidirectional_model_is_refused_only_for_next_tokens(capsys):
+    save_other("bert", initializer_range=0.2)
+    check_causality(other(SPEC), ArrayFiles(inputs="noisy.npy", targets="clean.npy"), SPEC)
+    assert "if your targets are not the next tokens" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="no causal language model"):
+        train(other, TEXT)
