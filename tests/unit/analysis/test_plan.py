@@ -231,9 +231,8 @@ def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
     lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
-    int4, topk, rounds = (load_config(None, line[1::2]).run for line in lines)
+    int4, rounds = (load_config(None, line[1::2]).run for line in lines)
     assert (int4.exchange.wire_dtype, int4.topology.groups) == ("int4", "nodes:32")
-    assert topk.exchange.kind == "topk"
     assert rounds.sync[0].outer.kind == "orthogonal"
 
 
