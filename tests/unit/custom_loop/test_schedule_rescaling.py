@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import hpctrain
 from hpctrain.custom_loop.batch_size.schedules import ScheduleFollower
 from hpctrain.custom_loop.resume import relaunch
-from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
+from hpctrain.custom_loop.resume.epoch_scale import EpochScale
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
@@ -298,7 +298,7 @@ def test_an_adaptive_batch_size_does_not_take_the_move_for_a_step():
 @pytest.mark.parametrize("rounding", [math.ceil, math.floor, Fraction])
 def test_gradient_accumulation_never_steps_past_the_end(rounding):
     """An epoch's last, partial update is applied, is dropped, or continues in the next epoch."""
-    rescaler = ScheduleRescaler(None, {}, {}, None)
+    scale = EpochScale()
     lengths = itertools.permutations([9, 12, 13, 18, 31], 2)
     for (old, new), every, epoch in itertools.product(lengths, [2, 3, 4], range(5)):
         old_updates, updates = rounding(Fraction(old, every)), rounding(Fraction(new, every))
@@ -307,9 +307,9 @@ def test_gradient_accumulation_never_steps_past_the_end(rounding):
             if step % 1:  # a checkpoint waits for the update
                 continue
             batch = old_batch * (new - 1) // old
-            rescaler._stretch = Fraction(new, old)
-            rescaler._repeated = old_batch * rescaler._stretch - batch
+            scale.stretch = Fraction(new, old)
+            scale.repeated = old_batch * scale.stretch - batch
             total = int(5 * updates)
-            moved = rescaler._convert_step(int(step), int(5 * old_updates), total)
+            moved = scale.convert_step(int(step), int(5 * old_updates), total)
             left = total - int(epoch * updates + Fraction(batch, every))
             assert total - 3 - new / old <= moved + left <= total, (old, new, every, step)

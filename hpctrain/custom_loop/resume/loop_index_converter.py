@@ -1,0 +1,80 @@
+"""Decides where a loop over `steps` continues on another world size."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from fractions import Fraction
+
+from hpctrain.custom_loop.resume.epoch_scale import MIN_RESOLUTION, EpochScale
+from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
+from hpctrain.runs.resume_warnings import ResumeWarnings
+
+
+class LoopIndexConverter:
+    """Moves a loop's index to the same fraction of its new length.
+
+    Args:
+        scale: Says how an epoch has changed.
+        schedules: Says whether the schedulers have moved.
+        warnings: Receives the loops that may end too early or too late.
+        report: Tells the user about a move.
+        has_loader: True if the script tracks a loader.
+    """
+
+    def __init__(
+        self,
+        scale: EpochScale,
+        schedules: ScheduleMover,
+        warnings: ResumeWarnings,
+        report: Callable[[str], None],
+        *,
+        has_loader: bool,
+    ) -> None:
+        self._scale = scale
+        self._schedules = schedules
+        self._warnings = warnings
+        self._report = report
+        self._has_loader = has_loader
+
+    def convert(
+        self, index: int, old_end: int, end: int, *, is_nested: bool, may_be_extended: bool
+    ) -> int:
+        """Return the index for `ScheduleRescaler.convert_loop_index`. Local.
+
+        With `may_be_extended`, a later end of a finished outer loop asks for more training.
+        """
+        if self._scale.stretch == 1 or old_end == end:
+            return index
+        # Early in a later loop, the index says little about an epoch's steps.
+        steps_per_epoch = (
+            old_end if is_nested else max(self._scale.steps_per_epoch(index), MIN_RESOLUTION)
+        )
+        follows = old_end > 0 and self._scale.follows_world_size(old_end, end, steps_per_epoch)
+        if may_be_extended and not is_nested and old_end <= index < end:
+            follows = False
+        schedules_follow = self._schedules.do_all_follow
+        moved = index
+        if follows and index >= old_end:
+            moved = end
+        elif follows and is_nested and self._has_loader:
+            # Rounding up keeps the loop from running past its loader's end.
+            moved = max(
+                math.ceil((Fraction(index, old_end) - self._scale.repeated_epochs) * end), 0
+            )
+        elif follows and (is_nested or schedules_follow):
+            # An outer loop moves only with its schedule, or the two would end apart.
+            moved = self._scale.convert_step(index, old_end, end)
+        if moved != index:
+            self._report(
+                f"track.steps had made {index} of {old_end} steps, which now count as {moved} of "
+                f"{end}. The script's own counters are not converted"
+            )
+        if not (follows and schedules_follow):
+            self._warnings.warn(
+                "changed",
+                f"track.steps continues at {moved} of {end} on another world size. If its end "
+                "depends on the world size, the training or its schedule ends too early or too "
+                "late. Keep the number of steps: `batch_size = global_batch_size // world_size`",
+            )
+        return moved
