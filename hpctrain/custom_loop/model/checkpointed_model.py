@@ -78,7 +78,7 @@ class CheckpointedModel:
         self.checkpoint_blockers: list[Callable[[], bool]] = []
         """Each returns True while an update is in progress, which delays checkpoints."""
         self.pending_checks: list[Callable[[], bool]] = []
-        """Each returns True if there are gradients that no optimizer step has applied yet."""
+        """Each updates its record of the gradients, and returns True if some are unapplied."""
         self.synchronizer: ReplicaSynchronizer | None = None
         self.rule_configs: Sequence[RuleTable] = ()
         """The synchronizer's rules as the script gave them, for messages."""
@@ -118,8 +118,8 @@ class CheckpointedModel:
         detectors = [UnappliedGradDetector(member, self.hooks) for member in self.hooks.given]
         for detector in detectors:
             self.cleanup.callback(detector.close)
-        # A list, not a generator: every detector must see every check.
-        self.pending_checks.append(lambda: any([d.has_unapplied_grads for d in detectors]))
+        # A list, not a generator: every detector must see every poll.
+        self.pending_checks.append(lambda: any([d.poll_unapplied_grads() for d in detectors]))
 
     @property
     def flat(self) -> FlatModel | None:
@@ -154,9 +154,8 @@ class CheckpointedModel:
         """True while an update is in progress, so that no checkpoint may be taken. Local."""
         return any(blocks() for blocks in self.checkpoint_blockers)
 
-    @property
-    def has_pending_grads(self) -> bool:
-        """True if there are gradients that no optimizer step has applied yet. Local."""
+    def poll_pending_grads(self) -> bool:
+        """Update the records of the gradients, and return True if some are unapplied. Local."""
         return any(check() for check in self.pending_checks)
 
     def step_metrics(self) -> dict[str, Any]:

@@ -36,7 +36,7 @@ class GradAccumulationMonitor:
         self._has_updated = False
         self._waited_updates = 0
         self._checksums: list[str] = []
-        """Checksums of a sample of the parameters at the previous check."""
+        """Checksums of a sample of the parameters at the previous poll."""
         self._stop_since_s: float | None = None
 
     @property
@@ -64,8 +64,8 @@ class GradAccumulationMonitor:
             self._intervals_s = self._intervals_s[1], took_s
             self._updated_at_step, self._updated_at_s = step, now_s
 
-    def is_accumulating(self) -> bool:
-        """Return True if accumulated gradients await an optimizer step.
+    def poll_accumulation(self) -> bool:
+        """Record the progress since the last poll, and return True if gradients await an update.
 
         Call it at each step while a checkpoint is due.
         """
@@ -74,7 +74,7 @@ class GradAccumulationMonitor:
         if any(model.is_accumulating for model in self._models):
             return True
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
-        if not self._models or not all([model.has_pending_grads for model in self._models]):
+        if not self._models or not all([model.poll_pending_grads() for model in self._models]):
             return False
         sample = [p for model in self._models for p in evenly_spaced_parameters(model.optimizer)]
         self._checksums = checksum_each_tensor(map(local_shard, sample))
@@ -83,6 +83,11 @@ class GradAccumulationMonitor:
             return False  # the loop updates the parameters by hand
         self._waited_updates += has_updated and bool(previous)
         return True
+
+    def start_stop_timer(self) -> None:
+        """Begin to measure how long a stop has waited; later calls do nothing."""
+        if self._stop_since_s is None:
+            self._stop_since_s = time.monotonic()
 
     def must_checkpoint_now(
         self, reason: int, request: stop_request.StopRequestWatcher, save_s: float
@@ -94,8 +99,6 @@ class GradAccumulationMonitor:
             request: Provides the job's deadline.
             save_s: Duration of the slowest checkpoint so far.
         """
-        if reason and self._stop_since_s is None:
-            self._stop_since_s = time.monotonic()
         waited_s = 0.0 if self._stop_since_s is None else time.monotonic() - self._stop_since_s
         is_late = reason and request.must_checkpoint_now(save_s)
         timed_out = reason in SIGNAL_TIMEOUT_S and waited_s >= SIGNAL_TIMEOUT_S[reason]

@@ -118,7 +118,9 @@ class StopCoordinator:
         """
         accumulation = self.accumulation
         manager = self._run_manager
-        accumulates = begins_step and accumulation.is_accumulating()
+        accumulates = begins_step and accumulation.poll_accumulation()
+        if self.stop_reason:
+            accumulation.start_stop_timer()
         save_s = manager.checkpointer.save_s
         is_urgent = accumulation.must_checkpoint_now(self.stop_reason, manager.stop, save_s)
         # Each rank sees only its own loop, and all must save at the same step.

@@ -34,11 +34,11 @@ class UnappliedGradDetector:
         self._applied: dict[Tensor, GradientStamp] = {}
         self._ran_forward = False
         self._watched: Tensor | None = None
-        """A parameter whose gradient was unapplied at the last check."""
+        """A parameter whose gradient was unapplied at the last poll."""
         self._was_discarded = False
         """True if the loop has cleared that gradient unused, as a GAN does the discriminator's."""
         self._has_stepped = False
-        """True if the optimizer has stepped since the last check."""
+        """True if the optimizer has stepped since the last poll."""
         self._gradient_hook = ExitStack()
         self._forward_hooks = [
             root.register_forward_pre_hook(self._record_training_forward)
@@ -49,11 +49,11 @@ class UnappliedGradDetector:
             {Event.GRADIENTS_DISCARDED: self._on_discard, Event.AFTER_UPDATE: self._on_update},
         )
 
-    @property
-    def has_unapplied_grads(self) -> bool:
-        """True if a gradient has been computed that no `optimizer.step()` has applied yet.
+    def poll_unapplied_grads(self) -> bool:
+        """Look for a gradient that no update has applied, and return True if one exists.
 
-        Reading it may synchronize with the GPU.
+        A hook then watches that gradient, so that the next poll knows whether the loop has
+        discarded it. A poll may synchronize with the GPU.
         """
         self._gradients.find_discarded()
         self._gradient_hook.close()

@@ -65,9 +65,9 @@ def test_pending_gradients_are_detected(watch, to_none):
         model(torch.ones(4, 2)).sum().backward()
         if not accumulates:
             optimizer.step()
-            results.append(unused.has_pending_grads)
+            results.append(unused.poll_pending_grads())
             optimizer.zero_grad(set_to_none=to_none)
-        results.append(unused.has_pending_grads)
+        results.append(unused.poll_pending_grads())
     assert results == [True, True, False, False, True]
 
 
@@ -78,7 +78,7 @@ def test_gradients_of_other_parameters_are_not_pending(watch):
     other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
-    assert not unused.has_pending_grads
+    assert not unused.poll_pending_grads()
 
 
 def test_an_optimizer_of_replaced_parameters_is_rejected():
