@@ -117,3 +117,9 @@ def wait_for_steps(run: Path, count: int, job: Job, attempt: int = 1) -> None:
             break
         time.sleep(0.05)
     pytest.fail(f"attempt {attempt} did not record {count} steps\n{job.text()}")
+
+
+@pytest.fixture(autouse=True)
+def short_exit_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the time that every test of a lone exit has to wait."""
+    monkeypatch.setenv("HPCTRAIN_EXIT_TIMEOUT", "5")

@@ -35,6 +35,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "call, or if you pause a rank in a debugger.",
         "HPCTRAIN_MPI_FIRST": "With `1`, `hpctrain train` and `hpctrain doctor` initialize MPI "
         "before they import PyTorch, which some Cray systems need.",
+        "HPCTRAIN_EXIT_TIMEOUT": "The time that the other ranks get to finish after one rank has "
+        "exited with an error code, such as `5m`. The default is 20 seconds.",
         "HPCTRAIN_NODE_TIMEOUT": "The time for which a node may not answer on the network before "
         "hpctrain aborts the run, such as `2m`. The default is 20 seconds.",
         "HPCTRAIN_RING": "Where the ring is used for all-reduces of 1 MiB or more: "

@@ -653,7 +653,12 @@ class SharedTrainingServices:
         """At exit, record an exit code that the script has chosen after its `join`. Local."""
         code = exit_code_tracking.recorded_exit_code()
         # A hidden exception ends the job as an uncaught one does, with a code of its own.
-        if code and self.last_folder and not get_hidden_error():
+        if code and not get_hidden_error():
+            self.revoke_completion(code)
+
+    def revoke_completion(self, code: int) -> None:
+        """Mark the latest training as failed, because a rank exits with `code` after it. Local."""
+        if self.last_folder:
             self.last_folder.revoke_completion(code)
 
     def log_job_abort(self, code: int) -> None:
@@ -690,6 +695,7 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
 
         context.abort_guard = mpi.get_abort_guard()
         context.abort_guard.before_abort.append(context.log_job_abort)
+        context.abort_guard.on_peer_failure = context.revoke_completion
         excuse_hidden_errors(context.abort_guard.begin_clean_exit)
         atexit.register(context.log_exit_after_join)
     return comm

@@ -15,15 +15,17 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from hpctrain import errors
+from hpctrain.transport.failure_detection.exit_timeout import EXIT_TIMEOUT_ENV, read_exit_timeout_s
 from hpctrain.transport.failure_detection.failure_kinds import (
     classify_failure,
     exit_code_for_exception,
 )
 from hpctrain.transport.failure_detection.failure_reports import (
     get_hidden_error,
+    recorded_exit_code,
     report_failure,
     wait_unless_rank_was_killed,
 )
@@ -34,7 +36,9 @@ _Hook = Callable[..., object]
 _PRINTING_PACKAGES = ("hpctrain", "torch", "typer", "exceptiongroup", "apport_python_hook")
 """Packages that install an exception hook without being asked."""
 _HOOK_TIMEOUT_S = 10.0
-_EXIT_TIMEOUT_S = 60.0
+_CLEAN_EXIT_TIMEOUT_S = 60.0
+_SAME_ERROR_TIMEOUT_S = 3.0
+"""Time that a rank with one of the `_USER_ERRORS` waits for the others to raise it too."""
 _DELAY_PER_RANK_S = 0.3
 _MAX_DELAY_S = 1.0
 _NONZERO_RANK_DELAY_S = 5.0
@@ -56,6 +60,12 @@ def _format_error(error: BaseException) -> str:
     return errors.add_locale_advice(f"{type(error).__name__}: {error}")
 
 
+def _report_exit_code(code: int) -> None:
+    """Tell the job script of a deliberate exit with an error, which it does not retry."""
+    if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED):
+        report_failure(SystemExit(code))
+
+
 def _find_script_hook(hook: _Hook | None) -> _Hook | None:
     """Return an exception hook, or None if it would only repeat the traceback on every rank."""
     while str(getattr(hook, "__module__", "")).partition(".")[0] in _PRINTING_PACKAGES:
@@ -63,6 +73,19 @@ def _find_script_hook(hook: _Hook | None) -> _Hook | None:
         cells = getattr(hook, "__closure__", None) or ()
         hook = next((cell.cell_contents for cell in cells if callable(cell.cell_contents)), None)
     return None if hook in (sys.__excepthook__, threading.__excepthook__) else hook
+
+
+class _Exits(Protocol):
+    """Describes `mpi.exit_channel.ExitChannel`, which cannot be imported without MPI."""
+
+    @property
+    def is_open(self) -> bool: ...
+    @property
+    def largest_code(self) -> int: ...
+    def wait_for_same_error(self, text: str, timeout_s: float) -> bool: ...
+    def wait_for_end(self, code: int, timeout_s: float = ...) -> bool: ...
+    def announce_code(self, code: int) -> None: ...
+    def receive_neighbor_code(self) -> int: ...
 
 
 class AbortAllRanksGuard:
@@ -73,8 +96,7 @@ class AbortAllRanksGuard:
         rank: This rank. Higher ranks wait before they print, so that an error raised on all ranks
             is printed by the lowest.
         abort_all: Terminates all ranks immediately with an exit code (MPI_Abort).
-        all_ranks_exit: Returns True once all ranks have called it with the same text, and False
-            if their texts differ or it times out.
+        exits: Tells whether the other ranks are exiting too.
     """
 
     def __init__(
@@ -83,16 +105,19 @@ class AbortAllRanksGuard:
         label: str,
         rank: int,
         abort_all: Callable[[int], None],
-        all_ranks_exit: Callable[[str], bool],
+        exits: _Exits,
     ) -> None:
         self.before_abort: list[Callable[[int], None]] = []
         """Callbacks that get the exit code before all ranks end, since MPI_Abort skips atexit."""
+        self.on_peer_failure: Callable[[int], None] = lambda code: None
+        """Gets another rank's error code if this rank's own program has ended successfully."""
         self.is_clean_exit: Callable[[BaseException], bool] = lambda error: False
         """Predicate that marks an uncaught exception of the main thread as a normal exit."""
         self._label = label
         self._rank = rank
         self._abort_all = abort_all
-        self._all_ranks_exit = all_ranks_exit
+        self._exits = exits
+        self._exit_timeout_s = read_exit_timeout_s()
         self._lock = threading.Lock()
         self._script_hook: _Hook | None = None
         self._script_thread_hook: _Hook | None = None
@@ -150,7 +175,7 @@ class AbortAllRanksGuard:
         """Return a context manager that aborts all ranks if its block raises. Local.
 
         Put it around a program's main function. An exit with a non-zero code aborts too, unless all
-        ranks exit within a few seconds: then the code is kept and nothing is aborted.
+        ranks exit within the exit timeout: then the code is kept and nothing is aborted.
         """
         try:
             yield
@@ -164,14 +189,58 @@ class AbortAllRanksGuard:
     def abort_unless_all_exit(self, code: int, message: str | None = None) -> None:
         """Abort all ranks if this rank is about to exit with an error while others continue.
 
-        Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
+        Returns if `code` is 0, or if all ranks call this within the exit timeout. Local.
         """
         self.abort_after_hidden_exception()
-        if code not in (errors.EXIT_COMPLETE, errors.EXIT_STOPPED):
-            report_failure(SystemExit(code))
-        if code and not self._all_ranks_exit(""):
-            reason = message or f"exits with code {code}"
-            self.abort_all_ranks(code, f"{reason} while other ranks continue; ending all ranks")
+        _report_exit_code(code)
+        if code and self._exits.is_open:
+            self._exits.announce_code(code)
+            if not self._exits.wait_for_same_error("", self._exit_timeout_s):
+                self._abort_after_lone_exit(code, message)
+            self._exits.announce_code(0)  # the script may still catch this exit
+
+    def wait_for_others_at_exit(self) -> None:
+        """Wait until all ranks end, and abort them after a timeout if this one failed. Collective.
+
+        The others may be saving a model, but they may also be waiting for this rank.
+        """
+        if not self._exits.is_open:
+            return
+        error = self._find_missed_exception()
+        code = recorded_exit_code() or (1 if error else 0)  # Python's code for an exception
+        if not code:
+            self._exits.wait_for_end(0)
+            if self._exits.largest_code:
+                self.on_peer_failure(self._exits.largest_code)
+            return
+        if error:
+            report_failure(error)
+        self._exits.announce_code(code)
+        if not self._exits.wait_for_end(code, self._exit_timeout_s):
+            # Not earlier, since the exit may only answer the SIGTERM after another rank's death.
+            _report_exit_code(code)
+            self._abort_after_lone_exit(code)
+
+    def _abort_after_lone_exit(self, code: int, message: str | None = None) -> NoReturn:
+        reason = message or f"exits with code {code}"
+        self.abort_all_ranks(
+            code,
+            f"{reason} while other ranks continue; ending all ranks after "
+            f"{self._exit_timeout_s:g} s. If they need longer to save, raise {EXIT_TIMEOUT_ENV}",
+        )
+
+    def _wait_for_code_of_lost_peer(self) -> None:
+        """Give a lost peer time to abort, or abort with its code if it is waiting at its exit.
+
+        Such a peer looks lost because its script has destroyed the process group.
+        """
+        wait_unless_rank_was_killed(_PEER_LOSS_DELAY_S / 2)
+        # Only its neighbors learn the code, so they must abort before the other ranks do.
+        if self._exits.is_open and (code := self._exits.receive_neighbor_code()):
+            _report_exit_code(code)
+            message = f"needs a rank that has exited with code {code}; ending all ranks"
+            self.abort_all_ranks(code, message)
+        wait_unless_rank_was_killed(_PEER_LOSS_DELAY_S / 2)
 
     def abort_with_exception(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
@@ -182,7 +251,7 @@ class AbortAllRanksGuard:
             self.abort_all_ranks(code, _format_error(error), delay_s)
         text = "".join(traceback.format_exception(error))
         if classify_failure(error) == "lost":
-            wait_unless_rank_was_killed(_PEER_LOSS_DELAY_S)
+            self._wait_for_code_of_lost_peer()
             text += (
                 "another process of this run died or did not answer: ending all ranks; the run can "
                 "resume from its last checkpoint"
@@ -196,21 +265,24 @@ class AbortAllRanksGuard:
 
     def abort_after_missed_exception(self) -> None:
         """At exit, abort if an exception went only to a hook that the script set later. Local."""
-        error = getattr(sys, "last_value", None)
+        if error := self._find_missed_exception():
+            self.abort_with_exception(error)
+
+    def _find_missed_exception(self) -> BaseException | None:
+        error: BaseException | None = getattr(sys, "last_value", None)
         is_interactive = hasattr(sys, "ps1")  # such a session continues after an exception
         if error is None or is_interactive or self._has_seen_exception:
-            return
-        if not self.is_clean_exit(error):
-            self.abort_with_exception(error)
+            return None
+        return None if self.is_clean_exit(error) else error
 
     def begin_clean_exit(self, error: BaseException) -> bool:
         """Return True if an exception counts as a normal exit, and limit its duration. Local."""
         if not self.is_clean_exit(error):
             return False
         # The others may still wait for this rank.
-        message = f"other ranks did not end within {_EXIT_TIMEOUT_S:g} s"
+        message = f"other ranks did not end within {_CLEAN_EXIT_TIMEOUT_S:g} s"
         args = (errors.EXIT_PROCESS_LOST, message)
-        timer = threading.Timer(_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
+        timer = threading.Timer(_CLEAN_EXIT_TIMEOUT_S, self.abort_all_ranks, args)
         timer.daemon = True
         timer.start()
         return True
@@ -232,7 +304,9 @@ class AbortAllRanksGuard:
 
         The exit is normal only if all ranks raised the same usage, configuration or data error.
         """
-        if isinstance(error, _USER_ERRORS) and self._all_ranks_exit(_format_error(error)):
+        if isinstance(error, _USER_ERRORS) and self._exits.wait_for_same_error(
+            _format_error(error), _SAME_ERROR_TIMEOUT_S
+        ):
             message = _format_error(error) if self._rank == 0 else None
             code = exit_code_for_exception(error)
             report_failure(error)

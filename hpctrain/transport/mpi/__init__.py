@@ -10,19 +10,17 @@ import atexit
 import faulthandler
 import os
 import socket
-import time
-import zlib
 from functools import cache
 from pathlib import Path
 
 import mpi4py
-import numpy as np
 
 from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.compile_caches import use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
+from hpctrain.transport.failure_detection.exit_timeout import read_exit_timeout_s
 from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
 from hpctrain.transport.failure_detection.failure_reports import report_crashes
 from hpctrain.transport.failure_detection.node_heartbeat import (
@@ -33,6 +31,7 @@ from hpctrain.transport.failure_detection.watchdog import stop_all_watchdogs
 from hpctrain.transport.init_barrier import wait_until_mpi_is_initialized
 from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.transport.mpi.communicator import MpiCommunicator
+from hpctrain.transport.mpi.exit_channel import ExitChannel
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
 from hpctrain.transport.mpich_ring import MpichRing
@@ -41,8 +40,6 @@ from hpctrain.transport.topology import Topology
 
 __all__ = ["MPI", "free_previous_communicators", "get_abort_guard", "get_mpi_info", "start"]
 
-_EXIT_TIMEOUT_S = 3.0
-"""Time that a rank exiting with an error waits for the other ranks to exit too."""
 _ABORT_TIMEOUT_S = 10
 """Time after which a rank exits by itself, since MPI_Abort may wait for a lost node."""
 _UNKNOWN_ALLREDUCE = "unknown: MPI was started before hpctrain"
@@ -78,7 +75,9 @@ def start() -> MpiCommunicator:
         return _MpiState.world
     use_private_compile_caches()
     raise_open_file_limit()
-    read_node_timeout_s()  # refuses a wrong value before any rank can wait for this one
+    # These refuse a wrong value before any rank can wait for this one.
+    read_node_timeout_s()
+    read_exit_timeout_s()
 
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
@@ -89,7 +88,6 @@ def start() -> MpiCommunicator:
     # On a duplicate, hpctrain's messages cannot match those of the script.
     comm = MPI.COMM_WORLD.Dup()
     world = _make_world_communicator(comm)
-    exit_comm = comm.Dup()  # a rank may fail while the others are in a collective of `comm`
     _MpiState.world = world
     _MpiState.comm = comm
     if world.algorithm != _UNKNOWN_ALLREDUCE:  # which has a warning of its own
@@ -100,14 +98,15 @@ def start() -> MpiCommunicator:
         label=f"rank {world.rank}/{world.size} {world.topology.hosts[world.rank]}",
         rank=world.rank,
         abort_all=os._exit if is_alone else lambda code: MPI.COMM_WORLD.Abort(code),
-        all_ranks_exit=lambda text: _all_ranks_exit_same_error(exit_comm, text),
+        exits=ExitChannel(comm),
     )
     _MpiState.guard.install_excepthooks()
     report_crashes()
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
+    # These run in reverse order, and before `_finalize_mpi`, which was registered earlier.
+    atexit.register(_MpiState.guard.wait_for_others_at_exit)
     atexit.register(_MpiState.heartbeat.close)
-    atexit.register(stop_all_watchdogs)  # runs before `_finalize_mpi`, which was registered earlier
-    # Outside a training, nothing else keeps a failed rank from waiting in MPI_Finalize for ever.
+    atexit.register(stop_all_watchdogs)
     atexit.register(_MpiState.guard.abort_after_hidden_exception)
     return world
 
@@ -287,24 +286,6 @@ def _abort_on_node_loss(reason: str) -> None:
         record_failed_nodes(detector.lost_hosts, detector.n_nodes)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
     get_abort_guard().abort_all_ranks(EXIT_PROCESS_LOST, text)
-
-
-def _all_ranks_exit_same_error(comm: MPI.Intracomm, text: str) -> bool:
-    """Return whether all ranks are exiting with the same error text, so none need be aborted.
-
-    Returns False if the texts differ, or if some rank does not call this before the timeout.
-    Collective.
-    """
-    checksum = zlib.crc32(text.encode())
-    # One reduction finds the smallest checksum and, negated, the largest.
-    minima = np.array([checksum, -checksum], np.int64)
-    request = comm.Iallreduce(MPI.IN_PLACE, minima, MPI.MIN)
-    deadline_s = time.monotonic() + _EXIT_TIMEOUT_S
-    while not request.Test():
-        if time.monotonic() > deadline_s:
-            return False
-        time.sleep(0.01)
-    return bool(minima[0] == -minima[1])
 
 
 def _finalize_mpi() -> None:

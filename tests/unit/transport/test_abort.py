@@ -5,12 +5,22 @@ from __future__ import annotations
 import io
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 
-from hpctrain.errors import BackendError, DataError
+from hpctrain.errors import BackendError, DataError, UsageError
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
+
+
+def fake_exits(is_shared):
+    return SimpleNamespace(
+        is_open=True,
+        wait_for_same_error=lambda text, timeout_s: is_shared(text),
+        announce_code=lambda code: None,
+        receive_neighbor_code=lambda: 0,
+    )
 
 
 class Fake:
@@ -20,7 +30,7 @@ class Fake:
             label="rank 0/2 here",
             rank=0,
             abort_all=self.codes.append,
-            all_ranks_exit=lambda word: all_leave,
+            exits=fake_exits(lambda word: all_leave),
         )
 
 
@@ -58,7 +68,7 @@ def test_rank_0_reports_a_common_error_first(monkeypatch, rank, waits_s):
     waited: list[float] = []
     monkeypatch.setattr("time.sleep", waited.append)
     guard = AbortAllRanksGuard(
-        label="", rank=rank, abort_all=lambda _: None, all_ranks_exit=lambda word: False
+        label="", rank=rank, abort_all=lambda _: None, exits=fake_exits(lambda word: False)
     )
     with pytest.raises(SystemExit), guard.abort_on_error():
         raise DataError("all ranks read the same file")
@@ -99,7 +109,7 @@ def test_a_user_error_on_all_ranks_prints_once_without_an_abort(rank, capsys):
         label="",
         rank=rank,
         abort_all=codes.append,
-        all_ranks_exit=lambda word: word == "DataError: x",
+        exits=fake_exits(lambda word: word == "DataError: x"),
     )
     guard.before_abort.append(lambda code: codes.append(-code))
     with pytest.raises(SystemExit) as left, guard.abort_on_error():
@@ -171,7 +181,7 @@ def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("time.sleep", pauses.append)
     for rank in (0, 1, 2, 1000):
         guard = AbortAllRanksGuard(
-            label="", rank=rank, abort_all=id, all_ranks_exit=lambda word: False
+            label="", rank=rank, abort_all=id, exits=fake_exits(lambda word: False)
         )
         with pytest.raises(SystemExit):
             guard.abort_all_ranks(1)
@@ -229,3 +239,10 @@ def test_torchs_hook_neither_hides_the_scripts_nor_prints_again(has_own_hook, mo
         sys.excepthook(KeyError, KeyError("label"), None)
     output = capsys.readouterr()
     assert (output.out.count("label"), output.err.count("label")) == (has_own_hook, 1)
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "soon"])
+def test_a_wrong_exit_timeout_is_refused(text, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_EXIT_TIMEOUT", text)
+    with pytest.raises(UsageError, match=f"HPCTRAIN_EXIT_TIMEOUT={text}: give a duration"):
+        Fake()
