@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.faults.harness.results_file import append_result
-from tests.support.drawn_layouts import Draw
+from tests.support.drawn_layouts import DisturbedDraw, Draw
 from tests.support.saving_program import count_poll_calls
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -35,16 +35,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--draws", type=int, default=5000)
     parser.add_argument(
+        "--disturbed", action="store_true", help="add logs, touches, pauses and empty files"
+    )
+    parser.add_argument(
         "--record", type=Path, default=ROOT / "benchmarks/results/drawn_saves.jsonl"
     )
     arguments = parser.parse_args()
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty", "--exclude=*"])
     logging.disable()
     outcomes: Counter[str] = Counter()
+    draw = DisturbedDraw if arguments.disturbed else Draw
     for seed in range(arguments.draws):
         with in_empty_folder():
             try:
-                outcomes[Draw(seed).check()] += 1
+                outcomes[draw(seed).check()] += 1
             except AssertionError as error:
                 print(f"seed {seed}: {error}")
                 outcomes["wrong"] += 1
@@ -53,7 +57,7 @@ def main() -> None:
         with in_empty_folder():
             calls[n_saves] = count_poll_calls("out/*", n_saves, n_files=1000)
     result = {"outcomes": outcomes, "poll_calls": calls, "commit": commit.decode().strip()}
-    append_result(arguments.record, result)
+    append_result(arguments.record, {"disturbed": arguments.disturbed} | result)
 
 
 if __name__ == "__main__":

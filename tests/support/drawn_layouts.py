@@ -23,6 +23,7 @@ NAMES = (
     "slot_{parity}",
     "last",
 )
+UNORDERED_NAMES = ("{hash}", "slot_{parity}")
 FILES = {
     "file": (".pt",),
     "ranks": ("-rank0.pt", "-rank1.pt", "-rank2.pt"),
@@ -85,16 +86,24 @@ class Draw:
             if step is None or not (self._is_whole(step) or path.endswith("copy.pt")):
                 if is_overwritten:
                     return "an overwritten save was cut unnoticed"
-                is_unseen = program.poll_s == 60 and program.skew_s < 0
-                assert is_unseen, f"{self}: {path} is torn"
-                return "a slow clock and rare polls made a cut save look outlived"
+                return self._explain_torn(path)
             before_cut = self.step - 1 if self.step not in self.outlived else self.step
-            assert step >= max((s for s in self.whole if s <= before_cut), default=0), (
-                f"{self}: {path}"
-            )
+            if step < max((s for s in self.whole if s <= before_cut), default=0):
+                return self._explain_older(path)
             self.whole = {old: name for old, name in self.whole.items() if old <= step}
             self.step = step
         return "right"
+
+    def _explain_torn(self, path: str) -> str:
+        is_unseen = self.program.poll_s == 60 and self.program.skew_s < 0
+        assert is_unseen, f"{self}: {path} is torn"
+        return "a slow clock and rare polls made a cut save look outlived"
+
+    def _explain_older(self, path: str) -> str:
+        raise AssertionError(f"{self}: {path} is too old")
+
+    def _write_file(self, path: str) -> None:
+        self.program.write(path, _make_content(path, self.step), self.random.choice([0.01, 0.3, 1]))
 
     def _save(self, since_start: int, *, is_cut: bool = False) -> bool:
         """Write the next save or a part of it, and return whether its name was in use."""
@@ -111,7 +120,7 @@ class Draw:
             shutil.rmtree(name, ignore_errors=True)
         n_whole = draw.randrange(len(paths)) if is_cut else len(paths)
         for path in paths[:n_whole]:
-            program.write(path, _make_content(path, step), draw.choice([0.01, 0.3, 1]))
+            self._write_file(path)
         if not is_cut:
             self.whole[step] = name
             self._go_on(name)
@@ -149,6 +158,78 @@ class Draw:
     def _is_whole(self, step: int) -> bool:
         paths = map(Path, self.files[step])
         return all(p.exists() and p.read_bytes() == _make_content(p.name, step) for p in paths)
+
+
+class DisturbedDraw(Draw):
+    """The same layout with growing logs, touches, pauses, empty files and completion markers."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        # A generator of its own leaves the seed's layout as it is.
+        self.events = random.Random(f"events {seed}")
+        self.is_folder = FILES[self.form][0].startswith("/")
+        kinds = ["growing log", "touch", "pause"] + ["empty file", "marker"] * self.is_folder
+        self.extras += [kind for kind in kinds if self.events.random() < 0.5]
+        self.has_hung = False
+        self.has_touched_unseen = False
+        self.written_s: dict[int, float] = {}
+
+    def _write_file(self, path: str) -> None:
+        self.written_s[self.step] = self.program.now_s
+        super()._write_file(path)
+        is_last = path == self.files[self.step][-1]
+        if "pause" in self.extras and not is_last and self.events.random() < 0.1:
+            self.program.wait(OUTLIVED_S)
+            self.has_hung = True
+
+    def _save(self, since_start: int, *, is_cut: bool = False) -> bool:
+        self.has_hung = False
+        is_overwritten = super()._save(since_start, is_cut=is_cut)
+        if is_cut and "pause" in self.extras:
+            self.program.wait(self.events.choice([OUTLIVED_S, 20]))
+            self.has_hung = True
+        return is_overwritten
+
+    def _go_on(self, name: str) -> None:
+        if "empty file" in self.extras:
+            self.program.write(f"{name}/scaler.pt", b"")
+        if "marker" in self.extras:
+            self.program.write(f"{name}/DONE", b"")
+        super()._go_on(name)
+        if "growing log" in self.extras and self.events.random() < 0.3:
+            self._check_quiet(name)
+        if "touch" in self.extras and self.events.random() < 0.3:
+            self._touch_all()
+
+    def _check_quiet(self, name: str) -> None:
+        """Ask for a moment to stop while only a log grows, in the save or beside it."""
+        is_inside = self.is_folder and self.events.random() < 0.5
+        folder = name if is_inside else Path(name).parent
+        for _ in range(4):
+            self.program.append(f"{folder}/loss.txt", pause_s=2)
+            is_quiet = self.program.watcher.is_quiet()
+        self.program.polled_s = self.program.now_s
+        assert is_quiet, f"{self}: a log delays the signal"
+
+    def _touch_all(self) -> None:
+        n_unseen = sum(self.written_s[step] >= self.program.polled_s for step in self.whole)
+        self.has_touched_unseen |= n_unseen > 1
+        paths = sorted(str(path) for path in Path("out").rglob("*") if path.is_file())
+        self.events.shuffle(paths)
+        self.program.touch(" ".join(paths))
+
+    def _explain_torn(self, path: str) -> str:
+        if not self.has_hung:
+            return super()._explain_torn(path)
+        large = [Path(file) for file in self.files[self.step] if not file.endswith(".json")]
+        lacks_large = len(self.whole) > 1 and not all(file.exists() for file in large)
+        assert not (lacks_large or "marker" in self.extras), f"{self}: {path} has hung"
+        return "a save hung, and neither a marker nor two predecessors showed it"
+
+    def _explain_older(self, path: str) -> str:
+        if self.has_touched_unseen and self.name in UNORDERED_NAMES:
+            return "saves without a counter were touched before any poll, and an older one was used"
+        return super()._explain_older(path)
 
 
 def _make_content(path: str, step: int) -> bytes:

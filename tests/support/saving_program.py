@@ -40,6 +40,7 @@ class SavingProgram:
         """How far the writer's clock is ahead of rank 0's."""
         self.has_coarse_times = False
         self.ranks = 2
+        self.n_writes = 0
         self.watcher: SaveWatcher | None = None
         self.positions: dict[str, list[int]] = {}
 
@@ -56,12 +57,25 @@ class SavingProgram:
         )
         return "".join(words)
 
-    def write(self, paths: str, content: bytes = make_zip(), pause_s: float = 0.1) -> None:
-        """Write files, whose paths are separated by spaces."""
+    def write(self, paths: str, content: bytes | None = None, pause_s: float = 0.1) -> None:
+        """Write files, whose paths are separated by spaces. By default, no two are equal."""
         for path in paths.split():
-            time_s = self.now_s + self.skew_s
-            _write_at(Path(path), content, time_s // 1 if self.has_coarse_times else time_s)
+            self.n_writes += 1
+            data = make_zip(self.n_writes) if content is None else content
+            _write_at(Path(path), data, self._get_file_time_s())
             self.wait(pause_s)
+
+    def append(self, path: str, pause_s: float = 1) -> None:
+        """Add a line to a file."""
+        before = Path(path).read_bytes() if os.path.exists(path) else b""
+        self.write(path, before + b"1\n", pause_s)
+
+    def touch(self, paths: str) -> None:
+        """Set the times of files as `touch` does."""
+        for path in paths.split():
+            time_s = self._get_file_time_s()
+            os.utime(path, (time_s, time_s))
+            self.wait(0.02)
 
     def wait(self, seconds: float = 10) -> None:
         """Let the program compute, and hpctrain poll."""
@@ -92,6 +106,10 @@ class SavingProgram:
     def list_moved(self) -> list[Path]:
         return sorted(self.folder.path.glob("torn-checkpoints/*"))
 
+    def _get_file_time_s(self) -> float:
+        time_s = self.now_s + self.skew_s
+        return time_s // 1 if self.has_coarse_times else time_s
+
     def _write_claim(self, name: str) -> None:
         usage = {"format": 1, "job": "", "nodes": 1, "began_s": 0, "seen_s": 0}
         content = json.dumps(usage | {"times": {"untracked_ranks": self.ranks}}).encode()
@@ -120,4 +138,4 @@ def count_poll_calls(pattern: str, n_saves: int, n_files: int) -> int:
 def _write_at(path: Path, content: bytes, time_s: float) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
-    os.utime(path, (time_s, time_s))
+    os.utime(path, (0, time_s))  # a write does not advance the access time
