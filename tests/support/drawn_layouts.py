@@ -23,7 +23,7 @@ NAMES = (
     "slot_{parity}",
     "last",
 )
-UNORDERED_NAMES = ("{hash}", "slot_{parity}")
+UNORDERED_NAMES = ("state_3_{step}00", "{hash}", "slot_{parity}")
 FILES = {
     "file": (".pt",),
     "ranks": ("-rank0.pt", "-rank1.pt", "-rank2.pt"),

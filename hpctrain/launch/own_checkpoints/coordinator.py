@@ -15,6 +15,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from hpctrain import errors
 from hpctrain.control import stop_request
 from hpctrain.control.stop_request import StopRequestWatcher
+from hpctrain.launch.own_checkpoints import stop_times
 from hpctrain.launch.own_checkpoints.integrity import QUIET_S
 from hpctrain.launch.own_checkpoints.links import connect_ranks
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
@@ -157,10 +158,11 @@ class SupervisedAttempt:
         codes: dict[object, int] = {}
         n_clean = 0
         was_quiet = False
-        due_s = check_s = stopped_s = failed_s = math.inf
-        requeue_s = min(max(self.lead_s / 4, 5), 30)  # what the job script needs before the limit
+        due_s = quiet_end_s = check_s = stopped_s = failed_s = math.inf
+        began_s = stop_request.process_start_time_s()
         while running := [link for link in links if link not in codes]:
-            reason = stop.poll_stop_reason(self.lead_s / 2)  # it reserves the time of two saves
+            save_s = stop_times.choose_save_s(self.lead_s, stop.job_end_time_s - began_s)
+            reason = stop.poll_stop_reason(save_s)
             for link in wait(running, POLL_S):
                 assert isinstance(link, Connection)
                 if (message := receive(link)) == STOP:
@@ -178,14 +180,15 @@ class SupervisedAttempt:
                     log.warning("a rank has failed with %d, so the attempt ends", message)
                     failed_s = time.time()
             now_s = time.time()
-            end_s = stop.job_end_time_s - requeue_s
+            end_s = stop.job_end_time_s - stop_times.get_requeue_s(self.lead_s)
             if reason and due_s == failed_s == math.inf:
                 self._announce_stop(reason)
                 due_s = min(now_s + self.lead_s / 2, end_s)
+                quiet_end_s = stop_times.choose_quiet_end_s(self.lead_s, now_s, end_s)
                 check_s = now_s + SIGNAL_SPREAD_S  # a scheduler's own signal must not be repeated
             if now_s >= check_s:
-                if _may_signal(watcher, due_s - now_s):
-                    was_quiet = time.time() - watcher.changed_s >= QUIET_S
+                if _may_signal(watcher, quiet_end_s - now_s, due_s - now_s):
+                    was_quiet = time.time() - watcher.written_s >= QUIET_S
                     _broadcast(links, STOP)
                     stopped_s, check_s = time.time(), math.inf
                 else:
@@ -234,14 +237,14 @@ class SupervisedAttempt:
         return newest.position.numbers[-1] if newest and newest.position.unit else 0
 
 
-def _may_signal(watcher: SaveWatcher, left_s: float) -> bool:
+def _may_signal(watcher: SaveWatcher, quiet_left_s: float, left_s: float) -> bool:
     """Return True between two saves, since most programs die of the signal, or if time is up."""
-    quiet_s = QUIET_S if left_s > _LAST_CHANCE_S else 0
+    quiet_s = QUIET_S if quiet_left_s > _LAST_CHANCE_S else 0
     with suppress(OSError):  # the program removes old checkpoints meanwhile
         # Opening many files takes time, in which the next save may begin.
         if watcher.is_quiet(quiet_s) and not watcher.has_cut_file() and watcher.is_quiet(quiet_s):
             if not quiet_s and not watcher.is_quiet():
-                log.warning("the saves did not pause for %g s in half of --signal-lead", QUIET_S)
+                log.warning("the saves did not pause for %g s before the signal was due", QUIET_S)
             return True
     if left_s <= 0:
         log.warning("the signal may cut a save, which needs more than half of --signal-lead")
@@ -252,7 +255,7 @@ def _is_saving(watcher: SaveWatcher) -> bool:
     """Return True if a kill would tear a checkpoint, which may be the only one."""
     with suppress(OSError):
         watcher.poll()
-        return time.time() - watcher.changed_s < QUIET_S and watcher.has_cut_file()
+        return time.time() - watcher.written_s < QUIET_S and watcher.has_cut_file()
     return False
 
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import zipfile
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import reduce
 from operator import and_
 from pathlib import Path
 
 from hpctrain.launch.own_checkpoints.listing import LARGE_SHARE, Checkpoint
-from hpctrain.launch.own_checkpoints.record import Entry, Save
+from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
 
 QUIET_S = 5.0
 """A save is over once nothing has been written for this long."""
@@ -23,19 +26,49 @@ _MARKER = re.compile(r"\.metadata|[._]?(completed?|done|(commit_)?success)(\.txt
 _MEGATRON_MARKER = "latest_checkpointed_iteration.txt"
 
 
-def describe_damage(save: Save) -> str:
+def describe_damage(save: Save, record: SaveRecord) -> str:
     """Return what proves that a save is torn, or "". Local."""
     if not any(file.st_size for match in save for file in match.files.values()):
         return "it is empty"
-    if path := find_cut_file(save):
+    if path := find_cut_file(save, record):
         return f"{path.name} is cut short"
     return ""
 
 
-def find_cut_file(save: Save) -> Path | None:
+def find_cut_file(save: Save, record: SaveRecord) -> Path | None:
     """Return a file of a save whose structure is broken, if there is one. Local."""
-    paths = (Path(path) for match in save for path in match.files)
-    return next(filter(_is_cut, paths), None)
+    for match in save:
+        for path, file in match.files.items():
+            if file.st_size:
+                if _is_cut(Path(path)):
+                    return Path(path)
+            elif path.endswith(TENSOR_SUFFIXES) and not _may_be_empty(path, match, save, record):
+                return Path(path)
+    return None
+
+
+def is_archive(path: str) -> bool:
+    """Return True if a file begins like one of `torch.save`. Local."""
+    with suppress(OSError), open(path, "rb") as file:
+        return file.read(len(_ZIP_MAGIC)) == _ZIP_MAGIC
+    return False
+
+
+def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save]) -> str:
+    """Name what a save lacks although no finished one of its series does, or return "". Local."""
+    if any(map(_is_marked_complete, save)):
+        return ""
+    if any(map(_is_marked_complete, previous)) or _list_markers(previous) - _list_markers(save):
+        return "it has no completion marker"
+    if len(same_world_size) < 2:
+        return ""
+    first, second = map(_count_large_files, same_world_size[:2])
+    present = Counter(name for name, size in _list_sizes(save) if size)
+    # Some formats have another number of chunks each time.
+    expected = {name: first[name] if first[name] == second[name] else 1 for name in first & second}
+    if missing := Counter(expected) - present:
+        return f"it lacks {min(missing)}, which the saves before it have"
+    return ""
 
 
 def describe_missing(save: Save, predecessors: list[Save]) -> str:
@@ -76,6 +109,54 @@ def _is_marked_complete(match: Checkpoint) -> bool:
     return any(_MARKER.fullmatch(path.name) for path in folder.iterdir())
 
 
+def _name_file(path: str, match: Checkpoint) -> str:
+    """Return the name that a file has in every save of its series."""
+    return mask_numbers(path[len(match.path) + 1 :] or os.path.basename(path))
+
+
+def _list_sizes(save: Save) -> Iterator[tuple[str, int]]:
+    for match in save:
+        for path, file in match.files.items():
+            yield _name_file(path, match), file.st_size
+
+
+def _list_markers(save: Save) -> set[str]:
+    """Return the completion markers in subfolders, and those like `step_5.done`."""
+    paths = {Path(name) for name, _ in _list_sizes(save)}
+    return {str(p) for p in paths if _MARKER.fullmatch(p.name) or _MARKER.fullmatch(p.suffix)}
+
+
+def _count_large_files(save: Save) -> Counter[str]:
+    sizes = list(_list_sizes(save))
+    limit = LARGE_SHARE * max((size for _, size in sizes), default=0)
+    return Counter(name for name, size in sizes if size and size >= limit)
+
+
+def _may_be_empty(path: str, match: Checkpoint, save: Save, record: SaveRecord) -> bool:
+    """Return True if a program seems to leave this tensor file empty on purpose."""
+    entry, name = record[match], _name_file(path, match)
+    was_emptied = path.removeprefix(match.path) in entry.checksums
+    was_emptied |= entry.n_large < entry.outlived_n_large
+    if was_emptied or not any(size for _, size in _list_sizes(save)):
+        return False
+
+    def list_namesakes(other: Save) -> list[bool]:
+        return [size > 0 for other_name, size in _list_sizes(other) if other_name == name]
+
+    n_filled = sum(list_namesakes(save))
+    others = [
+        s for s in record.list_saves() if s != save and entry.kind in {record[m].kind for m in s}
+    ]
+    # The oldest counts too, because a full disk empties the same file in many saves.
+    if namesakes := list(filter(None, map(list_namesakes, others[:1] + others[-3:]))):
+        return all(not all(filled) and sum(filled) <= n_filled for filled in namesakes)
+    if record.has_failed and match.path == record.resumed:
+        return _is_marked_complete(match)
+    # Without another save to compare, it must be as large as one that the program has outlived.
+    n_large = max(other.outlived_n_large for other in record.entries.values())
+    return _is_marked_complete(match) or (not n_filled and 0 < n_large <= entry.n_large)
+
+
 def _count_files(save: Save, within_s: float) -> Counter[str]:
     """Count a save's files by name, without those that came that long after the large ones."""
     files = [file for match in save for file in match.files.values()]
@@ -94,8 +175,6 @@ def _count_files(save: Save, within_s: float) -> Counter[str]:
 def _is_cut(path: Path) -> bool:
     with path.open("rb") as file:
         head = file.read(8)
-        if not head:
-            return path.suffix in TENSOR_SUFFIXES
         try:
             if path.suffix == ".safetensors":
                 header_bytes = int.from_bytes(head, "little")

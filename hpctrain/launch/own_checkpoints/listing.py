@@ -15,7 +15,7 @@ TORN_FOLDER = "torn-checkpoints"
 LARGE_SHARE = 0.1
 """A file is large if it has this share of the largest one's size."""
 LOG_NAME = re.compile(r".*(\.(log|out|err|csv|jsonl|wandb)|log[^/]*\.txt|\.tfevents\.[^/]*)")
-_TEMPORARY = (".tmp", ".part")
+TEMPORARY_SUFFIXES = (".tmp", ".part")
 _UNITS = {"epoch": "epoch|ep", "step": "steps?|iter|iteration|updates?"}
 _NO_COUNTER = re.compile(r"\d+\.[\d.]*\d(e-?\d+)?|(?<![a-z])(v|version|rank|seed|run|fold)[-_]?\d+")
 """Metrics and other numbers that do not count a training's progress."""
@@ -52,7 +52,9 @@ class Checkpoint:
     def files(self) -> dict[str, os.stat_result]:
         """The same without temporary files, which show a save in progress but are never loaded."""
         return {
-            path: file for path, file in self.all_files.items() if not path.endswith(_TEMPORARY)
+            path: file
+            for path, file in self.all_files.items()
+            if not path.endswith(TEMPORARY_SUFFIXES)
         }
 
     @cached_property
@@ -95,7 +97,7 @@ def list_checkpoints(pattern: str) -> dict[str, Checkpoint]:
     checkpoints = {}
     for path in map(Path, glob.glob(pattern, recursive=True)):
         is_log = LOG_NAME.fullmatch(path.name) and not LOG_NAME.fullmatch(pattern)
-        if not (is_log or path.suffix in _TEMPORARY or TORN_FOLDER in path.parts):
+        if not (is_log or path.suffix in TEMPORARY_SUFFIXES or TORN_FOLDER in path.parts):
             checkpoints[str(path)] = Checkpoint(str(path), template)
     return checkpoints
 

@@ -33,13 +33,13 @@ def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) 
     record = read_record(run)
     complete_record(record, pattern, run)
     choice = choose_checkpoint(record)
-    attempt = choice.newest.entry.attempt if choice.newest else 0
+    attempt = choice.newest.entry.last_writer if choice.newest else 0
     last_attempt = before.get(_ATTEMPT, [0])[0]
     positions = {**before, _ATTEMPT: [max(attempt, last_attempt)]}
     has_advanced = attempt > last_attempt
     is_proven = False
     numbered = choice.numbered
-    if numbered and numbered.entry.attempt > last_attempt:
+    if numbered and numbered.entry.last_writer > last_attempt:
         unit, numbers, _ = numbered.match.position
         is_proven = list(numbers) > before.get(unit, [])
         if is_proven:
@@ -56,7 +56,7 @@ def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
         is_comparable = _identify_series(match) == _identify_series(start)
         return is_comparable and match.position <= start.position
 
-    written = [c.match for c in list_candidates(record) if c.entry.attempt == record.attempt]
+    written = [c.match for c in list_candidates(record) if c.entry.last_writer == record.attempt]
     if any(match.position.unit and record[match].is_reused for match in written):
         return False
     # Such a program may get a little further by chance, but rewrites all on its way.

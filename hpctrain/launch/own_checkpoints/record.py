@@ -12,7 +12,7 @@ from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 
 _FILE = "saves.json"
-_FORMAT = 1
+_FORMAT = 2
 
 Save = list[Checkpoint]
 """The matches that were saved together, such as one file for each rank, in the order of writing."""
@@ -50,6 +50,22 @@ class Entry:
     outlived_n_large: int = 0
     is_reused: bool = False
     """True if one attempt has come back to this name, so that a number in it is no counter."""
+    checksums: dict[str, int] = field(default_factory=dict)
+    """Of samples of the largest files, or 0 for an emptied one. Format 1 ends before this field."""
+    original_ns: int = 0
+    """`saved_ns` before the match was touched, or 0."""
+    repeated_by: int = 0
+    """The last attempt that wrote the same content again, as one that starts over may."""
+
+    @property
+    def last_writer(self) -> int:
+        """The last attempt that wrote the match, with new content or not."""
+        return max(self.attempt, self.repeated_by)
+
+    @property
+    def content_ns(self) -> int:
+        """When the content was written."""
+        return self.original_ns or self.saved_ns
 
     def mark_outlived(self) -> None:
         """Note that the program has gone on after this version of the match."""

@@ -1,24 +1,27 @@
 """Brings the record of saves up to date with the file system.
 
 What appears or changes during an attempt is that attempt's, and is newer than everything seen
-before. File times only order what one listing finds, because the nodes' clocks may differ.
+before. File times only order what one listing finds, because the nodes' clocks may differ. A
+match that has new times but the same content keeps its place.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.launch.own_checkpoints import listing
+from hpctrain.launch.own_checkpoints import content, listing
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.launch.own_checkpoints.record import Entry, SaveRecord
 from hpctrain.runs.lock.lease import LEASES_DIR
 from hpctrain.runs.node_hours import read_attempt_files
 
+_NUMBER = re.compile(r"\d+(?:\.\d+)?")
+_SHARD_INDEX = re.compile(r"(?<![a-z])(rank|part|shard)[-_]?\d+")
 _COARSE_TIME_NS = 10**9
 _UNSEEN_END_NS = 300 * 10**9
 """How long a killed attempt may have written after its last sign of life, with clock skew."""
@@ -65,10 +68,12 @@ def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[C
     candidates = [match for path, match in record.matches.items() if path not in record.entries]
     saves = record.list_saves()
     unnumbered = [save for save in saves if not save[0].position.unit]
+    # A save may go on after a pause, in which a log that matches has become the last match.
+    latest = [*{record[save[-1]].kind: save for save in saves}.values(), *unnumbered[-1:]]
     for save in saves:
         last = record[save[-1]]
         is_recent = last.attempt == record.attempt and not last.is_outlived
-        may_change = is_recent or save in saves[-1:] + unnumbered[-1:]
+        may_change = is_recent or save in latest
         probed = save if is_final else [max(save, key=lambda match: record[match].size)]
         if may_change or any(_has_first_file_changed(record[match]) for match in probed):
             candidates += save
@@ -117,8 +122,16 @@ def _record_changes(
         old = record.entries.get(match.path)
         entry = _describe_files(match, old or Entry())
         attempt, ranks = find_writer(match)
+        # Old checkpoints of other runs may be many, so they are not read.
+        if attempt or entry.attempt:
+            entry.checksums = content.sample_checksums(match, entry)
         if renamed := outlived.get((entry.first_inode, entry.stamp)):
             entry = _describe_files(match, renamed)
+        elif old and content.is_touched(match, old, entry):
+            _keep_place(entry, old)
+        elif old and _is_rewritten(match, old) and content.has_same_content(match, old, entry):
+            _keep_place(entry, old)
+            entry.repeated_by = attempt
         elif old is None or (attempt and _is_rewritten(match, old)):
             entry = replace(entry, attempt=attempt, ranks=ranks, is_outlived=False)
             written.append(match)
@@ -136,13 +149,51 @@ def _record_changes(
     open_saves = {_identify_save(m, record[m], siblings): record[m].save for m in open_matches}
     # The newest save may go on after a pause, as when one rank is slow.
     paused_saves = {(record[m].attempt, m.position): record[m].save for m in numbered[-1:]}
+    paused_shards = {_identify_shards(s[-1], record): record[s[-1]].save for s in earlier_saves}
+    written = _sort_touched(written, record)
     last_order = max((entry.order for entry in record.entries.values()), default=0)
     record.entries |= updates
     for order, match in enumerate(written, last_order + 1):
         entry = record[match]
         entry.order = order
-        save = paused_saves.get((entry.attempt, match.position), order)
+        save = order
+        if _SHARD_INDEX.search(match.path):
+            save = paused_shards.get(_identify_shards(match, record), save)
+        save = paused_saves.get((entry.attempt, match.position), save)
         entry.save = open_saves.setdefault(_identify_save(match, entry, siblings), save)
+
+
+def _keep_place(entry: Entry, old: Entry) -> None:
+    entry.original_ns = old.content_ns
+    if entry.is_outlived:
+        entry.mark_outlived()  # with the new times
+
+
+def _sort_touched(written: list[Checkpoint], record: SaveRecord) -> list[Checkpoint]:
+    """Order by their counters the matches that were touched before a poll saw them whole."""
+    series = defaultdict(list)
+    for index, match in enumerate(written):
+        old = record.entries.get(match.path)
+        may_be_slot = old and old.outlived_n_large and match.position.unit == "number"
+        is_touched = any(f.st_atime_ns == f.st_mtime_ns for f in match.large_files.values())
+        if is_touched and not may_be_slot and match.position.unit:
+            folder, name = os.path.split(match.path)
+            series[folder, _NUMBER.sub("", name)].append(index)
+    ordered = list(written)
+    for indices in series.values():
+        matches = sorted((written[index] for index in indices), key=_read_counters)
+        for index, match in zip(indices, matches, strict=True):
+            ordered[index] = match
+    return ordered
+
+
+def _read_counters(match: Checkpoint) -> tuple[tuple[int, ...], list[float]]:
+    """Return a match's counter, and then all numbers of its name, which may be fractions."""
+    return match.position.numbers, [float(number) for number in _NUMBER.findall(match.path)]
+
+
+def _identify_shards(match: Checkpoint, record: SaveRecord) -> tuple[int, str]:
+    return record[match].attempt, _SHARD_INDEX.sub("", match.path)
 
 
 def _describe_files(match: Checkpoint, entry: Entry) -> Entry:
@@ -158,6 +209,7 @@ def _describe_files(match: Checkpoint, entry: Entry) -> Entry:
         largest_size=max(sizes, default=0),
         n_large=len(match.large_files),
         saved_ns=match.saved_ns,
+        original_ns=0,
         first_file=first_file,
         first_ns=large[first_file].st_mtime_ns,
         first_inode=large[first_file].st_ino,

@@ -91,6 +91,7 @@ def _handle_rejections(
         # A program that finds its own checkpoint would fail on the same one for ever.
         is_in_the_way = record.has_failed and not gets_path
         is_outlived = all(record[match].is_outlived for match in item.save)
+        is_outlived &= not rejection.is_unfinished
         if choice.newest is None and not _is_first_save(item, record):
             # It stays, so that the next submission does not start over.
             raise DataError(f"{text}, and no checkpoint is whole. Remove it to start over")

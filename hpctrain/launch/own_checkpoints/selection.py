@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from dataclasses import dataclass, field
@@ -33,6 +34,8 @@ class Rejection:
     candidate: Candidate
     reason: str
     is_proven: bool
+    is_unfinished: bool = False
+    """True if it lacks so much that a pause after it does not make it outlived."""
 
 
 @dataclass
@@ -94,9 +97,9 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     # Times say little about copied files, so they decide only where numbers are not comparable.
     others = [item for item in candidates if not item.entry.attempt]
     others.sort(key=lambda item: item.match.position)
-    unit_times = {item.match.position.unit: item.entry.saved_ns for item in others}
+    unit_times = {item.match.position.unit: item.entry.content_ns for item in others}
     unit_times.pop("", None)
-    others.sort(key=lambda item: unit_times.get(item.match.position.unit, item.entry.saved_ns))
+    others.sort(key=lambda item: unit_times.get(item.match.position.unit, item.entry.content_ns))
     return (others + own)[::-1]
 
 
@@ -119,9 +122,11 @@ def _resembles(entry: Entry, numbered: Entry) -> bool:
 
 
 def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> Rejection | None:
-    """Check the structure of any save, but look for missing files only in one that may be cut."""
-    if damage := integrity.describe_damage(item.save):
+    """Check the structure of any save, but look for small files only in one that may be cut."""
+    if damage := integrity.describe_damage(item.save, record):
         return Rejection(item, damage, is_proven=True)
+    if reason := _describe_unfinished(item, candidates, record):
+        return Rejection(item, reason, is_proven=False, is_unfinished=True)
     if item is not candidates[0]:
         return None
     entry = item.entry
@@ -139,6 +144,30 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
     reason = integrity.describe_partial_rewrite(item.match, entry)
     reason = reason or integrity.describe_missing(item.save, [other.save for other in predecessors])
     return Rejection(item, reason, is_proven=False) if reason else None
+
+
+def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> str:
+    """Compare a save with earlier ones of the same name, however long ago it was written."""
+    is_resumed = item.match.path == record.resumed
+    if record.has_failed and not is_resumed:
+        return ""  # it gets its turn, because the program has failed on another one
+    if is_resumed and not record.has_failed and item.entry.attempt != record.attempt:
+        return ""  # the program has accepted it
+
+    def list_names(save: Save) -> set[str]:
+        return {integrity.mask_numbers(os.path.basename(match.path)) for match in save}
+
+    def drop_best(save: Save) -> Save:
+        return [match for match in save if not is_best(match)]
+
+    name = list_names([item.match])
+    earlier = candidates[candidates.index(item) + 1 :]
+    series = [other for other in earlier if name <= list_names(drop_best(other.save))]
+    if not series or is_best(item.match):
+        return ""
+    ranks = item.entry.ranks  # 0 if it is unknown
+    peers = [drop_best(other.save) for other in series if ranks and other.entry.ranks == ranks]
+    return integrity.describe_unfinished(item.save, drop_best(series[0].save), peers)
 
 
 def _is_same_series(item: Candidate, other: Candidate) -> bool:

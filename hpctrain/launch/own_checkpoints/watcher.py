@@ -9,14 +9,18 @@ from collections.abc import Callable
 from pathlib import Path
 
 from hpctrain import errors
+from hpctrain.launch.own_checkpoints.activity import WriteActivity
 from hpctrain.launch.own_checkpoints.integrity import QUIET_S, find_cut_file
-from hpctrain.launch.own_checkpoints.listing import LOG_NAME, Checkpoint, stat_files
+from hpctrain.launch.own_checkpoints.listing import LARGE_SHARE, LOG_NAME, Checkpoint, stat_files
 from hpctrain.launch.own_checkpoints.record import SaveRecord, write_record
 from hpctrain.launch.own_checkpoints.recording import poll_record
-from hpctrain.launch.own_checkpoints.selection import choose_checkpoint
+from hpctrain.launch.own_checkpoints.selection import choose_checkpoint, list_candidates
 
 _NO_ERROR_CODES = (errors.EXIT_COMPLETE, errors.EXIT_STOPPED, errors.EXIT_PROCESS_LOST)
 _SIGNAL_BASE = 128
+_NEIGHBORS = ""
+"""Names the group of files beside the matches."""
+_SMALL_NEIGHBOR_BYTES = 2**20
 
 
 class SaveWatcher:
@@ -31,13 +35,19 @@ class SaveWatcher:
         self.ended_s = math.inf
         """When the first rank failed or stopped. Quiet after that says nothing about a save."""
         self.changed_s = -math.inf
-        """When a change was last seen."""
+        """When a match was last seen to change."""
         self.has_exited_cleanly = False
         """True if all ranks have answered a signal between two saves with exit code 0."""
         self._record, self._pattern, self._run, self._clock = record, pattern, run, clock
         self._polled_s = clock()
-        self._neighbors: dict[str, tuple[int, int]] = {}
+        self._activity = WriteActivity()
         self._lock = threading.RLock()
+
+    @property
+    def written_s(self) -> float:
+        """When anything but a log was last seen to change, in or beside the saves."""
+        with self._lock:
+            return self._activity.written_s
 
     def poll(self, *, is_final: bool = False) -> Checkpoint | None:
         """Record what has changed, and return the newest match, which may be unfinished."""
@@ -45,8 +55,15 @@ class SaveWatcher:
             record = self._record
             start_s = self._clock()
             changed = poll_record(record, self._pattern, is_final=is_final)
-            for match in changed:
+            small_bytes = self._get_small_bytes()
+            if changed:
                 self.changed_s = self._clock()
+                self._activity.keep_only({_NEIGHBORS, *record.matches})
+            for match in changed:
+                if not self._activity.note(
+                    match.path, match.all_files, small_bytes, self.changed_s
+                ):
+                    continue
                 # The change fell between two polls, whatever the writer's clock says.
                 written_s = max((f.st_mtime for f in match.all_files.values()), default=math.inf)
                 record[match].changed_s = min(max(written_s, self._polled_s), self.changed_s)
@@ -62,19 +79,20 @@ class SaveWatcher:
             if newest := self.poll():
                 # The pattern may name only one file of each save, and no temporary one.
                 paths = {*map(str, Path(newest.path).parent.iterdir())} - {*self._record.matches}
-                files = stat_files([path for path in paths if not LOG_NAME.fullmatch(path)])
-                neighbors = {path: (file.st_size, file.st_mtime_ns) for path, file in files.items()}
-                if neighbors != self._neighbors:
-                    self._neighbors = neighbors
-                    self.changed_s = self._clock()
-            return self._clock() - self.changed_s >= quiet_s
+                if files := stat_files([path for path in paths if not LOG_NAME.fullmatch(path)]):
+                    small_bytes = max(self._get_small_bytes(), _SMALL_NEIGHBOR_BYTES)
+                    self._activity.note(_NEIGHBORS, files, small_bytes, self._clock())
+            return self._clock() - self.written_s >= quiet_s
 
     def has_cut_file(self) -> bool:
         """Return True if the save that this attempt wrote last has an unfinished file."""
         with self._lock:
             record = self._record
-            own = [s for s in record.list_saves() if record[s[-1]].attempt == record.attempt]
-            return bool(own and find_cut_file(own[-1]))
+            # The last match to change may be a log, which is no candidate.
+            saves = record.list_saves()[-1:]
+            saves += [item.save for item in list_candidates(record)[:1] if item.save not in saves]
+            own = [save for save in saves if record[save[-1]].attempt == record.attempt]
+            return any(find_cut_file(save, record) for save in own)
 
     def finish(self, code: int) -> Checkpoint | None:
         """Record the attempt's end, and return the checkpoint that the next one would get."""
@@ -91,6 +109,10 @@ class SaveWatcher:
             record.is_open = False
             write_record(self._run, record)
             return newest.match if newest else None
+
+    def _get_small_bytes(self) -> float:
+        sizes = (entry.largest_size for entry in self._record.entries.values())
+        return LARGE_SHARE * max(sizes, default=0)
 
     def _mark_outlived(self, alive_s: float) -> bool:
         """Mark this attempt's matches that were quiet before `alive_s`; return True if any was."""

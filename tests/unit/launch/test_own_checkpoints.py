@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
 
 import pytest
 
+from hpctrain.control.stop_request import walltime_safety_margin_s
 from hpctrain.errors import DataError, NewerFormatError
+from hpctrain.launch.own_checkpoints import stop_times
 from hpctrain.runs.resume_warnings import read_resume_warnings
-from tests.support.drawn_layouts import Draw
+from tests.support.drawn_layouts import DisturbedDraw, Draw
 from tests.support.saving_program import SavingProgram, count_poll_calls, make_zip
 
 HEADER = b'{"__metadata__": {}, "w": {"data_offsets": [0, 4]}}'
@@ -40,6 +43,12 @@ def warnings(program):
 @pytest.mark.parametrize("seed", [*range(80), *RARE_SEEDS])
 def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
     Draw(seed).check()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(40))
+def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
+    DisturbedDraw(seed).check()
 
 
 @pytest.mark.parametrize(
@@ -360,9 +369,155 @@ def test_a_poll_reads_no_old_save_again(pattern, calls_per_old_save):
     assert count_poll_calls(pattern, n_saves=11, n_files=20) <= alone + 10 * calls_per_old_save
 
 
-@pytest.mark.parametrize(("text", "error"), [('{"format": 2}', NewerFormatError), ("{", DataError)])
+@pytest.mark.parametrize(("text", "error"), [('{"format": 3}', NewerFormatError), ("{", DataError)])
 def test_an_unreadable_record_is_named(text, error):
     program = start()
     program.write("runs/train/saves.json", text.encode())
     with pytest.raises(error, match="saves.json"):
         program.start()
+
+
+@pytest.mark.parametrize("log", ["out/loss.txt", "out/step_1/loss.txt"])
+@pytest.mark.parametrize("pattern", ["out", "out/*", "out/step_*", "out/*/model.pt"])
+def test_a_small_growing_file_neither_delays_the_signal_nor_hides_a_cut_save(pattern, log):
+    program = start(pattern)
+    program.write("out/step_1/model.pt", pause_s=10)
+    for _ in range(2):
+        program.watcher.is_quiet()
+        program.append(log)
+    assert program.watcher.is_quiet()
+    program.write("out/step_2/model.pt", CUT)
+    program.append(log)
+    assert not program.watcher.is_quiet()
+    assert program.watcher.has_cut_file()
+
+
+def test_a_small_file_that_begins_each_save_is_no_log():
+    program = start("out")
+    for _ in range(3):
+        program.append("out/history.json")
+        assert not program.watcher.is_quiet()
+        program.write("out/model.pt", pause_s=10)
+
+
+@pytest.mark.parametrize(
+    ("lead_s", "total_s", "wait_s"), [(300, 14400, 150), (100, 600, 50), (36, 80, 10), (10, 60, 5)]
+)
+def test_the_wait_for_quiet_comes_ahead_of_the_lead(lead_s, total_s, wait_s):
+    save_s = stop_times.choose_save_s(lead_s, total_s)
+    stop_s = total_s - walltime_safety_margin_s(save_s, 0, total_s)
+    end_s = total_s - stop_times.get_requeue_s(lead_s)
+    signal_s = stop_times.choose_quiet_end_s(lead_s, stop_s, end_s)
+    assert (signal_s - stop_s, end_s - signal_s) == (wait_s, lead_s)
+
+
+def test_an_attempt_that_is_too_short_for_the_lead_trains_and_waits_for_a_save():
+    assert walltime_safety_margin_s(stop_times.choose_save_s(300, 300), 0, 300) == 150
+    assert stop_times.choose_quiet_end_s(300, now_s=150, end_s=270) == 270
+
+
+@pytest.mark.parametrize("code", [137, 1, None])
+@pytest.mark.parametrize(
+    ("earlier", "last", "ranks", "expected"),
+    [
+        ("2/w.pt 2/DONE", "3/w.pt", 1, "2"),
+        ("2/w/0.distcp 2/w/.metadata", "3/w/0.distcp", 2, "2"),
+        ("2.pt 2.done", "3.pt", 2, "2.pt"),
+        ("1/w.pt 1/o.pt 2/w.pt 2/o.pt", "3/w.pt", 2, "2"),
+        ("1/w.pt 1/o.pt 2/w.pt 2/o.pt", "3/w.pt", 1, "3"),
+        ("1/w.pt 2/w.pt 2/o.pt", "3/w.pt", 2, "3"),
+        ("1.pt best_1.pt 2.pt best_2.pt", "3.pt", 2, "3.pt"),
+        ("2/w.pt 2/DONE", "last/w.pt", 2, "last"),
+    ],
+)
+def test_no_pause_makes_up_for_a_marker_or_a_large_file(earlier, last, ranks, expected, code):
+    program = start()
+    for name in earlier.split():
+        program.write(f"out/{name}", None if name.endswith((".pt", ".distcp")) else b"")
+    program.ranks = ranks
+    program.restart()
+    program.write(f"out/{last}", pause_s=20)
+    assert program.restart(code) == f"out/{expected}"
+    assert bool(program.list_moved()) != last.startswith(expected)
+
+
+def test_a_save_without_its_marker_returns_for_good_if_its_predecessor_fails():
+    program = start()
+    program.write("out/1/model.pt out/1/DONE out/2/model.pt", pause_s=10)
+    assert [program.restart(code) for code in (137, 1, 137)] == ["out/1", "out/2", "out/2"]
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+@pytest.mark.parametrize("names", ["step_500.pt step_3000.pt", "b.pt a.pt", "1.pt last.pt"])
+def test_a_touched_save_keeps_its_place_and_is_no_progress(names, is_own):
+    program = start("*.pt") if is_own else SavingProgram("*.pt")
+    program.write(names, pause_s=10)
+    older, newest = names.split()
+    assert (program.restart() if is_own else program.start()) == newest
+    program.measure()
+    program.touch(f"{newest} {older}")
+    assert program.restart() == newest
+    assert not program.measure().has_advanced
+
+
+def test_saves_that_are_touched_before_any_poll_are_ordered_by_their_counters():
+    program = start()
+    program.poll_s = 60
+    program.write("out/step_500.pt out/step_3000.pt")
+    program.touch("out/step_3000.pt out/step_500.pt")
+    assert program.restart() == "out/step_3000.pt"
+
+
+def test_a_save_that_is_written_again_unchanged_keeps_its_place():
+    program = start()
+    program.write("out/1.pt out/2.pt", pause_s=10)
+    program.write("out/1.pt", Path("out/1.pt").read_bytes())
+    assert program.restart() == "out/2.pt"
+
+
+def test_a_change_between_the_sampled_blocks_is_a_new_save():
+    program = start()
+    program.write("out/a.pkl out/b.pkl", bytes(1_000_000), pause_s=10)
+    program.write("out/a.pkl", bytes(99_999) + b"1" + bytes(900_000))
+    assert program.restart() == "out/a.pkl"
+
+
+def test_a_save_in_a_record_of_format_1_keeps_its_place():
+    program = start()
+    program.write("out/b.pt out/a.pt", pause_s=10)
+    program.end()
+    path = program.folder.path / "saves.json"
+    record = json.loads(path.read_text())
+    for entry in record["entries"].values():
+        del entry["checksums"], entry["original_ns"], entry["repeated_by"]
+    path.write_text(json.dumps(record | {"format": 1}))
+    program.start()
+    program.touch("out/a.pt out/b.pt")
+    assert program.restart() == "out/a.pt"
+
+
+@pytest.mark.parametrize(("steps", "marker"), [("123", ""), ("123", "DONE"), ("3", "DONE")])
+def test_a_file_that_is_always_empty_tears_no_save(steps, marker):
+    program = start()
+    for step in steps:
+        program.write(f"out/{step}/model.pt")
+        program.write(f"out/{step}/scaler.pt out/{step}/{marker or 'notes'}", b"")
+    program.watcher.poll()
+    assert not program.watcher.has_cut_file()
+    assert program.restart() == "out/3"
+
+
+def test_a_file_that_a_full_disk_leaves_empty_tears_every_save():
+    program = start()
+    for step in range(1, 7):
+        program.write(f"out/{step}/model.pt")
+        program.write(f"out/{step}/optimizer.pt", None if step == 1 else b"", pause_s=10)
+    assert program.restart() == "out/1"
+
+
+def test_an_old_marker_does_not_excuse_an_emptied_file():
+    program = start("out")
+    program.write("out/model.pt out/optimizer.pt out/DONE", pause_s=10)
+    program.write("out/model.pt", b"", pause_s=10)
+    with pytest.raises(DataError, match="model.pt is cut short"):
+        program.restart()
