@@ -32,6 +32,7 @@ FILES = {
     "hashes": ("/{hash}a", "/{hash}b", "/state.json"),
 }
 OUTLIVED_S = 8
+LONE_EMPTY_FILE = "the only save had an empty file, was not seen to be outlived, and counted as cut"
 
 
 class Draw:
@@ -55,6 +56,7 @@ class Draw:
         """The name of each finished save that has been neither removed nor overwritten."""
         self.outlived: set[int] = set()
         self.step = 0
+        self.has_touched = False
 
     def __repr__(self) -> str:
         return f"{self.name} as {self.form}, keeping {self.keeps}, with {self.extras}"
@@ -74,10 +76,10 @@ class Draw:
             try:
                 path = program.restart(code)
             except DataError:
-                assert not self.whole, f"{self}: refused to resume"
-                return "the only save was overwritten"
+                return self._explain_refusal()
             if not all(map(self._is_whole, self.outlived & self.whole.keys())):
-                is_unseen = program.poll_s == 60 and (code is None or program.skew_s > 0)
+                is_late = code is None or program.skew_s > 0 or self.has_touched
+                is_unseen = program.poll_s == 60 and is_late
                 assert is_unseen, f"{self}: an outlived save was moved"
                 return "rare polls missed that a save was outlived, and it was moved"
             if not self.whole:
@@ -93,6 +95,10 @@ class Draw:
             self.whole = {old: name for old, name in self.whole.items() if old <= step}
             self.step = step
         return "right"
+
+    def _explain_refusal(self) -> str:
+        assert not self.whole, f"{self}: refused to resume"
+        return "the only save was overwritten"
 
     def _explain_torn(self, path: str) -> str:
         is_unseen = self.program.poll_s == 60 and self.program.skew_s < 0
@@ -212,13 +218,25 @@ class DisturbedDraw(Draw):
         assert is_quiet, f"{self}: a log delays the signal"
 
     def _touch_all(self) -> None:
+        self.has_touched = True
         n_unseen = sum(self.written_s[step] >= self.program.polled_s for step in self.whole)
         self.has_touched_unseen |= n_unseen > 1
         paths = sorted(str(path) for path in Path("out").rglob("*") if path.is_file())
         self.events.shuffle(paths)
         self.program.touch(" ".join(paths))
 
+    def _has_unexplained_empty_file(self) -> bool:
+        """Return True if the only save looks like one that was cut when it opened a file."""
+        is_outlived = self.step in self.outlived and self.program.poll_s == 2
+        has_evidence = is_outlived or "marker" in self.extras or list(self.whole) != [self.step]
+        return "empty file" in self.extras and not has_evidence
+
+    def _explain_refusal(self) -> str:
+        return LONE_EMPTY_FILE if self._has_unexplained_empty_file() else super()._explain_refusal()
+
     def _explain_torn(self, path: str) -> str:
+        if self._has_unexplained_empty_file():
+            return LONE_EMPTY_FILE
         if not self.has_hung:
             return super()._explain_torn(path)
         large = [Path(file) for file in self.files[self.step] if not file.endswith(".json")]

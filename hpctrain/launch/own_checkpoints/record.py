@@ -51,7 +51,7 @@ class Entry:
     is_reused: bool = False
     """True if one attempt has come back to this name, so that a number in it is no counter."""
     checksums: dict[str, int] = field(default_factory=dict)
-    """Of samples of the largest files, or 0 for an emptied one. Format 1 ends before this field."""
+    """Of samples of the largest files, or 0 for a torn one. Format 1 ends before this field."""
     original_ns: int = 0
     """`saved_ns` before the match was touched, or 0."""
     repeated_by: int = 0

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hpctrain.launch.own_checkpoints import content, listing
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
-from hpctrain.launch.own_checkpoints.record import Entry, SaveRecord
+from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
 from hpctrain.runs.lock.lease import LEASES_DIR
 from hpctrain.runs.node_hours import read_attempt_files
 
@@ -116,20 +116,25 @@ def _record_changes(
     earlier_saves = record.list_saves()
     open_matches = [save[-1] for save in earlier_saves if not record[save[-1]].is_outlived]
     numbered = [save[-1] for save in earlier_saves if save[-1].position.unit]
+    writers = {match.path: find_writer(match) for match in changed}
     updates = {}
+    for match in changed:
+        entry = updates[match.path] = _describe_files(
+            match, record.entries.get(match.path, Entry())
+        )
+        # Old checkpoints of other runs may be many, so they are not read.
+        if entry.attempt or any(writers[match.path]):
+            entry.checksums = content.sample_checksums(match, entry)
+    repeated = {record[s[0]].save for s in earlier_saves if _is_repeated(s, record, updates)}
     written = []
     for match in changed:
-        old = record.entries.get(match.path)
-        entry = _describe_files(match, old or Entry())
-        attempt, ranks = find_writer(match)
-        # Old checkpoints of other runs may be many, so they are not read.
-        if attempt or entry.attempt:
-            entry.checksums = content.sample_checksums(match, entry)
+        old, entry = record.entries.get(match.path), updates[match.path]
+        attempt, ranks = writers[match.path]
         if renamed := outlived.get((entry.first_inode, entry.stamp)):
             entry = _describe_files(match, renamed)
         elif old and content.is_touched(match, old, entry):
             _keep_place(entry, old)
-        elif old and _is_rewritten(match, old) and content.has_same_content(match, old, entry):
+        elif old and old.save in repeated:
             _keep_place(entry, old)
             entry.repeated_by = attempt
         elif old is None or (attempt and _is_rewritten(match, old)):
@@ -161,6 +166,16 @@ def _record_changes(
             save = paused_shards.get(_identify_shards(match, record), save)
         save = paused_saves.get((entry.attempt, match.position), save)
         entry.save = open_saves.setdefault(_identify_save(match, entry, siblings), save)
+
+
+def _is_repeated(save: Save, record: SaveRecord, updates: dict[str, Entry]) -> bool:
+    """Return True if a whole save was written again unchanged, and not only a frozen part."""
+    return all(
+        match.path in updates
+        and _is_rewritten(match, record[match])
+        and content.has_same_content(match, record[match], updates[match.path])
+        for match in save
+    )
 
 
 def _keep_place(entry: Entry, old: Entry) -> None:

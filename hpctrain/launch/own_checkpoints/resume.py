@@ -86,6 +86,9 @@ def _handle_rejections(
     has_moved = False
     for rejection in choice.rejections:
         item = rejection.candidate
+        for match in item.save:
+            # A deterministic program writes the same bytes again, and those are a new save.
+            record[match].checksums = dict.fromkeys(record[match].checksums, 0)
         verdict = "is torn" if rejection.is_proven else "may be torn"
         text = f"{item.match.path} {verdict} ({rejection.reason})"
         # A program that finds its own checkpoint would fail on the same one for ever.

@@ -46,7 +46,7 @@ def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), 374, 433, 655])
 def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
     DisturbedDraw(seed).check()
 
@@ -381,7 +381,9 @@ def test_an_unreadable_record_is_named(text, error):
 @pytest.mark.parametrize("pattern", ["out", "out/*", "out/step_*", "out/*/model.pt"])
 def test_a_small_growing_file_neither_delays_the_signal_nor_hides_a_cut_save(pattern, log):
     program = start(pattern)
-    program.write("out/step_1/model.pt", pause_s=10)
+    program.write("out/step_1/model.pt")
+    program.watcher.is_quiet()  # at the first look, all that is beside the save may be new
+    program.wait()
     for _ in range(2):
         program.watcher.is_quiet()
         program.append(log)
