@@ -78,10 +78,7 @@ class Draw:
             except DataError:
                 return self._explain_refusal()
             if not all(map(self._is_whole, self.outlived & self.whole.keys())):
-                is_late = code is None or program.skew_s > 0 or self.has_touched
-                is_unseen = program.poll_s == 60 and is_late
-                assert is_unseen, f"{self}: an outlived save was moved"
-                return "rare polls missed that a save was outlived, and it was moved"
+                return self._explain_move(code)
             if not self.whole:
                 return "the only save was overwritten"
             step = _read_step(Path(path))
@@ -95,6 +92,12 @@ class Draw:
             self.whole = {old: name for old, name in self.whole.items() if old <= step}
             self.step = step
         return "right"
+
+    def _explain_move(self, code: int | None) -> str:
+        is_late = code is None or self.program.skew_s > 0 or self.has_touched
+        is_unseen = self.program.poll_s == 60 and is_late
+        assert is_unseen, f"{self}: an outlived save was moved"
+        return "rare polls missed that a save was outlived, and it was moved"
 
     def _explain_refusal(self) -> str:
         assert not self.whole, f"{self}: refused to resume"
@@ -190,7 +193,10 @@ class DisturbedDraw(Draw):
 
     def _save(self, since_start: int, *, is_cut: bool = False) -> bool:
         self.has_hung = False
+        step, n_writes = self.step, self.program.n_writes
         is_overwritten = super()._save(since_start, is_cut=is_cut)
+        if self.program.n_writes == n_writes:
+            self.step = step  # an older save under its name does not show that this one has begun
         if is_cut and "pause" in self.extras:
             self.program.wait(self.events.choice([OUTLIVED_S, 20]))
             self.has_hung = True
@@ -231,6 +237,11 @@ class DisturbedDraw(Draw):
         has_evidence = is_outlived or "marker" in self.extras or list(self.whole) != [self.step]
         return "empty file" in self.extras and not has_evidence
 
+    def _explain_move(self, code: int | None) -> str:
+        return (
+            LONE_EMPTY_FILE if self._has_unexplained_empty_file() else super()._explain_move(code)
+        )
+
     def _explain_refusal(self) -> str:
         return LONE_EMPTY_FILE if self._has_unexplained_empty_file() else super()._explain_refusal()
 
@@ -241,7 +252,8 @@ class DisturbedDraw(Draw):
             return super()._explain_torn(path)
         large = [Path(file) for file in self.files[self.step] if not file.endswith(".json")]
         lacks_large = len(self.whole) > 1 and not all(file.exists() for file in large)
-        assert not (lacks_large or "marker" in self.extras), f"{self}: {path} has hung"
+        has_evidence = lacks_large or "marker" in self.extras
+        assert not has_evidence, f"{self}: {path} has hung"
         return "a save hung, and neither a marker nor two predecessors showed it"
 
     def _explain_older(self, path: str) -> str:

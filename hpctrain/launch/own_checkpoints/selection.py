@@ -138,7 +138,9 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
     elif predecessors and entry.size < LARGE_SHARE * predecessors[0].entry.size:
         is_suspect = True  # a folder that was prepared for the next save
     else:
-        is_suspect = entry.attempt > 0 and not all(record[match].is_outlived for match in item.save)
+        # A small result that was added later does not reopen a save.
+        large = [match for match in item.save if record[match].size >= LARGE_SHARE * entry.size]
+        is_suspect = entry.attempt > 0 and not all(record[match].is_outlived for match in large)
     if not is_suspect:
         return None
     reason = integrity.describe_partial_rewrite(item.match, entry)

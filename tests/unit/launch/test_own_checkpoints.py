@@ -46,7 +46,7 @@ def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(40), 374, 433, 655])
+@pytest.mark.parametrize("seed", [*range(40), 374, 433, 655, 1000])
 def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
     DisturbedDraw(seed).check()
 
