@@ -152,7 +152,8 @@ def _may_be_empty(path: str, match: Checkpoint, save: Save, record: SaveRecord) 
         return all(not all(filled) and sum(filled) <= n_filled for filled in namesakes)
     if record.has_failed and match.path == record.resumed:
         return _is_marked_complete(match)
-    if not n_filled and any(record.get_order(s[0]) > record.get_order(save[-1]) for s in others):
+    times = [(record[s[0]].attempt, record[s[0]].content_ns) for s in others]
+    if not n_filled and any(time > (entry.attempt, entry.content_ns) for time in times):
         return True  # the program has gone on to the next save
     # Without another save to compare, it must be as large as one that the program has outlived.
     n_large = max(other.outlived_n_large for other in record.entries.values())

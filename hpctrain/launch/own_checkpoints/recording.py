@@ -20,6 +20,7 @@ from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
 from hpctrain.runs.lock.lease import LEASES_DIR
 from hpctrain.runs.node_hours import read_attempt_files
 
+_SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".txt")
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _SHARD_INDEX = re.compile(r"(?<![a-z])(rank|part|shard)[-_]?\d+")
 _COARSE_TIME_NS = 10**9
@@ -154,7 +155,8 @@ def _record_changes(
     open_saves = {_identify_save(m, record[m], siblings): record[m].save for m in open_matches}
     # The newest save may go on after a pause, as when one rank is slow.
     paused_saves = {(record[m].attempt, m.position): record[m].save for m in numbered[-1:]}
-    paused_shards = {_identify_shards(s[-1], record): record[s[-1]].save for s in earlier_saves}
+    shards = [save[-1] for save in earlier_saves if _SHARD_INDEX.search(save[-1].path)]
+    paused_shards = {_identify_shards(m, record): record[m].save for m in shards[-1:]}
     written = _sort_touched(written, record)
     last_order = max((entry.order for entry in record.entries.values()), default=0)
     record.entries |= updates
@@ -170,6 +172,8 @@ def _record_changes(
 
 def _is_repeated(save: Save, record: SaveRecord, updates: dict[str, Entry]) -> bool:
     """Return True if a whole save was written again unchanged, and not only a frozen part."""
+    if all(record[match].kind in _SETTINGS_SUFFIXES for match in save):
+        return False  # they belong to the save with which they were written last
     return all(
         match.path in updates
         and _is_rewritten(match, record[match])

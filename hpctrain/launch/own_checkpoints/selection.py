@@ -157,14 +157,16 @@ def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: S
         return ""  # the program has accepted it
 
     def list_names(save: Save) -> set[str]:
-        return {integrity.mask_numbers(os.path.basename(match.path)) for match in save}
+        names = [os.path.basename(match.path) for match in save]
+        # A name such as ep0-ba1000 looks like a hash, and ep0-ba900 does not.
+        return {*map(integrity.mask_numbers, names), *(re.sub(r"\d+", "N", n) for n in names)}
 
     def drop_best(save: Save) -> Save:
         return [match for match in save if not is_best(match)]
 
     name = list_names([item.match])
     earlier = candidates[candidates.index(item) + 1 :]
-    series = [other for other in earlier if name <= list_names(drop_best(other.save))]
+    series = [other for other in earlier if name & list_names(drop_best(other.save))]
     if not series or is_best(item.match):
         return ""
     ranks = item.entry.ranks  # 0 if it is unknown

@@ -19,7 +19,7 @@ from tests.support.saving_program import SavingProgram, count_poll_calls, make_z
 HEADER = b'{"__metadata__": {}, "w": {"data_offsets": [0, 4]}}'
 SAFETENSORS = len(HEADER).to_bytes(8, "little") + HEADER + b"1234"
 CUT = make_zip()[:1000]
-RARE_SEEDS = (217, 1249, 1757, 2004, 2558)
+RARE_SEEDS = (161, 217, 1249, 1757, 2004, 2558)
 """Draws with fractional counters, and with reused names beside late results."""
 
 
@@ -46,7 +46,7 @@ def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(40), 374, 433, 655, 1000])
+@pytest.mark.parametrize("seed", [*range(40), 268, 374, 433, 655, 1000, 3877])
 def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
     DisturbedDraw(seed).check()
 
