@@ -156,7 +156,7 @@ def attach(
             reducer = fsdp.FsdpGradientReducer(model, layout, coordinator, optimizer, config, hooks)
         record.add_exchange(reducer)
         record.checkpoint_blockers.append(lambda: reducer.is_accumulating)
-        record.pending_checks.append(lambda: reducer.has_pending_grads)
+        record.pending_checks.append(reducer.poll_pending_grads)
         reducer.manual_updates = manual_updates
         reducer.broadcast_model_state(0)
         if sync_batchnorm:

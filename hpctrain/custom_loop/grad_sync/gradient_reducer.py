@@ -161,9 +161,8 @@ class GradientReducer(LoopExchange):
             self._grad_nodes[parameter] = node  # torch holds it weakly, and would make a new one
             self.parameters.append(parameter)
 
-    @property
-    def has_pending_grads(self) -> bool:
-        """True if no optimizer step or manual update has applied the averaged gradients. Local."""
+    def poll_pending_grads(self) -> bool:
+        """Look for a manual update, and return True if averaged gradients are unapplied. Local."""
         if self.grads_averaged and self.manual_updates:
             checksum = combined_tensor_checksum(self.trainable_tensors())
             if checksum != self._param_checksum:
@@ -286,7 +285,7 @@ class GradientReducer(LoopExchange):
         self._samples = 0
 
     def _on_discard(self, parameters: Set[Tensor]) -> None:
-        if self.manual_updates and not (self.has_pending_grads or self.is_accumulating):
+        if self.manual_updates and not (self.poll_pending_grads() or self.is_accumulating):
             return  # the loop has applied them itself
         super()._on_discard(parameters)
         trained = set(optimizer_params(self.optimizer))

@@ -94,8 +94,9 @@ class RandomReplay:
 
     def state(self) -> State:
         """Return the marks and the present states, and which are equal on all ranks. Collective."""
-        states = {}
-        for mark, snapshot in sorted((self._marks | {_CHECKPOINT: self._take_snapshot()}).items()):
+        marks = self._marks | {_CHECKPOINT: self._take_snapshot()}
+        states: dict[str, bytes] = {}
+        for mark, snapshot in sorted(marks.items()):
             states |= {f"{mark}:{name}": state for name, state in snapshot.items()}
         part = State({key: Placed(generators.as_tensor(state)) for key, state in states.items()})
         if self._comm.size > 1:

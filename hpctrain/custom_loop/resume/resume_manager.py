@@ -404,7 +404,7 @@ class ResumeManager:
         if not self._stops.stop_reason and not self._run_manager.checkpointer.should_save(step):
             return
         begins_step = begins_step and self.position.knows_held_batches()
-        if not self._stops.can_checkpoint_now(step, begins_step=begins_step):
+        if not self._stops.agree_on_checkpoint(step, begins_step=begins_step):
             return
         if self._stops.stop_reason:
             self._checkpoint_and_exit()

@@ -106,7 +106,7 @@ class StopCoordinator:
         if reduced := self._message.wait_max_allreduce():
             self.stop_reason = max(self.stop_reason, int(reduced.stop_code))
 
-    def can_checkpoint_now(self, step: int, *, begins_step: bool) -> bool:
+    def agree_on_checkpoint(self, step: int, *, begins_step: bool) -> bool:
         """Return True if all ranks are at a point where a checkpoint can be taken. Collective.
 
         They must be between two steps, and not in a gradient accumulation unless the checkpoint
