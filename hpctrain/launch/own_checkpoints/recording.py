@@ -17,6 +17,7 @@ from pathlib import Path
 from hpctrain.launch.own_checkpoints import content, listing
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
+from hpctrain.launch.own_checkpoints.selection import is_best
 from hpctrain.runs.lock.lease import LEASES_DIR
 from hpctrain.runs.node_hours import read_attempt_files
 
@@ -174,6 +175,8 @@ def _is_repeated(save: Save, record: SaveRecord, updates: dict[str, Entry]) -> b
     """Return True if a whole save was written again unchanged, and not only a frozen part."""
     if all(record[match].kind in _SETTINGS_SUFFIXES for match in save):
         return False  # they belong to the save with which they were written last
+    if is_best(save[-1]) and not save[-1].position.unit:
+        return False  # it displaces no save, and shows that the one before it was finished
     return all(
         match.path in updates
         and _is_rewritten(match, record[match])

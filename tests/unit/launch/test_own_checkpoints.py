@@ -19,7 +19,7 @@ from tests.support.saving_program import SavingProgram, count_poll_calls, make_z
 HEADER = b'{"__metadata__": {}, "w": {"data_offsets": [0, 4]}}'
 SAFETENSORS = len(HEADER).to_bytes(8, "little") + HEADER + b"1234"
 CUT = make_zip()[:1000]
-RARE_SEEDS = (161, 217, 1249, 1757, 2004, 2558)
+RARE_SEEDS = (161, 217, 932, 1249, 1757, 2004, 2558)
 """Draws with fractional counters, and with reused names beside late results."""
 
 
