@@ -45,6 +45,8 @@ def find_generators(objects: Mapping[str, Any], gpu: torch.device | None) -> dic
 
 def _search(path: str, value: Any, levels: int) -> Iterator[tuple[str, Any]]:
     """Yield the generators in a value and in its containers, with their paths."""
+    if isinstance(value, random.SystemRandom):  # it has no state
+        return
     if isinstance(value, RNG_TYPES):
         yield path, value
     elif levels:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import RandomSampler
+from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from hpctrain.custom_loop.resume import generators
 from hpctrain.custom_loop.resume.generators import LIBRARIES, SHARED
@@ -33,6 +33,7 @@ _CHECKPOINT = "checkpoint"
 _LOOP_END = "after_loop."
 _MAX_LOOP_ENDS = 4
 """A script may run thousands of loops, and each mark takes up to 20 kB per rank."""
+_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 _Snapshot = dict[str, bytes]
 """The state of each generator, by its name."""
@@ -138,23 +139,21 @@ class RandomReplay:
         self._replay(_CHECKPOINT)
 
     def start_loader(self, start: Callable[..., Any], loader: Any, /) -> Any:
-        """Create a `DataLoader`'s iterator; during a replay, its workers get new seeds. Local.
+        """Create a `DataLoader`'s iterator, with new seeds if a replay would repeat data. Local.
 
         An untracked loader restarts at its first batch, so the first job's seeds would make every
-        job train on the same samples. Without workers, it draws its order only after the replay.
+        job train on the same samples.
         """
-        if not (self._is_replaying and loader.num_workers) or threading.get_ident() != self._thread:
+        if not self._is_replaying or threading.get_ident() != self._thread:
             return start(loader)
-        before = self._take_snapshot()
-        for generator in self._find_generators().values():
-            generators.branch_off(generator, f"loader at step {self._resumed_step}")
-        iterator = start(loader)
-        self._load_snapshot(before)
-        # The script's later draws followed the seeds of the workers and of a random sampler.
-        n_seeds = 2 if isinstance(loader.sampler, RandomSampler) else 1
-        if loader.generator is None:
-            torch.empty(n_seeds, dtype=torch.int64, device="cpu").random_()
-        return iterator
+        is_tracked = hasattr(loader, "first_batch")
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        uses_seeds = loader.num_workers or isinstance(sampler, _RANDOM_SAMPLERS)
+        if uses_seeds and not is_tracked and torch.is_grad_enabled():
+            for name, generator in self._find_generators().items():
+                if name.removeprefix(SHARED) == "torch" or generator is loader.generator:
+                    generators.branch_off(generator, f"loader at step {self._resumed_step}")
+        return start(loader)
 
     def _replay(self, mark: str) -> None:
         """Set the generators to a mark's states, if the checkpoint has that mark."""

@@ -244,6 +244,7 @@ class ResumeManager:
         loop = loops.next_loop
         mark = f"iteration.{loops.depth}"
         needs_mark = True
+        has_inner_loop = False
         for index in loops.resumable_range(start, end):
             is_boundary = stops or not self.loaders or loops.last_epoch_was_idle
             # A restore here would let the code before the inner loop take effect twice.
@@ -262,7 +263,8 @@ class ResumeManager:
             finally:
                 replay.discard(mark)
             # Plain steps must not pay for a mark. A step with an inner loop is like an epoch.
-            needs_mark = not stops or loops.next_loop > loop + 1
+            has_inner_loop |= loops.next_loop > loop + 1
+            needs_mark = has_inner_loop or not stops
             if self.loaders and not stops:
                 self._record_epoch_end(idle=n_boundaries == self._stops.n_polls)
         replay.visit_loop_end(loop)

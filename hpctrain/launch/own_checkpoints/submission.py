@@ -29,7 +29,7 @@ _NEAR_MISS = r"""(^|[\s=])['"]?[{<$](checkpoint|ckpt)|\s\$\{(checkpoint|ckpt)\}|
 # A loop without a list reads a shell's arguments too, and a script sourced last inherits them.
 _READS_ARGUMENTS = (
     r"\$\{?!?[@*1-9]|\$#|\$\{!?#\}|BASH_ARGV|\bgetopts\b|\bfor \w+[;\s]+do\b"
-    r"|(^|[;&\n])\s*(source|\.) +[^\s;&]+[;\s]*$"
+    r"|(^|[;&\n])[ \t]*(source|\.) +[^\s;&]+[;\s]*$"
 )
 
 

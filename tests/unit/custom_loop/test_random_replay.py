@@ -133,18 +133,17 @@ def test_the_script_decides_after_a_checkpoint_without_marks(by_rank, tmp_path, 
 
 
 @pytest.mark.slow
-def test_the_workers_of_an_untracked_loader_do_not_repeat_the_first_job(tmp_path):
+@pytest.mark.parametrize("workers", [0, 1])
+def test_an_untracked_loader_does_not_repeat_the_samples_of_the_first_job(workers, tmp_path):
     def loop(track, source, loader):
-        batches = iter(DataLoader(range(10_000), shuffle=True, num_workers=1))
-        drawn_later = source.uniform()
+        batches = iter(DataLoader(range(10_000), shuffle=True, num_workers=workers))
+        next(batches)  # which draws the order before the loop
         for _ in track.steps(N):
-            yield int(next(batches)), drawn_later
+            yield int(next(batches))
 
     (first,) = launch(tmp_path, 1, 2, loop=loop)
     (second,) = launch(tmp_path, 1, loop=loop)
-    samples, drawn_later = zip(*(pair for pair, _ in first + second), strict=True)
-    assert len(set(samples)) == N
-    assert len(set(drawn_later)) == 1
+    assert len({sample for sample, _ in first + second}) == N
 
 
 def test_only_a_list_that_keeps_its_order_between_epochs_gets_a_warning(tmp_path):
