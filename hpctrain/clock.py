@@ -207,7 +207,8 @@ class IntervalTrigger:
         Local.
         """
         passed = self._count_elapsed_periods(value)
-        fires, self.fired = passed > self.fired, max(passed, self.fired)
+        fires = passed > self.fired
+        self.fired = max(passed, self.fired)
         return fires
 
     def restore_from_checkpoint(self, fired: int, value: float) -> None:

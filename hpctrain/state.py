@@ -55,7 +55,8 @@ ORDER = "order"
 """Name of a model's counter that lists its parameters and buffers as JSON, in the order in which
 flat vectors and other unnamed state hold them.
 """
-LOCAL, LOCAL_LAYOUT = "own", "own.layout"
+LOCAL = "own"
+LOCAL_LAYOUT = "own.layout"
 """The prefix of a rank's tensors that differ from rank 0's, and the name of the tensor that holds
 this rank's counters and tensor names as JSON.
 """

@@ -148,7 +148,8 @@ def _trial_samples(request: calibration.CriticalBatchOptions, batch: int, traine
         UsageError: The requested number does not fit, or the branches of this run
             would not take the same samples.
     """
-    clock, left = trainer.ctx.clock, math.inf
+    clock = trainer.ctx.clock
+    left = math.inf
     if clock.asynchronous:
         raise UsageError(
             "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
@@ -218,7 +219,8 @@ def run_batch_size_trial(
     batch_global, gain = _batch_size_and_lr_gain(trainer)
     sums_T2: list[tuple[float, float]] = []
     lrs: list[float] = []
-    remaining, diverged = samples, False
+    remaining = samples
+    diverged = False
     try:
         while remaining > 0:
             began = time.perf_counter()

@@ -92,7 +92,9 @@ class MlflowTracker(ExperimentTracker):
         project: The experiment name.
     """
 
-    _MAX_METRICS, _MAX_PARAMS, _MAX_LENGTH = 1000, 100, 6000
+    _MAX_METRICS = 1000
+    _MAX_PARAMS = 100
+    _MAX_LENGTH = 6000
     _STATES: dict[str, str] = {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 
     def __init__(self, url: str, project: str) -> None:
@@ -103,8 +105,10 @@ class MlflowTracker(ExperimentTracker):
             raise BackendError("--to mlflow needs its client: pip install mlflow") from None
         self._client: Any = MlflowClient(tracking_uri=url or None)
         self.server = url or os.environ.get("MLFLOW_TRACKING_URI", "")
-        self._metric, self._param = Metric, Param
-        self._project, self._id = project, ""
+        self._metric = Metric
+        self._param = Param
+        self._project = project
+        self._id = ""
 
     def start_run(self, name: str, settings: Mapping[str, str], run_id: str | None) -> str:
         if run_id:
@@ -210,7 +214,8 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
         BackendError: The tracker rejects the upload or does not respond.
         WriteError: published.json cannot be written.
     """
-    metrics, file = run / "metrics.jsonl", run / STATE_FILE
+    metrics = run / "metrics.jsonl"
+    file = run / STATE_FILE
     if not metrics.is_file():
         raise UsageError(f"{run}: no run with a metrics.jsonl")
     for path in (metrics, file):
@@ -230,7 +235,8 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
         except OSError as error:
             raise make_write_error(file, error) from None
 
-    status, settings = read_status(run), read_flat_config(run)
+    status = read_status(run)
+    settings = read_flat_config(run)
     after = -1 if tracker.replaces_history else int(progress.get("step", -1))
     points = list(iter_new_metrics(metrics, after))
     if status is None or status.state not in _ENDED:
@@ -286,7 +292,8 @@ def upload_until_run_ends(
     Raises:
         BackendError: The first upload fails, or ten in a row after the run has ended.
     """
-    failed, worked = 0, False
+    failed = 0
+    worked = False
     while True:
         status = read_status(run)
         ended = status is not None and status.state in _ENDED
@@ -296,7 +303,8 @@ def upload_until_run_ends(
                 log(f"{upload_run_metrics(run, to, tracker)[0]} steps sent")
             elif not worked:
                 log(f"{to} is offline: the whole run is written when it is over")
-            failed, worked = 0, True
+            failed = 0
+            worked = True
         except BackendError as error:
             failed += 1
             if not worked or (ended and failed >= _MAX_RETRIES):

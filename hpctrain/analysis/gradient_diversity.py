@@ -90,7 +90,8 @@ def measure_gradient_diversity(
         DataError: The checkpoint is corrupt.
         NonFinite: A gradient is inf or NaN.
     """
-    run, comm = loaded.run, world.comm
+    run = loaded.run
+    comm = world.comm
     ckpt = None if checkpoint is None else find_and_broadcast_checkpoint(checkpoint, comm)
     device = choose_device(run.train.device, comm, share=run.train.share_gpus)
     set_thread_count(run.train.threads, comm)
@@ -100,7 +101,8 @@ def measure_gradient_diversity(
     if ckpt is not None:
         _load_weights(flat, ckpt)
     flat.module.eval()
-    seed, spec = run.seed, data.spec
+    seed = run.seed
+    spec = data.spec
     # Fail on bad arguments before the slow measurement.
     full_dataset_diversity.choose_sample_indices(len(data.train), samples, seed)
     check_no_batch_norm(flat.module)

@@ -53,7 +53,8 @@ def explain_gradient_diversity(total: GradientDiversity, batch_global: int) -> l
             f"Not resolved: of the mean gradient of {total.samples:,} samples, squared, more than "
             f"half is noise. B_S is about {_format_number(b_s)} or more; take more samples."
         ]
-    safe, double = _format_number(1 + b_s / 10), _format_number(1 + b_s)
+    safe = _format_number(1 + b_s / 10)
+    double = _format_number(1 + b_s)
     return [
         "For SGD at these parameters, to first order: with a learning rate proportional to B, "
         "a step of B samples has 1 + (B - 1) / B_S times the second moment of B steps of one "

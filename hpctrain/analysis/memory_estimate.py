@@ -58,7 +58,8 @@ def _describe_checkpoint(run: Run, n_params: int, ranks: int, nodes: int) -> lis
         return []
     if (per_parameter := estimate_bytes_per_parameter(run, nodes, ranks // nodes)) is None:
         return []
-    size, is_compact = per_parameter.times(n_params), run.checkpoint.compact
+    size = per_parameter.times(n_params)
+    is_compact = run.checkpoint.compact
     lines = [f"saves     {size.describe(is_compact=is_compact)} on {nodes:,} node(s)"]
     if not is_compact and (advice := size.advice()):
         lines.append(f"caution   {advice}")

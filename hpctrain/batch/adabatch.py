@@ -44,10 +44,12 @@ class AdaBatchPolicy:
         config = self._config
         period = config.every_epochs * seen.samples_per_epoch
         growths = min(int(seen.samples / period + 1e-9), self._max_growths)
-        batch, gain = self._batch_size_after_increases(growths), config.lr_factor**growths
+        batch = self._batch_size_after_increases(growths)
+        gain = config.lr_factor**growths
         if growths == self.n_growths:
             return Decision(batch, gain)
-        previous, self.n_growths = self._batch_size_after_increases(self.n_growths), growths
+        previous = self._batch_size_after_increases(self.n_growths)
+        self.n_growths = growths
         reason = f"{previous} -> {batch}: growth {growths}, every {config.every_epochs:g} epochs"
         return Decision(batch, gain, reason, {"action": "grow", "growths": growths})
 

@@ -58,7 +58,8 @@ class BatchGrowthGuard:
             noise: The formatted noise estimate, for the reason text.
             sizes: The candidate batch sizes.
         """
-        rollback, tested = self.rollback, self.plateau.tested
+        rollback = self.rollback
+        tested = self.plateau.tested
         if tested is not None and tested in sizes:
             return self._continue_plateau_test(tested, batch, seen, since)
         if rollback.recently_rolled_back(since):

@@ -63,7 +63,8 @@ class NodeHourBudgetLrSchedule:
     """
 
     def __init__(self, budget_s: float, decay_fraction: float, final_fraction: float) -> None:
-        self.budget_s, self.final_fraction = budget_s, final_fraction
+        self.budget_s = budget_s
+        self.final_fraction = final_fraction
         self.segment = LrDecaySegment()
         self._decay_s = decay_fraction * budget_s
         self._sample_s = 0.0
@@ -101,7 +102,8 @@ class NodeHourBudgetLrSchedule:
         def number(name: str) -> float:
             return float(counters[f"budget.{name}"] or 0.0)
 
-        self._sample_s, self._evaluation_s = number("sample_s"), number("evaluation_s")
+        self._sample_s = number("sample_s")
+        self._evaluation_s = number("evaluation_s")
         end = None if counters["budget.end"] is None else int(number("end"))
         self.segment = LrDecaySegment(int(number("samples")), number("height"), end)
         return number("whole_s") >= self.budget_s
@@ -131,11 +133,13 @@ class NodeHourBudgetLrSchedule:
             return None  # no new usage figure since the last call
         mark_s, mark = self._window_start or (used_s, samples)
         if self._eval_started_at is not None and samples > self._eval_started_at:
-            self._evaluation_s, self._eval_started_at = used_s - self._used_s, None
+            self._evaluation_s = used_s - self._used_s
+            self._eval_started_at = None
             mark_s += self._evaluation_s
         self._used_s = used_s
         left_s = self.budget_s * (1.0 - RESERVE_FRACTION) - self._evaluation_s - used_s
-        end, decaying = self.segment.end, self.segment.end is not None
+        end = self.segment.end
+        decaying = self.segment.end is not None
         replan = used_s - mark_s >= _REPLAN_FRACTION * left_s
         replan |= end is not None and samples - mark >= _REPLAN_FRACTION * (end - mark)
         measures = replan and not self.is_window_distorted

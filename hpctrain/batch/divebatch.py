@@ -48,11 +48,13 @@ class DiveBatchPolicy:
         After each epoch whose gradient diversity was measured, the batch grows in proportion to
         that diversity.
         """
-        config, epochs = self._config, seen.samples // seen.samples_per_epoch
+        config = self._config
+        epochs = seen.samples // seen.samples_per_epoch
         if epochs <= self.last_resize_epoch or not config.measures(epochs - 1, self.batch_size):
             return Decision(self.batch_size, self._lr_factor())
         self.last_resize_epoch = epochs
-        diversity, before = seen.epoch_diversity, self.batch_size
+        diversity = seen.epoch_diversity
+        before = self.batch_size
         if diversity is None:
             reason = f"kept {before}: epoch {epochs - 1} was not measured"
             return Decision(before, self._lr_factor(), reason, {"action": "keep"})

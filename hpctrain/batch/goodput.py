@@ -106,7 +106,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         If an earlier increase seems to have harmed training, the batch size that `BatchGrowthGuard`
         imposes is used instead.
         """
-        noise, times = seen.noise, seen.times
+        noise = seen.noise
+        times = seen.times
         facts: DecisionFacts = {**scaling.gradient_noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)
@@ -114,7 +115,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
             return self.keep_batch_size("the times of a step are not known yet", facts)
         low, point, high = self._calibrated_noise_interval(noise)
         since = seen.step - (self.last_change_step or 0)
-        guard, interval = self.guard, scaling.format_noise_interval(noise)
+        guard = self.guard
+        interval = scaling.format_noise_interval(noise)
         override = guard.propose_batch_size_override(
             self.batch_size, seen, since, high, interval, self._sizes
         )
@@ -130,7 +132,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         awaits_times = reports < _MAX_TRIAL_REPORTS and since < _MAX_TRIAL_STEPS
         if self.pre_trial_batch and times.from_one_size and awaits_times:
             return self.keep_batch_size("the trial is still running", facts)
-        base, self.pre_trial_batch = self.pre_trial_batch or self.batch_size, None
+        base = self.pre_trial_batch or self.batch_size
+        self.pre_trial_batch = None
         sizes = [b for b in self._sizes if guard.rollback.is_batch_size_allowed(b, seen.samples)]
         floor = self._config.efficiency_floor
         target, gain, reason = scaling.select_batch_size(
@@ -140,8 +143,10 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         can_double = 2 * base in sizes and 2 * base <= scaling.max_efficient_batch_size(low, floor)
         trial = target == base and untimed and can_double
         if trial:
-            self.trial_world_size, self.pre_trial_batch = seen.ranks, base
-            target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
+            self.trial_world_size = seen.ranks
+            self.pre_trial_batch = base
+            target = 2 * base
+            reason = f"a trial to measure the cost per sample; {reason}"
         facts |= scaling.step_time_log_fields(point, times)
         facts |= {"cap": self._limiting_batch_size_bound(base, point, times), "gain": gain}
         reason = f"{reason} ({interval}, a step's overhead equals {times.b_half:.0f} samples)"
@@ -178,7 +183,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         self.guard.load_state(state.below("guard"))
         growths = self.guard.rollback.growths
         if state.counters.get("metric", "euclidean") != self._config.metric:
-            growths, self.noise_resolved = [(before, 0.0) for before, _ in growths], False
+            growths = [(before, 0.0) for before, _ in growths]
+            self.noise_resolved = False
         self.guard.rollback.growths = [growth for growth in growths if growth[0] in self._sizes]
         base = int(state.counters.get("base") or 0)
         self.pre_trial_batch = base if base in self._sizes else None

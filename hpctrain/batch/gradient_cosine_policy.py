@@ -44,7 +44,8 @@ class GradientCosineBatchPolicy(PeriodicBatchPolicy):
 
         Their cosine similarity is compared with the configured target.
         """
-        noise, config = seen.noise, self._config
+        noise = seen.noise
+        config = self._config
         facts: DecisionFacts = {**gradient_noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)

@@ -53,7 +53,8 @@ from pydantic import Field, model_validator
 from hpctrain.config_base import IMPORT_PATH_RE, Table, Train, import_user_function
 from hpctrain.errors import ConfigError
 
-_ONECYCLE_WARMUP, _ONECYCLE_INITIAL = 0.3, 1.0 / 25.0
+_ONECYCLE_WARMUP = 0.3
+_ONECYCLE_INITIAL = 1.0 / 25.0
 _EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
 
 

@@ -73,7 +73,8 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
         The pair (s2, |g_B|²) comes from running averages or from the last step, as `variant`
         selects. It is None before the first measurement.
         """
-        noise, latest = seen.noise, seen.latest
+        noise = seen.noise
+        latest = seen.latest
         if self._config.variant == "average":
             if noise is None:
                 return None

@@ -71,7 +71,8 @@ class PlateauTest:
         steps, values = zip(*window, strict=True)
         line = linear_regression(steps, values)
         residuals = [y - line.intercept - line.slope * x for x, y in window]
-        mean_step, residual_variance = fmean(steps), sum(r * r for r in residuals) / (WINDOW - 2)
+        mean_step = fmean(steps)
+        residual_variance = sum(r * r for r in residuals) / (WINDOW - 2)
         error_sq = residual_variance / sum((x - mean_step) ** 2 for x in steps)
         return bool(line.slope > -2.0 * error_sq**0.5)
 
@@ -81,8 +82,10 @@ class PlateauTest:
         The current mean training loss is recorded as the baseline that the trial must beat.
         """
         values = [loss for _, loss in losses[-WINDOW:]]
-        self.level, self.error_sq = fmean(values), variance(values) / len(values)
-        self.tested, self.until = batch, _BACKOFF_FACTOR * samples
+        self.level = fmean(values)
+        self.error_sq = variance(values) / len(values)
+        self.tested = batch
+        self.until = _BACKOFF_FACTOR * samples
         return batch // 2
 
     def is_half_batch_trial_done(self, losses: LossHistory, since: int) -> bool:
@@ -111,5 +114,6 @@ class PlateauTest:
         """Restore the half-batch-size trial, and when the next may start, from a checkpoint."""
         counters = state.counters
         self.tested = None if counters["tested"] is None else int(counters["tested"])
-        self.level, self.error_sq = float(counters["level"] or 0), float(counters["error_sq"] or 0)
+        self.level = float(counters["level"] or 0)
+        self.error_sq = float(counters["error_sq"] or 0)
         self.until = int(counters["until"] or 0)

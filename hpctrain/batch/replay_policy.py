@@ -117,7 +117,8 @@ def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
         start = f"at sample {lines[0].samples}" if lines else "nowhere"
         raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
     for number in range(1, len(lines)):
-        before, now = lines[number - 1].samples, lines[number].samples
+        before = lines[number - 1].samples
+        now = lines[number].samples
         if now <= before:
             raise ConfigError(
                 f"{path}:{number + 1}: samples = {now} after {before}; they must increase"

@@ -56,7 +56,8 @@ class BatchIncreaseRollback:
         """
         self.rolled_back = False
         if after == self.blocked_batch:  # retrying the blocked size: now block the next larger one
-            self.blocked_batch, self.blocked_until = 2 * after, BACKOFF_FACTOR * samples
+            self.blocked_batch = 2 * after
+            self.blocked_until = BACKOFF_FACTOR * samples
         if after > before:
             self.growths.append((before, low))
         else:
@@ -80,7 +81,8 @@ class BatchIncreaseRollback:
         values = [loss for _, loss in losses]
         latest = losses[-1][0] if losses else 0
         count = min(RECENT_LOSSES, max(sum(step > latest - since for step, _ in losses), 1))
-        recent, earlier = values[-count:], values[-count - BASELINE_LOSSES : -count]
+        recent = values[-count:]
+        earlier = values[-count - BASELINE_LOSSES : -count]
         if not self.growths or min(len(recent), len(earlier)) < _MIN_LOSSES:
             return False
         error = stdev(earlier) * (1.0 / len(recent) + 1.0 / len(earlier)) ** 0.5
@@ -108,7 +110,8 @@ class BatchIncreaseRollback:
 
         Training continues at the batch size `fallback`.
         """
-        self.blocked_batch, self.blocked_until = batch, BACKOFF_FACTOR * samples
+        self.blocked_batch = batch
+        self.blocked_until = BACKOFF_FACTOR * samples
         self.growths = [growth for growth in self.growths if growth[0] < fallback]
 
     def is_batch_size_allowed(self, batch: int, samples: int) -> bool:

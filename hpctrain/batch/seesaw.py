@@ -44,7 +44,8 @@ class SeesawPolicy:
         while batch < config.batch_max and seen.lr_decay * batch / start <= 0.5:
             batch = min(2 * batch, config.batch_max)
         gain = math.sqrt(batch / start)
-        previous, self.batch_size = self.batch_size, batch
+        previous = self.batch_size
+        self.batch_size = batch
         if batch == previous:
             return Decision(batch, gain)
         reason = f"{previous} -> {batch}: the schedule is at {seen.lr_decay:.3g} of its peak"

@@ -149,7 +149,8 @@ class StepTimeEstimator:
 
     def load_state(self, state: State) -> None:
         """Restore the recorded step times; start empty if the world size changed. Local."""
-        self._sizes, self._n_steps = {}, int(state.counters.get("added") or 0)
+        self._sizes = {}
+        self._n_steps = int(state.counters.get("added") or 0)
         if "steps" not in state.tensors:
             return
         for batch, latest, step_s, compute_s in state.tensors["steps"].tensor.tolist():

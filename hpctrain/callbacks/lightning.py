@@ -91,7 +91,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._methods = check_method_arguments(
             "Lightning", exchange=exchange, sync=sync, groups=groups, batch=batch
         )
-        self._out, self._comm = out, comm
+        self._out = out
+        self._comm = comm
         self._lock: RunDirectoryLock | None = None
         """The lock on the run directory, held here until training starts."""
         self._state: LightningTrainerState | None = None
@@ -283,7 +284,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
     def _log_new_metrics(self, trainer: Any) -> None:
         """Log the entries of `trainer.callback_metrics` that changed since the last call."""
-        before, self._logged = self._logged, dict(trainer.callback_metrics)
+        before = self._logged
+        self._logged = dict(trainer.callback_metrics)
         if self._tracker:
             new = {n: value for n, value in self._logged.items() if value is not before.get(n)}
             self._tracker.log_metrics(new)

@@ -55,7 +55,8 @@ class LightningTrainerState:
 
         This is the first of the three stages of a resume that the module docstring lists.
         """
-        trainer, saved = self._trainer, deserialize_state_dict(parts[COMPONENT_NAME])
+        trainer = self._trainer
+        saved = deserialize_state_dict(parts[COMPONENT_NAME])
         for callback in self._default_dir_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
             folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
@@ -100,7 +101,8 @@ class LightningTrainerState:
 
         Call it after all `on_train_start` hooks.
         """
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         self._attributes = attributes = AttributeCheckpointer(module, warn)
         attributes.watch_scalar_attributes("trainer", trainer)
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
@@ -123,7 +125,8 @@ class LightningTrainerState:
         """
         if self._attributes is None:
             return {}
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         lottery = checkpoint.lottery_ticket_weights(trainer)
         state = {
             "told": checkpoint.run_save_hooks(trainer),
@@ -176,7 +179,8 @@ class LightningTrainerState:
 
         Lightning has repeated `on_train_epoch_start` by then, and this undoes its side effects.
         """
-        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        trainer = self._trainer
+        epoch_loop = self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.named_params_and_buffers(trainer.lightning_module).__getitem__
         states = checkpoint.optim_and_scheduler_states(trainer)
         checkpoint.run_load_hooks(trainer, state, tensors, states)

@@ -252,7 +252,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
                 f"the Trainer begins after step {state.global_step}, and the run resumes after "
                 f"step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
-        loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
+        loader = kwargs["train_dataloader"]
+        n_accumulated = args.gradient_accumulation_steps
 
         def is_accumulating() -> bool:  # the Trainer fetches an update's batches at once
             return bool((tracked.batch - tracked.lookahead.num_held) % n_accumulated)
@@ -351,7 +352,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the Trainer, its loss scaler and its other callbacks. Local."""
-        callbacks, scaler = self._other_callbacks().items(), self._trainer.accelerator.scaler
+        callbacks = self._other_callbacks().items()
+        scaler = self._trainer.accelerator.scaler
         exportable = _transformers.trainer_callback.ExportableState
         exported = [(n, c) for n, c in callbacks if isinstance(c, exportable)]
         stateful = [(n, c) for n, c in callbacks if hasattr(c, "load_state_dict")]
@@ -381,7 +383,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
 
     def _other_callbacks(self) -> dict[str, Any]:
         """Return the Trainer's other callbacks by class name; duplicates get a number."""
-        by_name, counts = {}, Counter[str]()
+        by_name = {}
+        counts = Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:
             if callback is not self:
                 name = type(callback).__name__

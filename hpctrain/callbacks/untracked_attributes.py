@@ -84,7 +84,8 @@ class AttributeCheckpointer:
     """
 
     def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
-        self._model, self._warn = model, warn
+        self._model = model
+        self._warn = warn
         self._watched: dict[str, _WatchedObject] = {}
         self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
         """Each attribute's initial fingerprint, and its value, kept so that its id is not reused.
@@ -128,7 +129,8 @@ class AttributeCheckpointer:
 
         The accumulated states of the model's torchmetrics metrics are included.
         """
-        state, weights = {}, self._model_data_pointers()
+        state = {}
+        weights = self._model_data_pointers()
         for name, watched in self._watched.items():
             initial = self._initial[name]
             changed = {

@@ -74,7 +74,8 @@ def topology(
         if json_:
             print_escaped(survey.to_json(), flush=True)
             return EXIT_COMPLETE
-        console, hierarchy = make_rich_console(), survey.hierarchy
+        console = make_rich_console()
+        hierarchy = survey.hierarchy
         console.print(build_topology_tree(hierarchy, survey.groups, full=full))
         for warning in explain_missing_topology(hierarchy.topology, hierarchy.switches):
             console.print(warning)

@@ -57,7 +57,8 @@ def data(
         note = f"no publisher: `hpctrain data {NOVELS}` says what to do"
         print_escaped(f"{NOVELS:<{width}}  {'':>8}  {note}")
         return
-    data_set, search = _resolve_dataset_name(name), DataSearchPath.resolve(root)
+    data_set = _resolve_dataset_name(name)
+    search = DataSearchPath.resolve(root)
     if data_set is None:
         print_escaped(f"the example {name} needs no download")
         return
@@ -80,7 +81,8 @@ def data(
         note = "; it replaces a file with a wrong checksum" if replaces else ""
         size = format_bytes(file.size_bytes)
         print_escaped(f"{path}: {size}, checksum correct{note}", flush=True)
-    folder, defaults = search.folders[0], DataSearchPath.resolve("").folders
+    folder = search.folders[0]
+    defaults = DataSearchPath.resolve("").folders
     if folder.resolve() not in [default.resolve() for default in defaults]:
         print_escaped(f"training finds these files with data.root or $HPCTRAIN_DATA = {folder}")
 

@@ -104,7 +104,8 @@ def plan(
     from hpctrain.analysis.plan.methods import OPTIMIZERS
     from hpctrain.analysis.plan.workload import complete_workload
 
-    counts, batches = _parse_positive_ints("--nodes", nodes), _parse_positive_ints("--batch", batch)
+    counts = _parse_positive_ints("--nodes", nodes)
+    batches = _parse_positive_ints("--batch", batch)
     if optimizer.lower() not in ("", *OPTIMIZERS):
         raise UsageError(f"--optimizer {optimizer}: write {', '.join(OPTIMIZERS)}")
     if gpus_per_node and ranks_per_node not in (None, gpus_per_node):

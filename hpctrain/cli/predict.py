@@ -60,7 +60,8 @@ def predict(
 
     config = load_run_config(check_configured_run(run), set_ or []).run
     model = load_trained_model(run, config, "best" if best else "last", check=not no_check)
-    every_s, shown_s = 2.0 if sys.stderr.isatty() else 30.0, time.monotonic()
+    every_s = 2.0 if sys.stderr.isatty() else 30.0
+    shown_s = time.monotonic()
 
     def show_progress(count: int) -> None:
         nonlocal shown_s

@@ -49,8 +49,10 @@ def _make_typer_parameter(spec: SubmitOptionSpec) -> Parameter:
 
     An option that a site profile can set defaults to None, so that the profile's value applies.
     """
-    option, repeatable = spec.option, spec.value_type == Sequence[str]
-    text, has_site_default = option.help, hasattr(JobResourceOptions, spec.name)
+    option = spec.option
+    repeatable = spec.value_type == Sequence[str]
+    text = option.help
+    has_site_default = hasattr(JobResourceOptions, spec.name)
     if option.scheduler:
         text = f"{option.scheduler.upper()}: {text[:1].lower()}{text[1:]}"
     if has_site_default and spec.default:

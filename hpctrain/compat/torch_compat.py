@@ -107,7 +107,8 @@ SINGLE_SAMPLE_ERROR = "more than 1 value per channel"
 """Part of the ValueError with which batch normalization rejects a single sample."""
 MODULE_CALL_CODE = nn.Module._call_impl.__code__
 """The code of the frame that is on the stack while any module's `forward` runs."""
-COMPILE_WRAPPER_CHILD, CHECKPOINT_WRAPPER_CHILD = "_orig_mod", "_checkpoint_wrapped_module"
+COMPILE_WRAPPER_CHILD = "_orig_mod"
+CHECKPOINT_WRAPPER_CHILD = "_checkpoint_wrapped_module"
 """The attributes under which `torch.compile` and `checkpoint_wrapper` hold the wrapped module."""
 parameter_dict = attrgetter("_parameters")
 """Returns a module's own dictionary of parameters, including those that are None."""
@@ -245,7 +246,9 @@ def schedule_lengths(scheduler: Any) -> list[int]:
 # DataLoader
 
 LoaderIterator = _BaseDataLoaderIter
-INDEX_SAMPLER, GET_ITERATOR, NEXT_INDEX = "_index_sampler", "_get_iterator", "_next_index"
+INDEX_SAMPLER = "_index_sampler"
+GET_ITERATOR = "_get_iterator"
+NEXT_INDEX = "_next_index"
 """Members that hpctrain overrides: the sampler that a loader iterates, the loader's method that
 creates an iterator, and the iterator's method that draws the indices of the next batch."""
 PERSISTENT_ITERATOR = "_iterator"

@@ -35,7 +35,8 @@ def kernel(signature: Any) -> Callable[[Callable[..., Any]], Callable[..., Any]]
     """
 
     def compile_or_load(function: Callable[..., Any]) -> Any:
-        configured, folder = numba.config.CACHE_DIR, None
+        configured = numba.config.CACHE_DIR
+        folder = None
         try:
             folder = _cache_folder()
             folder.mkdir(exist_ok=True)

@@ -64,7 +64,9 @@ class LowRankFactors:
         self._q_local_N = p_N.new_zeros(n_q)
         self._matrices: list[_PowerSgdMatrixViews] = []
         self.q_slices: list[slice] = []
-        at, at_p, at_q = 0, 0, 0
+        at = 0
+        at_p = 0
+        at_q = 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
             q_range = slice(at_q, at_q + columns * k)
@@ -73,7 +75,9 @@ class LowRankFactors:
             p = p_N[at_p : at_p + rows * k].view(rows, k)
             qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_local_N, self.q_sum_N))
             self._matrices.append(_PowerSgdMatrixViews(grad, residual, p, *qs))
-            at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
+            at = at + grad.numel()
+            at_p = at_p + rows * k
+            at_q = q_range.stop
 
     def add_residuals_to_gradients(self) -> None:
         """Add the compression error of earlier steps to each gradient matrix (error feedback)."""
@@ -135,7 +139,8 @@ def choose_factor_rank(shape: torch.Size, max_rank: int, min_compression_rate: f
     """
     if len(shape) < 2 or shape.numel() == 0:
         return 0
-    rows, columns = shape[0], shape.numel() // shape[0]
+    rows = shape[0]
+    columns = shape.numel() // shape[0]
     k = min(max_rank, rows, columns)
     return k if (rows + columns) * k * min_compression_rate < rows * columns else 0
 

@@ -68,7 +68,8 @@ def resolve_config_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
 
 def add_aliases_to_schema(schema: dict[str, Any]) -> None:
     """Make a configuration's JSON schema accept the aliases and renamed keys, in place. Local."""
-    properties, definitions = schema["properties"], schema["$defs"]
+    properties = schema["properties"]
+    definitions = schema["$defs"]
     schema["patternProperties"] = {f"^{a}$": properties[n] for a, n in SECTION_ALIASES.items()}
     quantize = definitions["Quantize"]
     keys = quantize["properties"] | {"kind": {"const": "quantize"}}

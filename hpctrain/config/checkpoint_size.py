@@ -55,9 +55,11 @@ def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
 
 def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) -> SavedVectors:
     """Return the vectors of the model, the optimizer and the gradient exchange."""
-    exchange, optimizer = run.exchange, run.optimiser
+    exchange = run.exchange
+    optimizer = run.optimiser
     moments = int(optimizer.momentum > 0) if isinstance(optimizer, Sgd) else 2
-    n_ranks, n_replicas = len(replica_of), len(set(replica_of))
+    n_ranks = len(replica_of)
+    n_replicas = len(set(replica_of))
     n_nodes = len(set(zip(replica_of, node_of, strict=True)))
     weights = (1 + bool(run.train.average), n_replicas)
     if n_ranks == n_replicas:

@@ -61,7 +61,8 @@ def _import_path_of(value: Any, key: str) -> str:
     Raises:
         ConfigError: It has no such name, like a lambda or a nested function.
     """
-    module, name = getattr(value, "__module__", None), getattr(value, "__name__", "")
+    module = getattr(value, "__module__", None)
+    name = getattr(value, "__name__", "")
     if inspect.ismethod(value) and inspect.isclass(value.__self__):  # such as from_pretrained
         return f"{_import_path_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:

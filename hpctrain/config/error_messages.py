@@ -154,7 +154,8 @@ def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
     value = normalize("NFKC", truncate_for_message(str(value))).strip(" .,;")
     allowed = [printed_spelling(name) for name in allowed]
     by_casefold = {name.casefold(): name for name in allowed}
-    word, spelling = value.casefold(), _respell_as_import_path(value)
+    word = value.casefold()
+    spelling = _respell_as_import_path(value)
     synonym, _, note = VALUE_SYNONYMS.get(word, "").partition(": ")
     if synonym and synonym in by_casefold:
         return f'; did you mean "{synonym}"?{note and " " + note} (allowed: {", ".join(allowed)})'

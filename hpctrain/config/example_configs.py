@@ -120,7 +120,8 @@ def _leading_comment_lines(text: str) -> list[str]:
 
 def _split_toml_sections(lines: list[str]) -> Iterator[_TomlSection]:
     """Split valid TOML text into its sections, beginning with the top-level keys."""
-    section, pending = _TomlSection("", ""), []
+    section = _TomlSection("", "")
+    pending = []
     for line in filter(str.strip, lines):
         pending.append(line)
         text = "\n".join(pending)

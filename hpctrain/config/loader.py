@@ -112,7 +112,8 @@ def merge_config_layers(
         label = f"embedded {DEFAULT_CONFIG_FILE}"
         layers = [(label, parse_toml(text, DEFAULT_CONFIG_FILE))]
     else:
-        label, layers = str(source), _read_inheritance_chain(Path(source), [])
+        label = str(source)
+        layers = _read_inheritance_chain(Path(source), [])
     if overrides:
         changes = parse_cli_overrides(overrides)
         if _asks_full_for_replicas(layers[0][1], changes):

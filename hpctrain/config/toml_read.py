@@ -102,7 +102,8 @@ def _suggest_toml_line_fix(line: str) -> tuple[str, str] | None:
         fixed = re.sub(pattern, replacement, code)
         if fixed == code:
             continue
-        code, rules = fixed, [*rules, *({rule} - {*rules})]
+        code = fixed
+        rules = [*rules, *({rule} - {*rules})]
         try:
             tomllib.loads(code)
         except ValueError:

@@ -20,7 +20,8 @@ from hpctrain.control.slow_node_detection import RankSpeed, SlowNodeDetector, Sp
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import Communicator
 
-_SPEED, _HIGH_LOSS = 0, 1
+_SPEED = 0
+_HIGH_LOSS = 1
 """The first number of a message. A speed is followed by the rank's largest rise of the loss."""
 
 
@@ -35,9 +36,11 @@ class AnomalyMonitor:
     """
 
     def __init__(self, comm: Communicator, warn: Callable[[str], None]) -> None:
-        self._rank, self._warn = comm.rank, warn
+        self._rank = comm.rank
+        self._warn = warn
         self._mailbox = comm.mailbox() if comm.size > 1 else None
-        self._window, self._losses = SpeedWindow(), LossSpikeDetector()
+        self._window = SpeedWindow()
+        self._losses = LossSpikeDetector()
         self._slow_nodes = SlowNodeDetector(comm.topology)
         self._spikes = LossSpikeReporter(comm.topology)
         self._core_waits = _CoreWaitClock()

@@ -141,7 +141,8 @@ def apply_tf32_and_determinism(
             f'train.precision = "{train.precision}" is for GPUs and this run is on the CPU; set it '
             'to "float32", or say train.device = "cpu" with "bfloat16"'
         )
-    deterministic, threads = torch.get_deterministic_debug_mode(), torch.get_num_threads()
+    deterministic = torch.get_deterministic_debug_mode()
+    threads = torch.get_num_threads()
     autotunes = torch.backends.cudnn.benchmark
     torch.backends.cudnn.benchmark = (autotunes or fixed_shapes) and not train.deterministic
     if train.deterministic:

@@ -21,9 +21,12 @@ import numpy as np
 
 from hpctrain.transport.topology import Topology, format_ranks
 
-HISTORY_STEPS, MIN_HISTORY_STEPS = 128, 32
-SPIKE_DEVIATIONS, HIGH_DEVIATIONS = 6.0, 3.0
-RISE_FACTOR, MIN_RELATIVE_RISE = 3.0, 0.25
+HISTORY_STEPS = 128
+MIN_HISTORY_STEPS = 32
+SPIKE_DEVIATIONS = 6.0
+HIGH_DEVIATIONS = 3.0
+RISE_FACTOR = 3.0
+MIN_RELATIVE_RISE = 0.25
 SETTLE_STEPS = 32
 """Steps for which rank 0 waits for other ranks' findings; replicas may be this far apart."""
 _REFRESH_STEPS = 8
@@ -74,7 +77,8 @@ class LossSpikeDetector:
         # A smaller batch than usual, such as an epoch's last one, may deviate further.
         weight = min(samples / self._usual_samples, 1.0)
         value = math.log(max(loss, _TINY_LOSS)) if self._uses_logarithm else loss
-        excess, rise = (value - self._center) * math.sqrt(weight), (loss - self._mean) * weight
+        excess = (value - self._center) * math.sqrt(weight)
+        rise = (loss - self._mean) * weight
         is_high = excess > HIGH_DEVIATIONS * self._deviation
         is_high &= rise > MIN_RELATIVE_RISE / 2 * abs(self._mean)
         is_spike = excess > SPIKE_DEVIATIONS * self._deviation and rise > max(
@@ -88,7 +92,8 @@ class LossSpikeDetector:
         losses, samples = np.array(self._history).T
         self._uses_logarithm = bool(losses.min() >= 0)
         values = np.log(np.maximum(losses, _TINY_LOSS)) if self._uses_logarithm else losses
-        self._mean, self._center = float(losses.mean()), float(values.mean())
+        self._mean = float(losses.mean())
+        self._center = float(values.mean())
         self._usual_samples = float(samples.mean())
         # Two independent normal values differ by 2 / sqrt(pi) deviations on average.
         self._deviation = float(np.abs(np.diff(values)).mean()) * math.sqrt(math.pi) / 2
@@ -113,7 +118,8 @@ class LossSpikeReporter:
         self._pending: dict[int, tuple[int, dict[int, HighLoss]]] = {}
         """For each step, when its first finding arrived, and the findings by rank."""
         self._n_steps = self._n_unreported = 0
-        self._quiet_until_step, self._pause_steps = 0, HISTORY_STEPS
+        self._quiet_until_step = 0
+        self._pause_steps = HISTORY_STEPS
 
     def record_high_loss(self, rank: int, high: HighLoss) -> None:
         """Store a rank's finding until the other ranks' findings have had time to arrive."""
@@ -133,7 +139,8 @@ class LossSpikeReporter:
                 self._n_unreported += 1
                 continue
             warnings.append(self._describe(step, ranks, by_rank))
-            self._quiet_until_step, self._n_unreported = step + self._pause_steps, 0
+            self._quiet_until_step = step + self._pause_steps
+            self._n_unreported = 0
             self._pause_steps *= 2
         return warnings
 
@@ -146,7 +153,8 @@ class LossSpikeReporter:
         return sorted(rank for rank, high in spikes.items() if high.loss - high.mean > least_rise)
 
     def _describe(self, step: int, ranks: list[int], by_rank: dict[int, HighLoss]) -> str:
-        size, worst = self._topology.size, max((by_rank[r] for r in ranks), key=lambda h: h.loss)
+        size = self._topology.size
+        worst = max((by_rank[r] for r in ranks), key=lambda h: h.loss)
         advice = (
             "Check this step's samples; if it recurs, lower the learning rate or clip gradients"
         )

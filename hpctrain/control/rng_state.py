@@ -18,7 +18,8 @@ class RngState:
     """
 
     def __init__(self, seed: int, rank: int) -> None:
-        self._seed, self._rank = seed, rank
+        self._seed = seed
+        self._rank = rank
         self.gpu: torch.device | None = None
         """The GPU whose generator is saved; None for the current one."""
 

@@ -56,7 +56,8 @@ class SpeedWindow:
             self._speeds.append(speed)
         if self.n_steps % WINDOW_STEPS:
             return None
-        speeds, self._speeds = self._speeds, []
+        speeds = self._speeds
+        self._speeds = []
         if self.n_steps == WINDOW_STEPS or 2 * len(speeds) < WINDOW_STEPS:
             return None
         return RankSpeed(*map(median, zip(*speeds, strict=True)))

@@ -191,7 +191,8 @@ class StopRequestWatcher:
         self._job = environment.get("SLURM_JOB_ID", "")
         self._queried_end_s = math.inf
         """The end time for which SLURM was last queried."""
-        self._stop_file, self._on_force = stop_file, on_force
+        self._stop_file = stop_file
+        self._on_force = on_force
         self._on_file_poll = on_file_poll
         self._signaled = _early_signal
         self._reason = NONE

@@ -209,7 +209,8 @@ def share(
     def set_loss_weight(weight: float) -> None:
         coordinator = BackwardCoordinator.for_communicator(comm)
         if coordinator is not None:
-            coordinator.loss_weight, coordinator.data_is_split = weight, True
+            coordinator.loss_weight = weight
+            coordinator.data_is_split = True
             coordinator.is_padding_batch = weight == 0
         for handle in get_training_services(comm).handles:
             handle.has_samples = weight > 0

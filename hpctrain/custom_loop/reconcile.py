@@ -84,7 +84,8 @@ def reconcile(
             not part of the model.
     """
     limit_s = parse_duration_arg("reconcile(abort_s=...)", abort_s)
-    comm, optimizer = finish_previous_training(comm), multi_optimizer.as_single_optimizer(optimizer)
+    comm = finish_previous_training(comm)
+    optimizer = multi_optimizer.as_single_optimizer(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "

@@ -100,7 +100,8 @@ def compute_channel_mean_std(images_NC: np.ndarray) -> tuple[list[float], list[f
     pixels. A constant channel gets a standard deviation of 1.
     """
     channels = images_NC.shape[1]
-    sums_C, squares_C = np.zeros(channels), np.zeros(channels)
+    sums_C = np.zeros(channels)
+    squares_C = np.zeros(channels)
     for start in range(0, len(images_NC), _CHUNK_ROWS):
         rows = images_NC[start : start + _CHUNK_ROWS].astype(np.float64)
         rows = rows.reshape(len(rows), channels, -1)

@@ -133,7 +133,8 @@ def _stream_and_verify_url(file: DownloadableFile, url: str) -> Generator[bytes,
 
     At the end it raises `DataError` if the file's size or checksum is wrong.
     """
-    digest, received = hashlib.new(file.algorithm, usedforsecurity=False), 0
+    digest = hashlib.new(file.algorithm, usedforsecurity=False)
+    received = 0
     request = urllib.request.Request(url, headers={"User-Agent": f"hpctrain/{__version__}"})
     try:
         with urllib.request.build_opener().open(request, timeout=TIMEOUT_S) as response:
@@ -180,7 +181,8 @@ def _format_download_error(url: str, error: Exception) -> str:
     variable = f"${parts.scheme}_proxy"
     has_proxy = parts.scheme in urllib.request.getproxies()
     if has_proxy and not urllib.request.proxy_bypass(parts.netloc):
-        reason, remedy = f"{reason} (through the proxy of {variable})", f"check {variable}"
+        reason = f"{reason} (through the proxy of {variable})"
+        remedy = f"check {variable}"
     else:
         remedy = f"set {variable} if your site has a proxy"
     return (

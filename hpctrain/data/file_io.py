@@ -324,7 +324,8 @@ class DecompressingReader:
             DataError: the file ends before; says how many bytes are missing.
         """
         view = target.reshape(-1).view(np.uint8)
-        start, done = self.offset, 0
+        start = self.offset
+        done = 0
         while done < len(view):
             piece = self.read(min(CHUNK_BYTES, len(view) - done))
             if not piece:

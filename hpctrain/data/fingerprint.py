@@ -73,7 +73,8 @@ def find_changed_data(source: config.Source, saved: str, current: str) -> dict[s
 
     They are returned by their key in [data]. A key that only one result has is no change.
     """
-    before, now = json.loads(saved or "{}"), json.loads(current or "{}")
+    before = json.loads(saved or "{}")
+    now = json.loads(current or "{}")
     return {
         key: path
         for key, path in _find_files_if_present(source).items()

@@ -85,7 +85,8 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
     digest = hashlib.sha256(os.fsencode(source.absolute())).hexdigest()[:12]
     try:
         private = make_private_dir(stage, f"hpctrain-data-{digest}")
-        src, dst = base_folder(source), private / "files"
+        src = base_folder(source)
+        dst = private / "files"
         target = dst / source.relative_to(src)
         listing = _list_files_by_folder(src, list_matches(source))
         _prepare_stage_dir(dst, listing, private / "copied.jsonl")
@@ -93,7 +94,8 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
         pending = [(a, b) for a, b in pairs if not _is_copy_up_to_date(a, b)]
         sizes = {a: a.stat().st_size for a, _ in pending}
         total = sum(sizes.values())
-        size, free = format_bytes(total), shutil.disk_usage(private).free
+        size = format_bytes(total)
+        free = shutil.disk_usage(private).free
         if total > free:
             raise DataError(
                 f"data.stage: {source} needs {size} more on {os.uname().nodename}, and "
@@ -191,7 +193,8 @@ def _is_copy_up_to_date(source: Path, target: Path) -> bool:
     """Return True if `target` exists with the size and modification time of `source`."""
     if not target.exists():
         return False
-    original, copy = source.stat(), target.stat()
+    original = source.stat()
+    copy = target.stat()
     return (original.st_size, original.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
 
 

@@ -24,7 +24,8 @@ class Subset:
     """
 
     def __init__(self, base: Samples, rows: np.ndarray) -> None:
-        self._base, self._rows = base, rows
+        self._base = base
+        self._rows = rows
         self.is_opaque = getattr(base, "is_opaque", False)
 
     @property
@@ -81,7 +82,8 @@ def hold_out_scoring_samples(samples: Samples, count: int, seed: int) -> tuple[S
     picked = make_seeded_generator(RngPurpose.PROBE, seed).permutation(len(samples))[:count]
     rest = np.ones(len(samples), bool)
     rest[picked] = False
-    train, probe = np.flatnonzero(rest), np.sort(picked)
+    train = np.flatnonzero(rest)
+    probe = np.sort(picked)
     if isinstance(samples, CompactDataset):
         return CompactDatasetSubset(samples, train), CompactDatasetSubset(samples, probe)
     return Subset(samples, train), Subset(samples, probe)

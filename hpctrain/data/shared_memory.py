@@ -214,7 +214,8 @@ def _compute_array_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Sh
 
     Returns each array's (offset, bytes, shape, dtype), and the size of the buffer.
     """
-    layout, end = {}, 0
+    layout = {}
+    end = 0
     for name, (shape, dtype_like) in shapes.items():
         dtype = np.dtype(dtype_like)
         size = math.prod(shape) * dtype.itemsize

@@ -43,7 +43,9 @@ class TorchPythonNumpyRngs:
     def __init__(
         self, torch_: torch.Generator, python: random.Random, numpy: np.random.RandomState
     ) -> None:
-        self.torch, self.python, self.numpy = torch_, python, numpy
+        self.torch = torch_
+        self.python = python
+        self.numpy = numpy
 
     def state(self) -> dict[str, Tensor]:
         """Return the states of the torch, Python and NumPy RNGs as tensors."""

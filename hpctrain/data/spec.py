@@ -158,6 +158,7 @@ class DataSets:
 
         No sample may be read afterwards.
         """
-        windows, self.windows = self.windows, []
+        windows = self.windows
+        self.windows = []
         for window in windows:
             window.close()

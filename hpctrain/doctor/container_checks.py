@@ -39,7 +39,8 @@ def check_container_image(ranks: Sequence[Facts]) -> Iterator[Finding]:
         return
     image = Path(info.image).name if info.image else "image unknown"
     yield Finding("container", "ok", f"{info.kind}, {image}", values=values)
-    family, mpi = info.labels.get(_LABEL_MPI), ranks[0].mpi
+    family = info.labels.get(_LABEL_MPI)
+    mpi = ranks[0].mpi
     if family and mpi and detect_mpi_family(mpi.library) not in (family, None):
         text = f"the image was made for {family}, and the library in use is {mpi.library}: a bound "
         text += "host MPI of another family does not fit what was compiled in the image"

@@ -31,7 +31,8 @@ class AbortOnTimeoutTimer:
         """The stage that this rank is in, for the timeout message."""
         self.abort: Callable[[int], object] = os._exit
         """Aborts all ranks, or only this process as long as MPI is not initialized."""
-        self._rank, self._limit_s = rank, limit_s
+        self._rank = rank
+        self._limit_s = limit_s
         # The other ranks wait longer, so that usually only rank 0 prints the message.
         self._local_limit_s = limit_s + _NONZERO_RANK_DELAY_S * (rank > 0)
         self._timer = threading.Timer(self._local_limit_s, self._print_timeout_and_abort)

@@ -23,7 +23,8 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
         folder: An absolute path without symbolic links.
         mounts: The text of /proc/self/mounts; a later line overrides an earlier one.
     """
-    best, fs_type = -1, None
+    best = -1
+    fs_type = None
     for line in mounts.splitlines():
         fields = line.split(" ")
         if len(fields) < 3:
@@ -31,7 +32,8 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[1])
         inside = folder == Path(point) or Path(point) in folder.parents
         if inside and len(point) >= best:
-            best, fs_type = len(point), fields[2]
+            best = len(point)
+            fs_type = fields[2]
     return fs_type
 
 

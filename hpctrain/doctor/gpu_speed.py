@@ -23,7 +23,8 @@ from hpctrain.transport.topology import format_ranks
 
 SLOW_FRACTION = 0.8
 """Fraction of the median speed below which a GPU is reported as slow."""
-_WARM_UP, _REPEATS = 3, 10
+_WARM_UP = 3
+_REPEATS = 10
 _TITLES = {"node": "inside a node", "cross": "between nodes"}
 
 
@@ -117,7 +118,8 @@ def benchmark_device(
     step_ms = 1e3 * time_call(train_step)
     store = init_torch_distributed(backend, comm, 120.0)
     try:
-        topology, vector = comm.topology, torch.zeros(n_bytes // 4, device=target)
+        topology = comm.topology
+        vector = torch.zeros(n_bytes // 4, device=target)
         by_node = [list(ranks) for ranks in topology.ranks_by_node]
         groups = {"node": by_node, "cross": [[ranks[0] for ranks in by_node]]}
         rates = {}
@@ -131,7 +133,8 @@ def benchmark_device(
     finally:
         dist.destroy_process_group()
         del store
-    host, network = topology.hosts[comm.rank], nccl_network.get_nccl_network_name()
+    host = topology.hosts[comm.rank]
+    network = nccl_network.get_nccl_network_name()
     speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, network)
     return [GpuSpeed(**fields) for fields in comm.allgather_json(vars(speed))]
 
@@ -140,7 +143,8 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     """Warn about GPUs that are slower than the median, and report the all-reduce bandwidth."""
     if not speeds:
         return
-    rate, step = median(gpu.tflops for gpu in speeds), median(gpu.step_ms for gpu in speeds)
+    rate = median(gpu.tflops for gpu in speeds)
+    step = median(gpu.step_ms for gpu in speeds)
     min_rate = SLOW_FRACTION * rate
     slow = [gpu for gpu in speeds if gpu.tflops < min_rate or SLOW_FRACTION * gpu.step_ms > step]
     models = join_truncated(sorted({gpu.model for gpu in speeds}), 3)
@@ -169,7 +173,9 @@ def _report_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Ite
 
     Adds a hint if NCCL has fallen back to TCP between nodes.
     """
-    network, parts, rates = speeds[0].network, [], {}
+    network = speeds[0].network
+    parts = []
+    rates = {}
     for scope, title in _TITLES.items():
         if in_scope := [gpu for gpu in speeds if scope in gpu.bus_gb_per_s]:
             least = min(in_scope, key=lambda gpu: gpu.bus_gb_per_s[scope])

@@ -41,10 +41,13 @@ def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=_TIMEOUT_S, env=env, check=False
         )
-        output, code, errors = result.stdout, result.returncode, result.stderr
+        output = result.stdout
+        code = result.returncode
+        errors = result.stderr
     except subprocess.TimeoutExpired as error:
         output = error.stdout.decode() if isinstance(error.stdout, bytes) else error.stdout or ""
-        code, errors = None, ""
+        code = None
+        errors = ""
     except OSError as error:
         return ImportTestResult(problems={stage: str(error) for stage in stages})
     return parse_import_test_output(stages, output, code, errors)
@@ -68,7 +71,9 @@ def parse_import_test_output(
     for line in output.splitlines():
         try:
             row = json.loads(line)
-            stage, content, problem = row["stage"], row["found"], row["problem"]
+            stage = row["stage"]
+            content = row["found"]
+            problem = row["problem"]
         except (ValueError, KeyError, TypeError):
             continue  # libraries may print other lines
         if problem is None:
@@ -141,7 +146,8 @@ def _import_and_print_results(stages: Sequence[str]) -> None:
         numba=_get_numba_version,
     )
     for stage in stages:
-        content, problem = None, None
+        content = None
+        problem = None
         try:
             content = probes[stage]()
         except (ImportError, OSError, RuntimeError, AttributeError, BackendError) as error:

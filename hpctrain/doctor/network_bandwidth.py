@@ -58,7 +58,8 @@ def measure_allreduce_bandwidth(comm: Communicator) -> list[AllreduceTiming]:
     Args:
         comm: All ranks.
     """
-    node, cross = comm.node(), comm.cross()
+    node = comm.node()
+    cross = comm.cross()
     local: list[AllreduceTiming] = []
     if node.size > 1:
         local += _time_allreduces("node", node)
@@ -89,7 +90,8 @@ def check_allreduce_bandwidth(
             continue
         by_size = {n: [sample for sample in in_scope if sample.n_bytes == n] for n in SIZES_BYTES}
         slowest = {n: max(timings, key=lambda m: m.seconds) for n, timings in by_size.items()}
-        small, big = slowest[SIZES_BYTES[0]], slowest[SIZES_BYTES[-1]]
+        small = slowest[SIZES_BYTES[0]]
+        big = slowest[SIZES_BYTES[-1]]
         groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
         rates = {n: sample.bus_bandwidth_mb_s for n, sample in slowest.items() if n > 8}
@@ -143,7 +145,8 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
         longest = np.array([time.perf_counter() - began_s])
         comm.allreduce(longest, "max")
         repeats = int(min(_MAX_REPEATS, max(2, _BUDGET_S / max(longest[0], 1e-6))))
-        before, calls_s = _read_interface_tx_bytes(), []
+        before = _read_interface_tx_bytes()
+        calls_s = []
         for _ in range(repeats):
             began_s = time.perf_counter()
             comm.allreduce(buffer)
@@ -154,7 +157,8 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
         sent = repeats * 2 * (comm.size - 1) / comm.size * buffer.nbytes
         carried = {name: after[name] - before[name] for name in after if name in before}
         shares = {name: round(n / sent, 3) for name, n in carried.items() if n > 0.05 * sent}
-        host, seconds = comm.topology.hosts[0], float(median_s[0])
+        host = comm.topology.hosts[0]
+        seconds = float(median_s[0])
         sample = AllreduceTiming(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
         samples.append(sample)
     return samples

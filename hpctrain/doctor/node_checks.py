@@ -246,7 +246,8 @@ def check_tmpdir_usable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     by_host = {r.host: r.temporary for r in ranks if r.temporary}
     for host, info in by_host.items():
         if not info.writable:
-            text, fix = "cannot be written", "set TMPDIR to a folder on the node's own disk"
+            text = "cannot be written"
+            fix = "set TMPDIR to a folder on the node's own disk"
         elif info.free_bytes < _MIN_TMP_BYTES:
             text = f"{format_memory(info.free_bytes)} free"
             fix = "clean it up, or set TMPDIR to a folder with more free space"
@@ -273,7 +274,8 @@ def check_dev_shm_free_space(ranks: Sequence[Facts]) -> Iterator[Finding]:
     by_host = {r.host: r.shared_memory for r in ranks if r.shared_memory}
     for host, info in by_host.items():
         if info.free_bytes < _MIN_SHM_BYTES:
-            free, total = format_memory(info.free_bytes), format_memory(info.total_bytes)
+            free = format_memory(info.free_bytes)
+            total = format_memory(info.total_bytes)
             text = f"/dev/shm on {host}: {free} of {total} free"
             fix = "docker run --shm-size=4g; or remove what dead jobs left there"
             values = {"host": host, "free_bytes": info.free_bytes}

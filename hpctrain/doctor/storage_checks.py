@@ -59,7 +59,8 @@ def measure_storage_writes(out: Path, comm: Communicator | None) -> StorageTestR
     Returns:
         The results on rank 0, and None on the other ranks.
     """
-    storage, path = None, None
+    storage = None
+    path = None
     if comm is None or comm.rank == 0:
         storage, path = _write_test_file(out)
     if comm is None:
@@ -89,7 +90,8 @@ def check_output_filesystem(storage: StorageTestResult) -> Iterator[Finding]:
         return
     is_shared = storage.n_nodes > 1 and not storage.blind
     shared = f", seen by all {storage.n_nodes} nodes" if is_shared else ""
-    small, big = format_duration(storage.small_s), format_duration(storage.big_s)
+    small = format_duration(storage.small_s)
+    big = format_duration(storage.big_s)
     text = f"{storage.folder}: {storage.type or 'unknown type'}, "
     text += f"{format_memory(storage.free_bytes)} free{shared}; "
     text += f"write + fsync + rename: 4 KiB {small}, 4 MiB {big}"

@@ -62,7 +62,8 @@ def build_topology_tree(
         groups: The group number of each rank.
         full: Show every node, however many there are.
     """
-    topology, switches = hierarchy.topology, hierarchy.switches
+    topology = hierarchy.topology
+    switches = hierarchy.switches
     tree = Tree(f"{topology.describe()}, {format_count_with_noun(len(set(groups)), 'group')}")
     branches: dict[tuple[str, ...], Tree] = {(): tree}
     by_switch: dict[tuple[str, ...], list[int]] = {}

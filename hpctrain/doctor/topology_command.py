@@ -37,7 +37,8 @@ class TopologyReport:
 
         Local.
         """
-        topology, paths = self.hierarchy.topology, self.hierarchy.switches.paths
+        topology = self.hierarchy.topology
+        paths = self.hierarchy.switches.paths
         nodes = [
             {
                 "host": topology.hosts[ranks[0]],

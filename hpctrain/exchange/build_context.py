@@ -112,5 +112,6 @@ class ExchangeContext:
             return PreTopkUpdateRule(self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
-        weight_decay, masking = sgd.weight_decay / parties, masking and sgd.momentum > 0.0
+        weight_decay = sgd.weight_decay / parties
+        masking = masking and sgd.momentum > 0.0
         return PreTopkUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

@@ -38,8 +38,11 @@ class CompressedExchange(Exchange):
 
     def __init__(self, kind: str, flat: FlatModel, comm: Communicator) -> None:
         check_float32_model(kind, flat)
-        self._kind, self._flat, self._comm = kind, flat, comm.duplicate()
-        self._steps, self._residual_norm = 0, 0.0
+        self._kind = kind
+        self._flat = flat
+        self._comm = comm.duplicate()
+        self._steps = 0
+        self._residual_norm = 0.0
 
     def metrics_to_log(self) -> dict[str, float]:
         """Return the metric "residual_norm": the size of the gradient not yet sent. Local.

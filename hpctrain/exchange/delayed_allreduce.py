@@ -44,7 +44,9 @@ class DelayedAllreduceExchange(Exchange):
     current = -1
 
     def __init__(self, flat: FlatModel, comm: Communicator, delay: int) -> None:
-        self._flat, self._comm, self._delay = flat, comm, delay
+        self._flat = flat
+        self._comm = comm
+        self._delay = delay
         self._in_flight: deque[tuple[Tensor, AsyncOpHandle | None]] = deque()
         self._unused: deque[Sequence[int]] = deque()
         """Indices of the parameters that received no gradient, for each in-flight sum."""

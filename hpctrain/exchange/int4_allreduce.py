@@ -82,14 +82,16 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         group: tuple[int, int],
         device: torch.device | str = "cpu",
     ) -> None:
-        self._regions, self._group = regions, group
+        self._regions = regions
+        self._group = group
         self._bits = formats[0]
         """Bits per element of the current step."""
         self._tuner = WireDtypeTuner(formats, comm) if len(formats) > 1 else None
         self._next_bits: int | None = None
         """The next step's bits per element; None before the first step and after a resume."""
         self.residual_N = self._next_N = torch.zeros(size, dtype=torch.float32, device=device)
-        self._buffers, self._residual_sq = [self.residual_N], 0.0
+        self._buffers = [self.residual_N]
+        self._residual_sq = 0.0
 
     def _select_bits_and_buffer(self) -> None:
         """Choose this step's bits per element, and a buffer for its rounding errors.
@@ -133,7 +135,8 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         """
         for where, packed in self._regions:
             for outer in unreached:
-                start, stop = max(where.start, outer.start), min(where.stop, outer.stop)
+                start = max(where.start, outer.start)
+                stop = min(where.stop, outer.stop)
                 if start < stop:
                     shift = packed.start - where.start
                     frozen = slice(start + shift, stop + shift)
@@ -198,19 +201,23 @@ class QuantizedReducer(QuantizationResidual):
         *,
         scatter: bool,
     ) -> None:
-        flat, self._comm = context.flat, context.comm
+        flat = context.flat
+        self._comm = context.comm
         check_float32_model("dense", flat)
-        self._scatter, self._divisor = scatter, context.divisor
+        self._scatter = scatter
+        self._divisor = context.divisor
         self._param_gatherer = CpuBucketAllreduce(self._comm.duplicate(), "native")
         """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
         self._groups = CompressionGroups(self._comm, by_node=several_nodes and not scatter)
-        across, shard = self._groups.inter_comm, self._groups.shard_id
+        across = self._groups.inter_comm
+        shard = self._groups.shard_id
         levels = context.gather_group_levels(shard, across.rank)
         self._hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
         """The view of the flat gradient that receives each bucket's sum."""
-        regions, size = [], 0
+        regions = []
+        size = 0
         for bucket in buckets:
             start, stop = self._shard_range(bucket.stop - bucket.start, self._groups.shard_id)
             packed = slice(size, size := size + stop - start)
@@ -277,7 +284,8 @@ class QuantizedReducer(QuantizationResidual):
 
     def _allreduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[AsyncOpHandle]:
         """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
-        groups, shard = self._groups, self._groups.shard_id
+        groups = self._groups
+        shard = self._groups.shard_id
         divisor = (yield from self._divisor()) if self._divisor else 1
         on_gpu = self._bucket_grads[index].is_cuda
         if on_gpu:
@@ -308,7 +316,8 @@ class QuantizedReducer(QuantizationResidual):
         self, residual_N: Tensor, gradient_N: Tensor, factor: float, error_N: Tensor
     ) -> Iterator[AsyncOpHandle]:
         """Leave the unrounded sum of this rank's slice in the gradient. Collective."""
-        comm, count = self._groups.inter_comm, self._groups.count
+        comm = self._groups.inter_comm
+        count = self._groups.count
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
         slices = split_into_rank_slices(error_N, count)
         if count > 1:
@@ -318,7 +327,8 @@ class QuantizedReducer(QuantizationResidual):
 
     def _message_buffers(self, index: int, parts: Sequence[Tensor]) -> list[BucketMessages]:
         """Return the buffers for each part of a bucket, in the current format."""
-        groups, key = self._groups, (index, self._bits)
+        groups = self._groups
+        key = (index, self._bits)
         if key not in self._messages:
             self._messages[key] = [
                 BucketMessages(
@@ -336,7 +346,8 @@ class QuantizedReducer(QuantizationResidual):
 
         Each rank is left with the node's sum of its own part. Collective over the node.
         """
-        inside, shard = self._groups.intra_comm, self._groups.shard_id
+        inside = self._groups.intra_comm
+        shard = self._groups.shard_id
         peers = [rank for rank in range(inside.size) if rank != inside.rank]
         arriving = [] if shard is None else [torch.empty_like(parts[shard]) for _ in peers]
         handles = [
@@ -357,7 +368,8 @@ class QuantizedReducer(QuantizationResidual):
 
         Collective over the node.
         """
-        inside, handles = self._groups.intra_comm, []
+        inside = self._groups.intra_comm
+        handles = []
         for owner, message in enumerate(messages):
             if owner != inside.rank:
                 handles.append(inside.irecv(message, owner, _NODE_GATHER_TAG))

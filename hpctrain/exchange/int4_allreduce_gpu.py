@@ -66,18 +66,23 @@ class GpuQuantizedReducer(QuantizationResidual):
         *,
         fused: bool = False,
     ) -> None:
-        flat, self._comm = context.flat, context.comm
+        flat = context.flat
+        self._comm = context.comm
         check_float32_model("dense", flat)
-        self._reducer, self._divisor, self._divided_by = reducer, context.divisor, 1
+        self._reducer = reducer
+        self._divisor = context.divisor
+        self._divided_by = 1
         self._links = links = reducer.make_two_level_collectives(groups)
         self._padded_slices: list[slice] = []
         """This rank's shard of each bucket in the residual, including the padding to full chunks.
         """
-        regions, size = [], 0
+        regions = []
+        size = 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
             part = -(-n // (links.group_size * links.n_groups * CHUNK)) * links.n_groups * CHUNK
-            start, stop = min(n, links.local_rank * part), min(n, (links.local_rank + 1) * part)
+            start = min(n, links.local_rank * part)
+            stop = min(n, (links.local_rank + 1) * part)
             packed = slice(size, size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
             self._padded_slices.append(slice(size, size := size + part))
@@ -168,7 +173,9 @@ class GpuQuantizedReducer(QuantizationResidual):
             try:
                 self._handle = next(self._divisor_task)
             except StopIteration as end:
-                self._divided_by, self._divisor_task, self._handle = int(end.value), None, None
+                self._divided_by = int(end.value)
+                self._divisor_task = None
+                self._handle = None
         return True
 
     def _launch_deferred_allreduces(self) -> None:

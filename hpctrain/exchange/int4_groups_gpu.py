@@ -46,7 +46,8 @@ class GpuGroupRoutes:
             outgoing_PB: The result of `codec.encode`; its own row is overwritten.
             error_PN: The errors that `codec.encode` has left, to which those of the sums are added.
         """
-        own, led_L = self._own_among_led, self._inner.led_L
+        own = self._own_among_led
+        led_L = self._inner.led_L
         outgoing_PB[self._node].zero_()  # that row of the errors holds it unrounded
         received = self._inner.send_to_leaders(outgoing_PB)
         summands_LMN = error_PN.new_empty(

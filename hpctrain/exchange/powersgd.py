@@ -64,7 +64,8 @@ class PowerSgdExchange(CompressedExchange):
         self.bucket_names = ["dense parameters and P factors", "Q factors"]
         super().__init__(config.kind, flat, comm)
         self._start_step = config.start_step
-        max_rank, rate = config.matrix_rank, config.min_compression_rate
+        max_rank = config.matrix_rank
+        rate = config.min_compression_rate
         columns = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
         grads = [view_weight_as_matrix(grad) for grad, k in pairs if k]
@@ -89,7 +90,8 @@ class PowerSgdExchange(CompressedExchange):
         The residuals and the warm-start Q do not change until `apply`.
         """
         self._flat.adopt_gradients()
-        grads_P, factors = self._flat.grads_P, self._factors
+        grads_P = self._flat.grads_P
+        factors = self._factors
         residual_sq = vector_ops.dot(factors.residual_N, factors.residual_N)
         factors.add_residuals_to_gradients()
         if self._is_uncompressed_step:

@@ -73,7 +73,8 @@ class QuantizeExchange(CompressedExchange):
             if quantized:
                 self._packed_slices[position] = slice(offset, offset + region.stop - region.start)
                 offset = self._packed_slices[position].stop
-        n, unbiased = self._quantized.n, not config.feedback
+        n = self._quantized.n
+        unbiased = not config.feedback
         self._quantizer = Quantizer(n, config.scheme, config.bits, config.chunk, unbiased)
         padded = self._quantizer.padded_length
         self._acc = torch.zeros(padded, dtype=torch.float32, device="cpu")
@@ -113,7 +114,8 @@ class QuantizeExchange(CompressedExchange):
         # All ranks take the same branch: they read the same header and the same messages.
         if not self._read_finite_flag_and_norm(self._dense_buffer):
             return False
-        total_N, acc_N = self._total.numpy(), self._acc.numpy()
+        total_N = self._total.numpy()
+        acc_N = self._acc.numpy()
         if self._comm.size > 1:
             return self._quantizer.decode_and_sum(self._messages, total_N, self._comm.rank, acc_N)
         total_N[:] = acc_N

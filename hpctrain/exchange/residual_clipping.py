@@ -28,9 +28,11 @@ _Norm = float | Tensor | None
 
 _OUTLIER_RATIO = 0.5
 """A step is an outlier if its clipping factor is less than this share of the usual one."""
-_SAMPLE_RUNS, _RUN_LENGTH = 4096, 8
+_SAMPLE_RUNS = 4096
+_RUN_LENGTH = 8
 """The gradient sample consists of about this many runs of this many adjacent elements."""
-_USUAL_KEY, _ENABLED_KEY = "usual_clip_factor", "scales_residual"
+_USUAL_KEY = "usual_clip_factor"
+_ENABLED_KEY = "scales_residual"
 """The names of a tensor and a counter in the exchange's state."""
 
 
@@ -68,7 +70,8 @@ class ResidualClipping:
 
         Call it after the next forward pass: by then a GPU has computed the factor.
         """
-        factor, self._factor = self._factor, None
+        factor = self._factor
+        self._factor = None
         if factor is None:
             return
         if isinstance(factor, AsyncHostCopy):
@@ -123,7 +126,8 @@ class ResidualClipping:
         tensors = dict(state.tensors)
         usual = tensors.pop(_USUAL_KEY, None)
         self.exchange.load_state(State(tensors, state.counters))
-        self._usual_factor, self._factor = 1.0 if usual is None else float(usual.tensor), None
+        self._usual_factor = 1.0 if usual is None else float(usual.tensor)
+        self._factor = None
         if _state_has_residual(state) and not state.counters.get(_ENABLED_KEY):
             self.enabled = False
 
@@ -163,7 +167,8 @@ class CustomLoopResidualClipping(ResidualClipping):
 
     def replace_exchange(self, exchange: Exchange) -> None:
         """Point to the new gradient communication object, rebuilt after parameters were added."""
-        self.exchange, self._unclipped_norm = exchange, None
+        self.exchange = exchange
+        self._unclipped_norm = None
 
 
 def _state_has_residual(state: State) -> bool:

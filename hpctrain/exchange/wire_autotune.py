@@ -55,7 +55,8 @@ class WireDtypeTuner:
         self, formats: Sequence[int], comm: Communicator, clock: _Clock = time.perf_counter
     ) -> None:
         self._clock = clock
-        self._formats, self._comm = tuple(formats), comm.duplicate()
+        self._formats = tuple(formats)
+        self._comm = comm.duplicate()
         self.chosen_bits = self._formats[0]
         """Bits per element for the steps between trials."""
         self.is_timing = False
@@ -79,7 +80,8 @@ class WireDtypeTuner:
 
         Collective at the end of each round of a trial, otherwise local.
         """
-        before, self._step_start = self._step_start, self._clock()
+        before = self._step_start
+        self._step_start = self._clock()
         if before is None:
             return next(self._schedule)
         return self._schedule.send(self._step_start - before)
@@ -106,7 +108,8 @@ class WireDtypeTuner:
 
         Returns the median step time of each width, and the number of steps that it was timed for.
         """
-        active, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
+        active = self._formats
+        seconds = dict.fromkeys(self._formats, 0.0)
         timings: dict[int, list[float]] = {bits: [] for bits in active}
         for done in range(_MAX_ROUNDS):
             medians = yield from self._time_round({bits: timings[bits] for bits in active})

@@ -83,7 +83,8 @@ def render_container_launch(
         gpu=gpu_placeholder,
     )
     cut = command.index(gpu_placeholder)
-    program, options = command[:cut], command[cut + 1 : -1]
+    program = command[:cut]
+    options = command[cut + 1 : -1]
     lines = [f"image={shell_quote(disambiguate_path_arg(job.container))}"]
     lines.append(f"container=() options=({shell_join(options)})")
     if job.gpus_per_node:

@@ -192,7 +192,9 @@ def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, Site]:
 
     Returns the profile's name and the profile.
     """
-    name, scheduler, launcher = request.site, request.scheduler, request.launcher
+    name = request.site
+    scheduler = request.scheduler
+    launcher = request.launcher
     if scheduler not in (None, *SCHEDULERS):
         raise UsageError(f"--scheduler {scheduler}: {' or '.join(SCHEDULERS)}")
     if name is None and scheduler is None:

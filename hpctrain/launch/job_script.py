@@ -180,10 +180,12 @@ def _render_editable_variables(job: BatchJob, snippets: SchedulerBashSnippets) -
             lines.append(f"seed=${{seeds[${snippets.array_index_var}]}}")
         else:
             lines.append(f"seed={job.seeds[0]}")
-        out, state = f'{out}-seed-"$seed"', f'{state}-seed-"$seed"'
+        out = f'{out}-seed-"$seed"'
+        state = f'{state}-seed-"$seed"'
     if job.grid:
         lines += _render_array_task_overrides(job, snippets)
-        out, state = f'{out}-"$variant"', f'{state}-"$variant"'
+        out = f'{out}-"$variant"'
+        state = f'{state}-"$variant"'
     lines.append(f"out={out}  # the run folder")
     lines.append(f"state={state}  # prefix of the files that remember earlier attempts")
     return lines
@@ -207,7 +209,8 @@ def _render_env_setup(job: BatchJob, site: Site) -> list[str]:
     lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
     lines += [f"export {name}={shell_quote(path)}" for name, path in job.download_dirs]
     lines += launcher_args.render_modules_and_setup(job, site)
-    path, python_path = job.executable.path, job.executable.python_path
+    path = job.executable.path
+    python_path = job.executable.python_path
     if path and not job.container:
         lines.append(f'export PATH={shell_quote(path)}:"$PATH"  # the submitting hpctrain')
     if python_path and not job.container:

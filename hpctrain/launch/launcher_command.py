@@ -52,7 +52,9 @@ class LauncherCommand:
 
 def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> LauncherCommand | None:
     """Split a command into its parts, or return None if it starts with no launcher. Local."""
-    words, env, python = list(argv), [], []
+    words = list(argv)
+    env = []
+    python = []
     if words and Path(words[0]).name == "env":
         del words[0]
     while words and re.match(r"\w+=", words[0]):
@@ -68,7 +70,8 @@ def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> Launch
     executable = words.pop(0) if words else ""
     name = Path(executable).name
     if name in ("accelerate", "accelerate.commands.accelerate_cli") and words[:1] == ["launch"]:
-        name, words = "accelerate-launch", words[1:]
+        name = "accelerate-launch"
+        words = words[1:]
     if name not in _LAUNCHERS:
         return None
     options = _pop_options(words)

@@ -127,7 +127,9 @@ def _translate(
 
 def _sort_options(command: LauncherCommand, gpus: int) -> tuple[list[str], list[str], list[str]]:
     """Return the ranks' variables, the logging options, and what cannot be carried over."""
-    env, logging, unsupported = list(command.env), [], []
+    env = list(command.env)
+    logging = []
+    unsupported = []
     if command.name not in ("torchrun", "accelerate") and "use_env" not in command.options:
         return env, [], ["this launcher, which passes --local_rank to the script"]
     all_gpus = "gpu_ids=" + ",".join(map(str, range(gpus)))

@@ -197,7 +197,8 @@ def _render_batch_node_monitor(job: BatchJob) -> list[str]:
     """Return the lines with which another node continues a job that has lost its script's node."""
     or_submit = follow_up = ""
     if job.after_stop == "chain":
-        or_submit, follow_up = _OR_SUBMIT, f' {_render_follow_up_options(job)} "$script"'
+        or_submit = _OR_SUBMIT
+        follow_up = f' {_render_follow_up_options(job)} "$script"'
     text = _MONITOR_BATCH_NODE.replace("OR_SUBMIT", or_submit)
     return split_bash(text.replace("FOLLOW_UP", follow_up))
 

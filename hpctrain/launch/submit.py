@@ -162,7 +162,8 @@ def format_remaining_budget(job: BatchJob) -> str | None:
         return None
     budget_s = sum(map(parse_node_hour_budget, job.budgets.values()))
     used_s = sum(read_used_node_seconds(Path(folder)) for folder in job.budgets)
-    left_s, nodes = max(budget_s - used_s, 0.0), job.nodes + job.spare
+    left_s = max(budget_s - used_s, 0.0)
+    nodes = job.nodes + job.spare
     subject = f"{len(job.budgets)} runs" if len(job.budgets) > 1 else next(iter(job.budgets))
     return (
         f"{subject}: {format_node_hours(used_s)} are used and {format_node_hours(left_s)} left, "

@@ -122,7 +122,8 @@ class JobResourceOptions:
             UsageError: A value is invalid; names the option and the allowed values.
         """
         for spec in iter_option_specs(JobResourceOptions):
-            value, option = getattr(self, spec.name), spec.option
+            value = getattr(self, spec.name)
+            option = spec.option
             if option.minimum is not None:
                 check_count_in_range(spec.flag, value, option.minimum)
             if not (value and option.pattern):

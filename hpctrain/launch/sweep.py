@@ -53,7 +53,8 @@ def run_sweep(
         BackendError: The launcher cannot be started.
     """
     env = {**os.environ, **mpirun_session_dir.mpirun_session_dir_env(launcher, os.environ)}
-    code, folders = 0, []
+    code = 0
+    folders = []
     for number, variant in enumerate(variants, start=1):
         folder = variant.run_folder(out)
         if folder in complete:

@@ -92,7 +92,9 @@ def expand_search_grid(
 
 def _split_at_top_level_commas(text: str) -> list[str]:
     """Split text at the commas that are outside brackets and quotes."""
-    parts, depth, quote = [""], 0, ""
+    parts = [""]
+    depth = 0
+    quote = ""
     for character in text:
         if character == "," and not depth and not quote:
             parts.append("")

@@ -46,7 +46,8 @@ _UNREACHABLE_TIMEOUT_S = 60.0
 _CONNECT_TIMEOUT_S = 5.0
 _HANDSHAKE_TIMEOUT_S = 1.0
 """Timeout for a new connection to identify itself, which a real rank does at once."""
-_POLL_INTERVAL_S, _MAX_POLL_INTERVAL_S = 0.05, 3.0
+_POLL_INTERVAL_S = 0.05
+_MAX_POLL_INTERVAL_S = 3.0
 """Polls become rarer with the time waited, since every rank lists a folder of a shared disk."""
 _TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
@@ -96,7 +97,8 @@ def rendezvous_torchrun_env(
             f"--ddp: {launch.title} does not say how many ranks it has started; start them with "
             "srun, or with the mpirun or mpiexec of your MPI"
         )
-    limit, needed = raise_open_file_limit(), estimate_open_files(launch.size, nodes=1)
+    limit = raise_open_file_limit()
+    needed = estimate_open_files(launch.size, nodes=1)
     if launch.rank == 0 and limit < needed:
         raise BackendError(
             f"--ddp: rank 0 needs at least {needed} open files for {launch.size} ranks, but the "
@@ -156,7 +158,9 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
     Returns each peer's description and socket, by rank number.
     """
     peers: _Peers = {}
-    token, start_s, warned = secrets.token_hex(16), time.monotonic(), False
+    token = secrets.token_hex(16)
+    start_s = time.monotonic()
+    warned = False
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
         hosts = own_hostname_and_ips(local.host)
@@ -213,7 +217,8 @@ def _count_restarts() -> int:
 def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
     envs = compute_torchrun_env_vars([local, *(peers[number][0] for number in sorted(peers))])
-    port, run_id = _reserve_master_port(), RUN_ID_PREFIX + secrets.token_hex(4)
+    port = _reserve_master_port()
+    run_id = RUN_ID_PREFIX + secrets.token_hex(4)
     common = {"MASTER_PORT": str(port), RUN_ID: run_id, **_TORCHRUN_DEFAULTS}
     common["TORCHELASTIC_RESTART_COUNT"] = str(_count_restarts())
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
@@ -266,7 +271,8 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
     """
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
-    start_s, warned = time.monotonic(), False
+    start_s = time.monotonic()
+    warned = False
     while True:
         address = _read_rendezvous_file(file)
         no_file = f"it has not started, or has not written {file}"

@@ -36,7 +36,9 @@ def make_cnn(config: Cnn, spec: Spec) -> nn.Module:
         layers[f"conv{block}"] = nn.Conv2d(channels_in, channels_out, 3, padding=1)
         layers[f"relu{block}"] = nn.ReLU(inplace=True)
         layers[f"pool{block}"] = nn.MaxPool2d(2)
-        channels_in, height, width = channels_out, height // 2, width // 2
+        channels_in = channels_out
+        height = height // 2
+        width = width // 2
     layers["flatten"] = nn.Flatten()
     layers["dense"] = nn.Linear(channels_in * height * width, config.hidden)
     layers["relu"] = nn.ReLU(inplace=True)

@@ -209,7 +209,8 @@ class Unet(ModelTable):
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
         """Return True for float fields whose targets have the same height and width. Local."""
-        inputs, targets = spec.input_shape, spec.target_shape
+        inputs = spec.input_shape
+        targets = spec.target_shape
         return (
             (spec.task == "regression" or spec.many_labels)
             and spec.input_dtype == "float32"
@@ -222,7 +223,8 @@ class Unet(ModelTable):
             " The U-Net needs inputs and targets of shape (channels, height, width) or (height, "
             "width), on the same grid."
         )
-        inputs, targets = spec.input_shape, spec.target_shape
+        inputs = spec.input_shape
+        targets = spec.target_shape
         if targets:
             hint += f" The targets have shape {targets}."
         if len(targets) > 1 and {inputs[:2], inputs[-2:]} & {targets[:2], targets[-2:]}:

@@ -82,7 +82,8 @@ class _GptModule(nn.Module):
                 nn.init.normal_(parameter, std=residual_std if writes_residual else 0.02)
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
-        length, context = tokens_BT.shape[1], self.position.num_embeddings
+        length = tokens_BT.shape[1]
+        context = self.position.num_embeddings
         if length > context:
             raise ConfigError(
                 f'model.kind = "gpt" has {context} positions, as many as the first item, but a '

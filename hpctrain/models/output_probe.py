@@ -30,7 +30,8 @@ _SHORT_CONTEXT = 16
 """A long context would take minutes on the CPU that loads a large language model."""
 _MAX_VALUES = 128
 """The values that are kept of each output tensor."""
-_CPU_TOLERANCE, _GPU_TOLERANCE = 5e-3, 3e-2
+_CPU_TOLERANCE = 5e-3
+_GPU_TOLERANCE = 3e-2
 """By the device that recorded. A GPU may multiply in TF32, which has three decimal digits."""
 _NEGLIGIBLE = 1e-4
 """Outputs below this size may be the rounding error of larger terms that cancel."""

@@ -97,7 +97,8 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         axes = [axis for axis in range(inputs.dim()) if axis != 1]
         count = inputs.numel() / inputs.shape[1] if self.weights.loss_weight else 0.0
         var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
-        mean_C, var_C = mean_C.double(), var_C.double()
+        mean_C = mean_C.double()
+        var_C = var_C.double()
         sums = torch.cat([mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)])
         total: Tensor = DifferentiableAllreduce.apply(
             sums, self.comm, self.weights, _reject_single_sample
@@ -108,9 +109,11 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         var_C = (squares_C / n - mean_C**2).clamp_min(0.0)
         self._update_running_stats(n, mean_C.detach(), var_C.detach())
         shape = [1, -1, *[1] * (inputs.dim() - 2)]
-        scale_C, shift_C = (var_C + self.eps).rsqrt(), torch.zeros_like(mean_C)
+        scale_C = (var_C + self.eps).rsqrt()
+        shift_C = torch.zeros_like(mean_C)
         if self.affine:
-            scale_C, shift_C = scale_C * self.weight, shift_C + self.bias
+            scale_C = scale_C * self.weight
+            shift_C = shift_C + self.bias
         shift_C = shift_C - mean_C * scale_C
         scale, shift = (part_C.to(inputs.dtype).view(shape) for part_C in (scale_C, shift_C))
         out: Tensor = inputs * scale + shift
@@ -161,7 +164,8 @@ class DifferentiableAllreduce(torch.autograd.Function):
         weights: RankLossWeight,
         check: Callable[[Tensor], None] = lambda total: None,
     ) -> Tensor:
-        ctx.comm, ctx.weights = comm, weights
+        ctx.comm = comm
+        ctx.weights = weights
         total = pinned_copy(values.detach(), values.device)
         comm.allreduce(total.numpy())
         check(total)

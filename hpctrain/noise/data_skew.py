@@ -84,7 +84,8 @@ def estimate_rank_data_skew(between_n: FloatArray, within_n: FloatArray) -> Data
     if not nonzero.any():
         return None
     scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
-    weight_n, start = nonzero.astype(float), np.array([0])
+    weight_n = nonzero.astype(float)
+    start = np.array([0])
     ratio = windowed_ratio_confidence(weight_n, between_n * scale_n, within_n * scale_n, start)
     low = float(ratio.low[0])
     return DataSkew(float(ratio.numerator[0] / ratio.denominator[0]), low, low > SKEW_THRESHOLD)

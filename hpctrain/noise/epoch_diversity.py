@@ -73,7 +73,8 @@ class EpochDiversity:
     def reset(self) -> None:
         """Clear the accumulated gradients and squared gradient norms to start a new epoch."""
         self.vec_P.zero_()
-        self.sum_sq, self.samples = 0.0, 0
+        self.sum_sq = 0.0
+        self.samples = 0
 
     def state(self) -> State:
         """Return the gradients and squared norms summed so far in this epoch, to checkpoint."""

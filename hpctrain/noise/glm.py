@@ -32,7 +32,8 @@ def b_s(x_ND: np.ndarray, residual_N: np.ndarray) -> float:
         x_ND: (n, d) the features.
         residual_N: (n,) the residuals l_i'(x_i . w).
     """
-    x, r = np.asarray(x_ND, np.float64), np.asarray(residual_N, np.float64)
+    x = np.asarray(x_ND, np.float64)
+    r = np.asarray(residual_N, np.float64)
     gradient_D = x.T @ r
     norm_sq = float(gradient_D @ gradient_D)
     sum_sq = float(r**2 @ (x**2).sum(1))
@@ -65,7 +66,8 @@ def random_feature_bound(samples: int, features: int) -> float:
 
     The features are independent and have unit variance. Local, pure.
     """
-    n, d = samples, features
+    n = samples
+    d = features
     return n * d / (math.sqrt(n) + math.sqrt(d)) ** 2
 
 

@@ -62,7 +62,8 @@ class PerSampleGradientStats:
     @property
     def s2(self) -> float:
         """Per-sample gradient variance (trace of the covariance) over the full dataset."""
-        m, n = self.samples, self.population
+        m = self.samples
+        n = self.population
         scattered = (self.sum_sq - self.sum_norm_sq / m) / (m - 1)
         return max(scattered, 0.0) * (n - 1) / n
 
@@ -72,7 +73,8 @@ class PerSampleGradientStats:
 
         It comes from measuring only a subset of the dataset, and is 0 if all samples were used.
         """
-        m, n = self.samples, self.population
+        m = self.samples
+        n = self.population
         return 0.0 if m == n else self.s2 * n / (n - 1) * (1.0 / m - 1.0 / n)
 
     @property

@@ -99,7 +99,8 @@ class OptimizerMetric:
     def __init__(
         self, flat: FlatModel, second_moment: Callable[[int], SecondMoment | None]
     ) -> None:
-        self._flat, self._second_moment = flat, second_moment
+        self._flat = flat
+        self._second_moment = second_moment
         self._starts = [where.start for where in flat.slices]
         self._moments: dict[int, tuple[SecondMoment, Tensor]] = {}
         """The second moments that this step has read, each with its floor, by parameter index."""
@@ -121,7 +122,8 @@ class OptimizerMetric:
                 where = flat.slices[position]
                 if where.start >= last:
                     break
-                low, high = max(where.start, first), min(where.stop, last)
+                low = max(where.start, first)
+                high = min(where.stop, last)
                 denominator = self._denominator(position, low - where.start, high - where.start)
                 block_N[low - first : high - first].div_(denominator)
             yield first, block_N

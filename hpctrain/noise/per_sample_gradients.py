@@ -173,7 +173,8 @@ class _ModuleWithLoss(nn.Module):
     def __init__(self, module: nn.Module, loss: SampleLoss) -> None:
         # Do not call train() or eval() here: the wrapped module must keep its mode.
         super().__init__()
-        self.module, self.loss = module, loss
+        self.module = module
+        self.loss = loss
 
     def forward(self, inputs: BatchData, targets: BatchData) -> Tensor:
         return self.loss(self.module, inputs, targets)

@@ -46,7 +46,8 @@ class AdamWOptimizer(Optimizer):
         if self._grouped_missed is None or not np.array_equal(self._grouped_missed, self._missed):
             self._group_params_for_fused_call()
         for group in self._groups:
-            updates, factor = self._updates - group.missed, 1.0
+            updates = self._updates - group.missed
+            factor = 1.0
             t = float(updates)
             if batch is not None:
                 # The kernel uses one step count for both bias corrections. Pass the t that makes
@@ -114,7 +115,8 @@ class AdamWOptimizer(Optimizer):
 
     def _group_params_for_fused_call(self) -> None:
         """Group the parameters by weight decay and update count, one fused AdamW call per group."""
-        flat, self._grouped_missed = self._flat, self._missed.copy()
+        flat = self._flat
+        self._grouped_missed = self._missed.copy()
         keys = list(zip(self._decays, *self._missed.tolist(), strict=True))
         runs = _merge_adjacent_params(flat, keys)
         self._groups = []

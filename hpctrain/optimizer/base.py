@@ -60,7 +60,8 @@ class Optimizer(ABC):
         self.vectors = {name: flat.params_P.new_zeros(size) for name in vectors}
         self.norm: float | Tensor | None = None
         self.around_update: Callable[[Sequence[int]], AbstractContextManager[object]] = nullcontext
-        self._flat, self._shard = flat, shard
+        self._flat = flat
+        self._shard = shard
         self._clip_norm = clip_norm
         self._half_life_batch = half_life_batch
         self._updates = 0
@@ -140,7 +141,8 @@ class Optimizer(ABC):
 
     def _clip_grad_norm(self, max_norm: float) -> float | Tensor:
         """Clip the gradient to `max_norm` in place, and return its norm before clipping."""
-        shard, grads_P = self._shard, self._flat.grads_P
+        shard = self._shard
+        grads_P = self._flat.grads_P
         if shard is None and grads_P.is_cuda:
             on_device: Tensor = torch.linalg.vector_norm(grads_P)
             grads_P.mul_((max_norm / on_device).clamp(max=1.0))
@@ -213,10 +215,12 @@ class Optimizer(ABC):
         Raises:
             ConfigError: the state belongs to another optimizer or model.
         """
-        live, stored = self.state().tensors, dict(state.tensors)
+        live = self.state().tensors
+        stored = dict(state.tensors)
         for name in ("counts", "missed"):
             live.pop(name, None)
-        counts, missed = stored.pop("counts", None), stored.pop("missed", None)
+        counts = stored.pop("counts", None)
+        missed = stored.pop("missed", None)
         if live.keys() != stored.keys():
             raise ConfigError(
                 "the stored optimizer state does not belong to this optimizer and model (it has "

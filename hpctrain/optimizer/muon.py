@@ -60,10 +60,13 @@ class MuonOptimizer(Optimizer):
         check_params_suit_muon(flat, positions)
         shard = ParameterShard([flat.slices[i] for i in positions], None)
         super().__init__(flat, ["momentum_buffer"], None, None, shard)
-        self._lr_scale, self._momentum = lr_scale, momentum
-        self._nesterov, self._weight_decay = nesterov, weight_decay
+        self._lr_scale = lr_scale
+        self._momentum = momentum
+        self._nesterov = nesterov
+        self._weight_decay = weight_decay
         buffer = self.vectors["momentum_buffer"]
-        params_P, grads_P = flat.params_P, flat.grads_P
+        params_P = flat.params_P
+        grads_P = flat.grads_P
         self._matrices = [
             (params_P[part].view(shape), grads_P[part].view(shape), buffer[in_state].view(shape))
             for part, shape in ((flat.slices[i], flat.shapes[i]) for i in positions)
@@ -84,7 +87,8 @@ class MuonOptimizer(Optimizer):
         self._node_comm = comm.node().duplicate()
         weights = [weight for weight, _, _ in self._matrices]
         costs = [weight.numel() * min(weight.shape) for weight in weights]
-        loads, sizes = [0] * self._node_comm.size, [0] * self._node_comm.size
+        loads = [0] * self._node_comm.size
+        sizes = [0] * self._node_comm.size
         starts = [0] * len(weights)
         for index in sorted(range(len(weights)), key=costs.__getitem__, reverse=True):
             owner = self._owners[index] = loads.index(min(loads))
@@ -157,7 +161,8 @@ def apply_muon_update(weight: Tensor, matrix: Tensor, *, beta: float, alpha: flo
     Those below 0.003 of the largest stay smaller.
     """
     if len(matrix) > matrix.shape[1]:
-        weight, matrix = weight.T, matrix.T
+        weight = weight.T
+        matrix = matrix.T
     if matrix.is_cuda:
         weight.mul_(beta).add_(_newton_schulz(matrix.bfloat16()), alpha=alpha)
     else:  # one addmm applies the factor, the weight decay and the update

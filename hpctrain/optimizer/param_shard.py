@@ -53,7 +53,8 @@ class ParameterShard:
         """
         offset = 0
         for piece in self.slices:
-            start, stop = max(piece.start, region.start), min(piece.stop, region.stop)
+            start = max(piece.start, region.start)
+            stop = min(piece.stop, region.stop)
             if start < stop:
                 first = offset + start - piece.start
                 yield slice(start, stop), slice(first, first + stop - start)

@@ -30,7 +30,9 @@ class SgdOptimizer(Optimizer):
         self._grads = [flat.grads_P[in_flat] for in_flat, _ in owned]
         velocity = self.vectors.get("momentum_buffer")
         self._velocities = [None if velocity is None else velocity[part] for _, part in owned]
-        self._momentum, self._nesterov, self._weight_decay = momentum, nesterov, weight_decay
+        self._momentum = momentum
+        self._nesterov = nesterov
+        self._weight_decay = weight_decay
 
     def _apply_update(self, lr: float, batch: int | None) -> None:
         sgd(

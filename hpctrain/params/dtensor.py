@@ -89,8 +89,10 @@ def shard_for_checkpoint(tensor: Any) -> Placed:
         )
     ((mesh_dim, dim),) = sharded
     # Unlike get_local_rank, get_coordinate works after destroy_process_group, for a final save.
-    ranks, rank = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_coordinate()[mesh_dim]
-    length, inner = tensor.shape[dim], tensor.shape[dim + 1 :].numel()
+    ranks = tensor.device_mesh.size(mesh_dim)
+    rank = tensor.device_mesh.get_coordinate()[mesh_dim]
+    length = tensor.shape[dim]
+    inner = tensor.shape[dim + 1 :].numel()
     chunk = -(-length // ranks)  # as in torch.chunk
     first = min(rank * chunk, length)
     block = (min(first + chunk, length) - first) * inner

@@ -25,7 +25,9 @@ class EmaWeights:
     """
 
     def __init__(self, flat: FlatModel, decay: float) -> None:
-        self._flat, self._decay, self._steps = flat, decay, 0
+        self._flat = flat
+        self._decay = decay
+        self._steps = 0
         self._average_P = flat.params_P.clone() if decay else flat.params_P
 
     def update(self) -> None:

@@ -418,7 +418,8 @@ class FlatModel:
 
         False after `optimizer.zero_grad(set_to_none=True)` or an assignment to `.grad`.
         """
-        view, grad = self._grad_views[parameter], parameter.grad
+        view = self._grad_views[parameter]
+        grad = parameter.grad
         return grad is view or (
             grad is not None
             and grad.data_ptr() == view.data_ptr()

@@ -48,7 +48,8 @@ class _StateDictContents:
         self.is_fsdp1 = uses_fsdp1(module)
         # First, because its hooks make FSDP2 register the shards again after an evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
-        parameters, buffers = module.named_parameters(), module.named_buffers()
+        parameters = module.named_parameters()
+        buffers = module.named_buffers()
         live: dict[str, Tensor] = {f"param.{strip_wrapper_prefixes(n)}": p for n, p in parameters}
         live |= {f"buffer.{strip_wrapper_prefixes(n)}": buffer for n, buffer in buffers}
         by_memory = {_memory_identity(tensor): name for name, tensor in reversed(live.items())}
@@ -94,7 +95,8 @@ def get_module_state(module: nn.Module) -> State:
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
     """
-    contents, state = _StateDictContents(module), State()
+    contents = _StateDictContents(module)
+    state = State()
     for name, tensor in contents.tensors.items():
         if is_lazy(tensor):
             continue
@@ -327,5 +329,6 @@ def _call_load_state_dict(
 
 
 def _shape_mismatch_error(name: str, live: Tensor, stored: Placed) -> ConfigError:
-    saved, actual = tuple(stored.shape), tuple(live.shape)
+    saved = tuple(stored.shape)
+    actual = tuple(live.shape)
     return ConfigError(f"{name} has shape {saved} in the stored state and {actual} in the model")

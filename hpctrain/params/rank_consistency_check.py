@@ -31,7 +31,8 @@ def check_shapes_match_on_ranks(
     if len(set(digests)) == 1:
         return
     other = next(rank for rank, remote in enumerate(digests) if remote != digests[0])
-    of_root, of_other = comm.broadcast_json(local), comm.broadcast_json(local, other)
+    of_root = comm.broadcast_json(local)
+    of_other = comm.broadcast_json(local, other)
     pairs = zip_longest(of_root, of_other, fillvalue=("", ""))
     mismatch = next((a, b) for a, b in pairs if a[1] != b[1])
     first, second = (f'"{name}" {kind}' if kind else "no more" for name, kind in mismatch)

@@ -52,14 +52,16 @@ class GradientNoise(Regularizer):
     """
 
     def __init__(self, config: Noise, flat: FlatModel, replica_seed: int) -> None:
-        self._config, self._flat = config, flat
+        self._config = config
+        self._flat = flat
         self._seed = replica_seed
         self._last_variance: float | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
         """Add this step's Gaussian noise to the flat gradient in place."""
-        config, grads_P = self._config, self._flat.grads_P
+        config = self._config
+        grads_P = self._flat.grads_P
         variance = config.variance / (1.0 + step) ** config.decay
         self._last_variance = variance / (samples if config.per == "sample" else 1)
         generator = torch.Generator(grads_P.device)

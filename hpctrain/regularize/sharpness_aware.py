@@ -38,7 +38,8 @@ class SharpnessAwarePerturbation(Regularizer):
     """
 
     def __init__(self, config: Sam, flat: FlatModel, replica_seed: int) -> None:
-        self._config, self._flat = config, flat
+        self._config = config
+        self._flat = flat
         self._seed = replica_seed
         self._saved_P: Tensor | None = None
 

@@ -53,7 +53,8 @@ class SpectralPenalty(Regularizer):
 
     def __init__(self, config: Spectral, flat: FlatModel) -> None:
         flat.refuse_complex("the spectral regularizer", "Remove this [[regularizer]] section")
-        self._config, self._flat = config, flat
+        self._config = config
+        self._flat = flat
         self._u = {
             name: _seeded_unit_vector(index, len(view)).to(flat.params_P)
             for index, (name, view) in enumerate(self._named_parameter_views(flat.params_P))
@@ -65,7 +66,8 @@ class SpectralPenalty(Regularizer):
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
         """Run one power iteration step per matrix, and add the spectral penalty's gradient."""
-        k, strength = self._config.power, self._config.strength
+        k = self._config.power
+        strength = self._config.strength
         total = largest = self._flat.params_P.new_zeros(())
         gradients = self._flat.views(self._flat.grads_P)
         for (name, w), g in zip(

@@ -47,7 +47,8 @@ class WassersteinPenalty(Regularizer):
 
     def __init__(self, config: Wasserstein, flat: FlatModel) -> None:
         flat.refuse_complex("the wasserstein regularizer", "Remove this [[regularizer]] section")
-        self._config, self._flat = config, flat
+        self._config = config
+        self._flat = flat
         self._initial_P = torch.cat([flat.params_P[span].sort().values for span in flat.slices])
         self._last_penalty: Tensor | None = None
 

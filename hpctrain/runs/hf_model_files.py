@@ -155,7 +155,8 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
         raise UsageError(f"{config} is not a model's and would be overwritten; name another folder")
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
         if file.is_file() and file.name != _ADAPTER_NAMES_FILE:
-            target, content = out / file.relative_to(run_folder / PRETRAINED_DIR), file.read_bytes()
+            target = out / file.relative_to(run_folder / PRETRAINED_DIR)
+            content = file.read_bytes()
             if not target.is_file() or target.read_bytes() != content:
                 target.parent.mkdir(parents=True, exist_ok=True)
                 write_atomic(target, content)

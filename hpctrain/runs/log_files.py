@@ -69,7 +69,8 @@ def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[l
         handlers[1].setFormatter(_EscapingFormatter("hpctrain: %(message)s"))
         handlers[1].setLevel(logging.WARNING)
         handlers[1].addFilter(_strip_traceback)
-    old_level, old_propagate = logger.level, logger.propagate
+    old_level = logger.level
+    old_propagate = logger.propagate
     logger.setLevel(logging.INFO)
     logger.propagate = False
     for handler in handlers:
@@ -96,5 +97,7 @@ def _strip_traceback(record: logging.LogRecord) -> bool:
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
         record.msg = f"{record.getMessage()}: {format_os_error(error)}"
-        record.args, record.exc_info, record.exc_text = None, None, None
+        record.args = None
+        record.exc_info = None
+        record.exc_text = None
     return True

@@ -35,7 +35,8 @@ def choose_training_folder(
         UsageError: The name is new, and the script has not continued an interrupted training.
         WriteError: The folder cannot be written.
     """
-    recorded, name = _read_lines(root), _name_subfolder(out)
+    recorded = _read_lines(root)
+    name = _name_subfolder(out)
     first_name = recorded[0] if recorded else name if first is None else _name_subfolder(first)
     if name == first_name:
         return root

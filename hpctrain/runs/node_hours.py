@@ -65,7 +65,8 @@ def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
 
     Launches that overlap within one batch job are counted once. Local, pure.
     """
-    total_s, ended_s = 0.0, dict[str, float]()
+    total_s = 0.0
+    ended_s = dict[str, float]()
     for usage in sorted(attempts, key=lambda usage: usage.began_s):
         counted_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
         total_s += usage.nodes * max(usage.seen_s - max(usage.began_s, counted_s), 0.0)

@@ -181,7 +181,8 @@ def _format_gradient_noise(line: Line) -> str:
         return ""
     batch = line["batch_global"]
     parts = [f"batch {batch}"]
-    b_s, high = line["bs_bound"], line["bs_high"]
+    b_s = line["bs_bound"]
+    high = line["bs_high"]
     noise = NoiseEstimate(
         b_s=math.nan if b_s is None else b_s,
         low=line["bs_low"],

@@ -202,7 +202,8 @@ class RunFolder:
             log.warning("%s/status.json is out of date: %s", self.path, format_os_error(error))
 
     def _write_status(self, status: RunStatus) -> None:
-        path, text = self.path / "status.json", status.to_json().encode()
+        path = self.path / "status.json"
+        text = status.to_json().encode()
         try:
             write_atomic(path, text)
         except OSError as error:

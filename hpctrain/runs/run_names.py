@@ -19,7 +19,8 @@ def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
     different folders. Both Unicode forms of an accent give the same name, except where `runs`
     already has a folder that release 0.2.0 or earlier named after the decomposed form.
     """
-    name, as_written = _to_ascii_slug(unicodedata.normalize("NFC", stem)), _to_ascii_slug(stem)
+    name = _to_ascii_slug(unicodedata.normalize("NFC", stem))
+    as_written = _to_ascii_slug(stem)
     if name != as_written:
         for path in runs.glob(f"{as_written}*"):
             rest = path.name.removeprefix(as_written)

@@ -134,7 +134,8 @@ def _wrap_to_terminal(text: str, indent: int) -> str:
 
 def read_last_step(path: Path) -> int:
     """Return the last step that a run's status or metrics log reports, or 0. Local."""
-    status, line = read_status(path), read_last_metrics_record(path / "metrics.jsonl", "step")
+    status = read_status(path)
+    line = read_last_metrics_record(path / "metrics.jsonl", "step")
     return max(status.step if status else 0, line["step"] if line else 0)
 
 
@@ -204,7 +205,8 @@ def _find_process_starting_up(path: Path) -> LockOwner | None:
     Such a process has not written status.json yet, for example because it is loading data. Returns
     None if there is none.
     """
-    owner, status = find_lock_owner(path), read_status(path)
+    owner = find_lock_owner(path)
+    status = read_status(path)
     if owner and status and (status.host, status.pid) == (owner.host, owner.pid):
         return None
     return owner
@@ -272,9 +274,14 @@ def _format_progress_row(status: RunStatus, line: Line | None) -> tuple[str, str
     The last line of metrics.jsonl can be ahead of status.json, which is written only every few
     seconds and not when a run is killed.
     """
-    step, samples, epoch, updated_s = (status.step, status.samples, status.epoch, status.updated_s)
+    step = status.step
+    samples = status.samples
+    epoch = status.epoch
+    updated_s = status.updated_s
     if line and line["step"] > step:
-        step, samples, epoch = line["step"], line.get("samples") or 0, line.get("epoch") or 0.0
+        step = line["step"]
+        samples = line.get("samples") or 0
+        epoch = line.get("epoch") or 0.0
         updated_s = line.get("time_s") or updated_s
     text = f"{step:,}"
     if epoch or samples or not step:  # a loop without a loader has none
@@ -297,7 +304,8 @@ def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[st
     if step and step.get("bs_low") is not None:
         rows.append(("diversity", _format_gradient_diversity(step)))
     if step and step.get("bytes_sent_intra") is not None:
-        inside, between = step["bytes_sent_intra"], step.get("bytes_sent_inter") or 0
+        inside = step["bytes_sent_intra"]
+        between = step.get("bytes_sent_inter") or 0
         source = f" ({step['bytes_source']})" if step.get("bytes_source") else ""
         text = f"{format_bytes(inside)} inside nodes, {format_bytes(between)} between nodes{source}"
         rows.append(("sent a step", text))
@@ -319,7 +327,8 @@ def _format_gradient_diversity(line: Line) -> str:
 
 def _format_metrics(line: Line) -> list[str]:
     """Format the metrics and the throughput in a step or evaluation line of metrics.jsonl."""
-    custom, non_finite = line.get("metrics") or {}, line.get("non_finite") or {}
+    custom = line.get("metrics") or {}
+    non_finite = line.get("non_finite") or {}
     metrics = {name: (line.get(name), non_finite.get(name)) for name in (*EVAL_METRICS, "lr")}
     for name, value in islice(custom.items(), _MAX_METRICS):
         metrics[str(name)] = value, non_finite.get(f"metrics.{name}")

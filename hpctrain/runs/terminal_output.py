@@ -32,7 +32,8 @@ DisplayMode = Literal["bar", "plain", "none"]
 _LAUNCHERS = {"mpirun", "mpiexec", "mpiexec.hydra", "orterun", "prterun", "mpiexec.mpich"}
 _TAG_FLAGS = ("--tag-output", "--output", "--timestamp-output", "-prepend-rank", "-l", "--xterm")
 _MAX_ANCESTORS = 8
-_WIDTH, _HEIGHT = 120, 25
+_WIDTH = 120
+_HEIGHT = 25
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,8 @@ class LocalSgdRule(ShardedRule):
 
     def _connect_int4(self) -> QuantizedCollectives | GpuQuantizedCollectives | None:
         """Return the 4-bit collectives, or None if this rank sends nothing. Collective."""
-        members, device = self.members, self._payload.device
+        members = self.members
+        device = self._payload.device
         comm = members.between_nodes if self._sums_within_nodes else members.across
         if comm is None or comm.size == 1:
             return None
@@ -278,7 +279,8 @@ class LocalSgdRule(ShardedRule):
         self._trigger.load_checkpoint_counters(counters)
         self._period_factor = float(counters.get("factor") or 1.0)
         if "first_lr" in counters:
-            diversity, lr = counters["first_diversity"], counters["first_lr"]
+            diversity = counters["first_diversity"]
+            lr = counters["first_lr"]
             self._reference = float(diversity or 1.0), float(lr or 1.0)
 
     def _adaptive_sync_period(self, epoch: float) -> int:

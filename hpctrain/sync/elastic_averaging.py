@@ -109,7 +109,8 @@ class AsyncElasticAveragingRule(ParameterServerRule):
 
         The server is sent the opposite update, which moves its parameters towards this replica's.
         """
-        n_params, center_N = self._payload.n_params, self.centre.fetched_N
+        n_params = self._payload.n_params
+        center_N = self.centre.fetched_N
         update_N = vector_N.clone()
         update_N[:n_params].sub_(center_N[:n_params]).mul_(self._alpha)
         vector_N.lerp_(center_N, self._alpha)

@@ -56,7 +56,9 @@ def min_norm_convex_weights(
     best = (np.inf, 0, 0, 1.0)
     for i in range(size):
         for j in range(i, size):
-            aa, ab, bb = gram_MM[i, i], gram_MM[i, j], gram_MM[j, j]
+            aa = gram_MM[i, i]
+            ab = gram_MM[i, j]
+            bb = gram_MM[j, j]
             share = _min_norm_line_search(aa, ab, bb)
             square = share**2 * aa + 2.0 * share * (1.0 - share) * ab + (1.0 - share) ** 2 * bb
             best = min(best, (square, i, j, share))
@@ -105,7 +107,8 @@ class FedAwareRule(PeriodicRule):
         The step follows d, the minimum-norm convex combination of their normalized updates. Logs
         |d|, which is 0 if the updates cancel and 1 if they agree. Collective over the group.
         """
-        members, n_params = self.members, len(self._start_P)
+        members = self.members
+        n_params = len(self._start_P)
         if members.size == 1:
             self.record_sync_round(at, {})
             return

@@ -113,7 +113,8 @@ class OptimizerGuard:
 
     @contextmanager
     def _sampling_round(self) -> Iterator[None]:
-        steps, self._steps = self._steps, 0
+        steps = self._steps
+        self._steps = 0
         is_checked = steps > 1 and self._checked_rounds < _MAX_CHECKED_ROUNDS
         parameters = self._choose_parameters() if is_checked else []
         before_K = _sample(parameters) if parameters else None
@@ -133,7 +134,8 @@ class OptimizerGuard:
         return candidates[:: len(candidates) // _SAMPLED_PARAMETERS + 1]
 
     def _check_last_round(self) -> None:
-        last, self._round = self._round, None
+        last = self._round
+        self._round = None
         if last is None or last.next_step_K is None:
             return
         written_K = last.after_K - last.before_K

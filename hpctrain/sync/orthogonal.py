@@ -55,7 +55,8 @@ class OrthogonalOuterRule(LocalSgdRule):
 
     def __init__(self, config: Average, context: RuleContext) -> None:
         super().__init__(config, context)
-        members, first = self.members, self.params.where.start
+        members = self.members
+        first = self.params.where.start
         bounds = [shard_bounds(self.params.size, r, members.size) for r in range(members.size)]
         self._slices = [slice(first + start, first + stop) for start, stop in bounds]
         self._where = self._slices[members.rank]
@@ -120,7 +121,8 @@ class OrthogonalOuterRule(LocalSgdRule):
 
         `local_norm` is the norm of this rank's own change. Returns the round's metrics.
         """
-        outer, previous_L = self._config.outer, self._previous_L
+        outer = self._config.outer
+        previous_L = self._previous_L
         assert isinstance(outer, Orthogonal)
         products = [local_norm**2, vector_ops.norm(mean_L) ** 2]
         if previous_L is not None:
@@ -165,7 +167,8 @@ class OrthogonalOuterRule(LocalSgdRule):
         step, steps, lr, lr_peak, beta = numbers.tolist()
         self._lr_peak = max(self._lr_peak, lr_peak)
         self._next_period = outer_schedule.next_period(step, lr, self._lr_peak)
-        previous_steps, self._previous_steps = self._previous_steps, steps
+        previous_steps = self._previous_steps
+        self._previous_steps = steps
         return outer_schedule.drift(cosine, beta, steps, previous_steps) if previous_steps else 0.0
 
     def _locate(self, where: slice) -> slice:

@@ -28,7 +28,8 @@ def assign_owners(
     matrices: Sequence[Sequence[Pieces]], n_replicas: int, *, balanced: bool
 ) -> list[tuple[int, int]]:
     """Return the (replica, shard) that owns each matrix, given its pieces in every shard."""
-    replicas, shards = [], []
+    replicas = []
+    shards = []
     for number, by_shard in enumerate(matrices):
         sizes = [sum(pieces.values()) for pieces in by_shard]
         largest = [shard for shard, size in enumerate(sizes) if size == max(sizes)]

@@ -62,7 +62,8 @@ class FlatParameterPacker:
     ) -> None:
         self._replica = replica
         self.n_params = flat.n_params
-        self._flat, self._momentum = flat, list(momentum_vectors.values())
+        self._flat = flat
+        self._momentum = list(momentum_vectors.values())
         candidates = flat.buffers if buffers == "mix" else {}
         floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
         if flat.allows_complex:

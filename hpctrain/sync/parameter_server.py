@@ -23,7 +23,9 @@ from hpctrain.state import Placed, State, shard_bounds
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import AsyncSyncRule, RuleContext, TrainingStepInfo
 
-_MSG_REQUEST, _MSG_SHARD, _MSG_UPDATE = 0, 1, 2
+_MSG_REQUEST = 0
+_MSG_SHARD = 1
+_MSG_UPDATE = 2
 
 
 class ShardedParameterServer:
@@ -136,7 +138,8 @@ class ShardedParameterServer:
         """
         complete = False
         for source, payload in messages:
-            kind, content = int(payload[0]), payload[8:].view(self.shard_K.numpy().dtype)
+            kind = int(payload[0])
+            content = payload[8:].view(self.shard_K.numpy().dtype)
             if kind == _MSG_REQUEST:
                 self._post_message(source, _MSG_SHARD, self.shard_K)
             elif kind == _MSG_UPDATE:
@@ -184,7 +187,8 @@ class ParameterServerRule(AsyncSyncRule, ABC):
         self._period = period
         self._payload = context.payload
         self.members = context.members
-        start_N, n_params = context.payload.pack(), context.payload.n_params
+        start_N = context.payload.pack()
+        n_params = context.payload.n_params
         self.centre = ShardedParameterServer(context.members, start_N, n_params, share)
         self._fetched_at = 0
         self._n_exchanges = 0

@@ -29,7 +29,8 @@ class EvalWeightSwapper:
     def __init__(
         self, flat: FlatModel, replicas: ReplicaLayout, comm: Communicator, pool: CollectivesPool
     ) -> None:
-        self._flat, self._replicas = flat, replicas
+        self._flat = flat
+        self._replicas = replicas
         self._comm = comm
         self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm)
         self._group = ReplicaGroup(

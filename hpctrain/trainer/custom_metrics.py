@@ -33,7 +33,8 @@ class CustomMetrics:
     """
 
     def __init__(self, ctx: TrainingContext) -> None:
-        self._ctx, self._function_name = ctx, ctx.config.evaluate.metrics
+        self._ctx = ctx
+        self._function_name = ctx.config.evaluate.metrics
         self._batches: list[Any] = []
 
     def store_batch_outputs(self, inputs: BatchData, targets: BatchData) -> None:

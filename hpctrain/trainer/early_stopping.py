@@ -82,7 +82,9 @@ class EarlyStopping:
         self._compare_with_loss(results["loss"], self._sign * value)
         better = self.value is None or self._sign * value > self._sign * self.value
         if better and math.isfinite(value):
-            self.value, self.step, self.evals_since_best = value, step, 0
+            self.value = value
+            self.step = step
+            self.evals_since_best = 0
             self._contradicts_loss = False
             return True
         self.evals_since_best += 1
@@ -163,9 +165,7 @@ class EarlyStopping:
             [row.get(key) for key in ("best", "best_step", "since_best", "step")]
         )
         if value is not None:
-            self.value, self.step, self.evals_since_best, self._last_eval_step = (
-                float(value),
-                best_step,
-                since,
-                at,
-            )
+            self.value = float(value)
+            self.step = best_step
+            self.evals_since_best = since
+            self._last_eval_step = at

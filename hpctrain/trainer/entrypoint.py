@@ -146,8 +146,11 @@ def run_training(
         build_or_resume_trainer(loaded, world, options) as trainer,
         explain_out_of_memory(world.comm, trainer.ctx),
     ):
-        ctx, clock, logger = trainer.ctx, trainer.ctx.clock, trainer.ctx.logger
-        folder, results = logger.folder, trainer.evaluator.results
+        ctx = trainer.ctx
+        clock = trainer.ctx.clock
+        logger = trainer.ctx.logger
+        folder = logger.folder
+        results = trainer.evaluator.results
         if options.dry_run:
             logger.print_lines(_dry_run_one_batch(trainer))
             return TrainingResult(False, "dry run", folder, clock.step, clock.samples, results)
@@ -165,7 +168,8 @@ def run_training(
         else:
             _export_final_model(ctx)
         hints = _suggest_next_commands(loaded, folder, stop_reason, world)
-        results, totals = trainer.evaluator.results, ctx.control_plane.allreduce_totals(ctx.totals)
+        results = trainer.evaluator.results
+        totals = ctx.control_plane.allreduce_totals(ctx.totals)
         best = trainer.evaluator.early_stopping.describe_best_model()
         ctx.run_manager.activities.set_step_parts(totals, ctx.comm.size)
         account = ctx.run_manager.close_account(clock.step, stop_reason)
@@ -201,7 +205,8 @@ def _start_mpi() -> ProcessGroupInfo:
     # Imported late: other libraries assume that an MPI that is loaded has been initialized.
     from hpctrain.transport import mpi
 
-    comm, guard = mpi.start(), mpi.get_abort_guard()
+    comm = mpi.start()
+    guard = mpi.get_abort_guard()
     mpi.free_previous_communicators()
     return ProcessGroupInfo(
         comm, mpi.get_mpi_info, guard.abort_all_ranks, guard.before_abort.append

@@ -25,11 +25,10 @@ class Evaluator:
     """Decides when to validate, runs the validation, and tracks the best result."""
 
     def __init__(self, ctx: TrainingContext) -> None:
-        self._ctx, config = ctx, ctx.config.evaluate
-        self._by_epochs, self._by_steps = (
-            IntervalTrigger(config.every_epochs),
-            IntervalTrigger(config.every_steps),
-        )
+        self._ctx = ctx
+        config = ctx.config.evaluate
+        self._by_epochs = IntervalTrigger(config.every_epochs)
+        self._by_steps = IntervalTrigger(config.every_steps)
         self.early_stopping = EarlyStopping(config)
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
@@ -53,7 +52,9 @@ class Evaluator:
         The training state stays unchanged. With several replicas their average is evaluated, and
         also each replica if `evaluate.replicas` says so.
         """
-        ctx, stopping, started_s = self._ctx, self.early_stopping, time.perf_counter()
+        ctx = self._ctx
+        stopping = self.early_stopping
+        started_s = time.perf_counter()
         ctx.sync_rules.finish_pending()
         with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
             custom_metrics = CustomMetrics(ctx)
@@ -61,7 +62,8 @@ class Evaluator:
             custom = custom_metrics.gather_and_compute(ctx.comm)
             if stopping.update_best_metric(results | custom, ctx.clock.step) and ctx.comm.rank == 0:
                 ctx.logger.save_best_model(cpu_state_dict(ctx))
-        is_last, when = ctx.clock.done or stopping.should_stop, ctx.config.evaluate.replicas
+        is_last = ctx.clock.done or stopping.should_stop
+        when = ctx.config.evaluate.replicas
         if ctx.replicas.n_replicas > 1 and (when == "always" or (when == "end" and is_last)):
             with ctx.eval_weights.use_local_weights():
                 replica_results = compute_validation_metrics(ctx, ctx.replicas.replica_comm)
@@ -105,8 +107,10 @@ def compute_validation_metrics(
 
     `on_batch` receives each of this rank's batches, so that custom metrics need no second pass.
     """
-    module, spec = ctx.flat.module, ctx.spec
-    sums, count = torch.zeros(2, dtype=torch.float64, device=ctx.device), 0.0
+    module = ctx.flat.module
+    spec = ctx.spec
+    sums = torch.zeros(2, dtype=torch.float64, device=ctx.device)
+    count = 0.0
     gaps: torch.Tensor | int = 0
     for inputs, targets in validation_batches(ctx, comm, ctx.config.evaluate.batch):
         with ctx.autocast():
@@ -125,7 +129,8 @@ def validation_batches(
     ctx: TrainingContext, comm: Communicator, batch_size: int
 ) -> Iterator[tuple[BatchData, BatchData]]:
     """Yield this rank's contiguous share of the validation set as (inputs, targets). Local."""
-    samples, never_single = ctx.data.test, ctx.eval_needs_two_samples
+    samples = ctx.data.test
+    never_single = ctx.eval_needs_two_samples
     batch_size = min(batch_size, ctx.config.evaluate.batch_for(ctx.spec.sample_values))
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single

@@ -21,7 +21,8 @@ def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
 
     It counts what stays allocated between two training steps, so no activations. Local.
     """
-    states, vector_bytes = ctx.state_dict(), ctx.flat.params_P.nbytes
+    states = ctx.state_dict()
+    vector_bytes = ctx.flat.params_P.nbytes
 
     def state_bytes(name: str) -> int:
         return sum(placed.tensor.nbytes for placed in states[name].tensors.values())
@@ -51,7 +52,9 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
         ctx: The run's components.
         ranks: The number of ranks that this one stands in for, when it estimates a larger job.
     """
-    sizes, peak_bytes, device = memory_by_component(ctx), peak_memory_bytes(ctx.device), ctx.device
+    sizes = memory_by_component(ctx)
+    peak_bytes = peak_memory_bytes(ctx.device)
+    device = ctx.device
     replica_ranks = ranks or ctx.replicas.replica_comm.size
     if ranks and ctx.config.optimiser.sharded:
         peak_bytes -= sizes["optimizer"] - sizes["optimizer"] // ranks
@@ -83,7 +86,8 @@ def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
 
     The changes that cost least come first. Local.
     """
-    run, settings = ctx.config, []
+    run = ctx.config
+    settings = []
     if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
         settings.append('train.precision = "bfloat16"')
     if run.has_full_mean_gradient and ctx.replicas.replica_comm.size > 1 and ctx.optimizer.vectors:

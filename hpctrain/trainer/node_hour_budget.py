@@ -65,7 +65,8 @@ class NodeHourBudget:
         """
         used_s = self.used_before_s + self.nodes * clock.seconds
         clock.budget_used = used_s / self.total_s
-        before, decision = self._schedule.segment, next_batch.decision
+        before = self._schedule.segment
+        decision = next_batch.decision
         if self._plan is not None:
             segment = self._load_recorded_lr_segment(clock.samples)
         else:

@@ -67,8 +67,11 @@ def log_run_start(
         WriteError: The run folder cannot be written.
     """
     ctx = trainer.ctx
-    run_manager, resolved, clock = ctx.run_manager, ctx.resolved_config, ctx.clock
-    claimed_run, checkpoint = run_manager.claimed_run, run_manager.resume_checkpoint
+    run_manager = ctx.run_manager
+    resolved = ctx.resolved_config
+    clock = ctx.clock
+    claimed_run = run_manager.claimed_run
+    checkpoint = run_manager.resume_checkpoint
     changed = []
     finished = False
     if claimed_run and checkpoint:
@@ -114,7 +117,8 @@ def log_run_start(
 def _describe_changed_data(trainer: Trainer) -> list[str]:
     """Return a warning for each data file that differs from the resumed checkpoint's."""
     ctx = trainer.ctx
-    saved, current = trainer.checkpoint_data_fingerprint, ctx.data_fingerprint
+    saved = trainer.checkpoint_data_fingerprint
+    current = ctx.data_fingerprint
     return [
         f"data.{key}: {path} has changed since the checkpoint of step {ctx.clock.step:,}. If that "
         "is not intended, restore the earlier data, or start a new run"

@@ -29,7 +29,8 @@ def run_validation_sanity_check(
             that does not exist.
     """
     _check_batchnorm_batch_size(ctx)
-    module, metrics = ctx.flat.module, ctx.config.evaluate.metrics
+    module = ctx.flat.module
+    metrics = ctx.config.evaluate.metrics
     # Layers that were compiled for a few samples on a GPU would get dynamic shapes from then on.
     with ctx.preserve_rng_and_buffers(), force_eager_mode(ctx.device.type == "cuda"):
         module.eval()

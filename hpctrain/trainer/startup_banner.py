@@ -87,8 +87,11 @@ def format_startup_summary(
 
     Each list item is one line. Local.
     """
-    run, data, comm = loaded.run, ctx.data, ctx.comm
-    location, policy = _describe_data_location(run), _describe_adaptive_batch(run)
+    run = loaded.run
+    data = ctx.data
+    comm = ctx.comm
+    location = _describe_data_location(run)
+    policy = _describe_adaptive_batch(run)
     dtype: str = run.train.dtype
     if run.train.precision == "bfloat16":
         dtype += ", mixed precision in bfloat16"

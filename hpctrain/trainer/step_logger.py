@@ -32,7 +32,8 @@ class StepLogger:
         `progress` is the step and sample count after it. `sums` has the all-reduced loss and
         timings, or is None if no all-reduce completed at this step.
         """
-        ctx, traffic = self._ctx, self._ctx.comm.ledger
+        ctx = self._ctx
+        traffic = self._ctx.comm.ledger
         ctx.logger.log_step(
             progress,
             sums,
@@ -62,7 +63,8 @@ class StepLogger:
         ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes[1]
 
     def _find_training_warnings(self, sums: SummedStepStats | None, step: int) -> Iterator[str]:
-        ctx, totals = self._ctx, self._ctx.totals
+        ctx = self._ctx
+        totals = self._ctx.totals
         yield from (*ctx.sync_rules.collect_warnings(), *ctx.measurement.collect_warnings())
         if sums and sums.left_out:
             yield "replicas skip updates whose loss or gradient is inf or NaN"
@@ -96,7 +98,9 @@ class StepLogger:
 
     def _dataloader_hint(self) -> str:
         """Return the settings that would make data loading faster."""
-        config, workers, remedies = self._ctx.config.data, self._ctx.data.processes, []
+        config = self._ctx.config.data
+        workers = self._ctx.data.processes
+        remedies = []
         if hasattr(config, "workers"):
             remedies.append(f"set data.workers higher than {workers}, with as many cores per rank")
         if getattr(config, "stage", None) == "":

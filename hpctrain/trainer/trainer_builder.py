@@ -151,7 +151,8 @@ def build_or_resume_trainer(
         checkpoint = resumed.path if resumed else options.checkpoint
         flat = build_model(run, data, device, rng, comm, checkpoint)
         ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
-        trainer, exchange = Trainer(ctx), ctx.exchange
+        trainer = Trainer(ctx)
+        exchange = ctx.exchange
         watchdog.set_buckets_and_async_mode(
             exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
         )
@@ -239,7 +240,9 @@ def build_run_manager(
 
 def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> None:
     """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
-    ctx, run_manager, rng = trainer.ctx, trainer.ctx.run_manager, trainer.ctx.rng
+    ctx = trainer.ctx
+    run_manager = trainer.ctx.run_manager
+    rng = trainer.ctx.rng
     rng.seed_per_rank(0)
     if run_manager.claimed_run:
         checked = ("model", "average", "optimiser")

@@ -90,8 +90,14 @@ class TrainingContext:
         watchdog: Watchdog,
         run_manager: RunManager,
     ) -> None:
-        self.config, self.comm, self.data, self.rng, self.spec = config, comm, data, rng, data.spec
-        self.flat, self.watchdog, self.run_manager = flat, watchdog, run_manager
+        self.config = config
+        self.comm = comm
+        self.data = data
+        self.rng = rng
+        self.spec = data.spec
+        self.flat = flat
+        self.watchdog = watchdog
+        self.run_manager = run_manager
         self.device = flat.params_P.device
         self._choose_buckets_and_groups(RankGroupResolver(comm, config.topology.groups))
         scopes = self._scopes["exchange"]
@@ -135,7 +141,8 @@ class TrainingContext:
                 measure_diversity(flat, data.spec, train, comm, tell=heartbeat).b_s
             ),
         )
-        micro_batch, prefetch = config.batch.micro_for(comm.size), config.data.prefetch
+        micro_batch = config.batch.micro_for(comm.size)
+        prefetch = config.data.prefetch
         self.loader = PrefetchingLoader(
             train, sampler, micro_batch, prefetch, self.device, data.processes
         )
@@ -196,7 +203,8 @@ class TrainingContext:
     @contextlib.contextmanager
     def preserve_rng_and_buffers(self) -> Iterator[None]:
         """Restore the RNG state, the model's buffers and training mode after the block. Local."""
-        rng_state, module = self.rng.state(), self.flat.module
+        rng_state = self.rng.state()
+        module = self.flat.module
         buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
         try:
             yield
@@ -294,7 +302,9 @@ class TrainingContext:
 
         Local.
         """
-        config, rank, size = self.config, self.comm.rank, self.comm.size
+        config = self.config
+        rank = self.comm.rank
+        size = self.comm.size
         clock = TrainingClock.from_config(config.train, len(train), config.batch.batch_global)
         shards = partition_dataset(config.data, train, size, config.seed)
         sampler = GlobalBatchSampler(
@@ -328,7 +338,8 @@ class TrainingContext:
             self.flat.train() if training else self.flat.module.eval()
             try:
                 inputs, targets = samples.batch(np.arange(1), epoch=0)
-                inputs, targets = inputs.to(self.device), targets.to(self.device)
+                inputs = inputs.to(self.device)
+                targets = targets.to(self.device)
                 per_sample_loss(self.flat.module, self.spec, inputs, targets)
             except ValueError as error:
                 return torch_compat.SINGLE_SAMPLE_ERROR in str(error)
@@ -341,7 +352,8 @@ class TrainingContext:
 
         The estimator is chosen to suit the configuration and the number of ranks. Collective.
         """
-        config, replicas = self.config, self.replicas.n_replicas
+        config = self.config
+        replicas = self.replicas.n_replicas
         estimator = choose_noise_estimator(
             config.batch.measure,
             needed=config.needs_gradient_noise,

@@ -30,7 +30,8 @@ class UnusedParameterTracker:
     """
 
     def __init__(self, flat: FlatModel, comm: Communicator) -> None:
-        self._names, self._comm = flat.names, comm
+        self._names = flat.names
+        self._comm = comm
         self.positions: list[int] = []
         """Indices into `flat.parameters` of this step's unused parameters; identical on all ranks.
         """

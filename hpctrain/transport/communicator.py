@@ -59,7 +59,8 @@ class TrafficCounter:
 
     def move_bytes_to(self, other: TrafficCounter, seconds: float = 0.0) -> None:
         """Add the bytes counted here, and `seconds`, to `other`; then count bytes from zero."""
-        intra, inter = self.bytes_sent_intra, self.bytes_sent_inter
+        intra = self.bytes_sent_intra
+        inter = self.bytes_sent_inter
         other.add(intra=intra, inter=inter, seconds=seconds, source=self.source)
         self.bytes_sent_intra = self.bytes_sent_inter = 0
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 VISIBLE_DEVICES_ENVS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 """The environment variables that control which GPUs a process sees."""
-_INTEL_VENDOR, _INTEGRATED_GPU = "0x8086", "0000:00:02.0"
+_INTEL_VENDOR = "0x8086"
+_INTEGRATED_GPU = "0000:00:02.0"
 """Intel's PCI vendor ID, and the PCI address of its integrated graphics."""
 INTEL_UNSUPPORTED = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD alone"
 CPU_HINT = 'to train on CPUs, set train.device = "cpu", or omit hpctrain.device() in a custom loop'

@@ -84,9 +84,12 @@ class _CudaGradientBucket:
     def __init__(
         self, bucket: Tensor, rounded: Tensor | None, on_host: Tensor, stream: torch.cuda.Stream
     ) -> None:
-        self._bucket, self._rounded, self._on_host = bucket, rounded, on_host
+        self._bucket = bucket
+        self._rounded = rounded
+        self._on_host = on_host
         self._stream = stream
-        self._copied, self._returned = torch.cuda.Event(), torch.cuda.Event()
+        self._copied = torch.cuda.Event()
+        self._returned = torch.cuda.Event()
         stream.wait_stream(torch.cuda.current_stream(bucket.device))
         with torch.cuda.stream(stream):
             if rounded is not None:

@@ -26,7 +26,8 @@ WireDtype = Literal["native", "float16", "bfloat16"]
 HALF_DTYPES: dict[str, torch.dtype] = {"float16": torch.float16, "bfloat16": torch.bfloat16}
 NATIVE_DTYPES = (torch.float32, torch.float64)
 
-_SCATTER_TAG, _GATHER_TAG = 0, 1
+_SCATTER_TAG = 0
+_GATHER_TAG = 1
 
 
 def tensor_as_uint8(tensor: torch.Tensor) -> np.ndarray:
@@ -105,7 +106,8 @@ class CpuBucketAllreduce:
     """
 
     def __init__(self, comm: Communicator, wire_dtype: WireDtype, *, scatter: bool = False) -> None:
-        self._comm, self._scatter = comm, scatter
+        self._comm = comm
+        self._scatter = scatter
         self._wire = HALF_DTYPES.get(wire_dtype)
         self._half = torch.empty(0, dtype=self._wire, device="cpu")
         self._parts = torch.empty(0, dtype=self._wire, device="cpu")
@@ -165,7 +167,9 @@ class CpuBucketAllreduce:
 
     def _allreduce_half_precision(self, half: torch.Tensor) -> None:
         """All-reduce a half-precision vector: all-to-all, float32 sum, then ring all-gather."""
-        comm, rank, size = self._comm, self._comm.rank, self._comm.size
+        comm = self._comm
+        rank = self._comm.rank
+        size = self._comm.size
         bounds = [shard_bounds(half.numel(), owner, size) for owner in range(size)]
         shard = half[slice(*bounds[rank])]
         slices = [tensor_as_uint8(half[start:stop]) for start, stop in bounds]
@@ -174,7 +178,8 @@ class CpuBucketAllreduce:
 
         handles: list[AsyncOpHandle] = []
         for step in range(1, size):
-            source, dest = (rank - step) % size, (rank + step) % size
+            source = (rank - step) % size
+            dest = (rank + step) % size
             handles.append(comm.irecv(tensor_as_uint8(parts[source]), source, _SCATTER_TAG))
             handles.append(comm.isend(slices[dest], dest, _SCATTER_TAG))
         parts[rank].copy_(shard)
@@ -189,7 +194,8 @@ class CpuBucketAllreduce:
         if self._scatter:
             return
 
-        successor, predecessor = (rank + 1) % size, (rank - 1) % size
+        successor = (rank + 1) % size
+        predecessor = (rank - 1) % size
         for step in range(size - 1):
             receive = comm.irecv(slices[(rank - step - 1) % size], predecessor, _GATHER_TAG)
             send = comm.isend(slices[(rank - step) % size], successor, _GATHER_TAG)

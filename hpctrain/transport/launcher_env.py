@@ -81,7 +81,8 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
     env = os.environ if environ is None else environ
     in_job = any(name in env for name in _JOB_ID_ENVS)
     for row in _LAUNCHERS:
-        rank, size = _env_int(env, row.rank), _env_int(env, row.size)
+        rank = _env_int(env, row.rank)
+        size = _env_int(env, row.size)
         if row.family == "pals" and size is None:
             size = _env_int(env, PALS_SIZE_ENV)
         if rank is None or (row.size and size is None):

@@ -296,9 +296,12 @@ class NcclTwoLevelCollectives:
         groups: _RankGroups,
         device: torch.device,
     ) -> None:
-        self._intra_group, self._inter_group = intra, inter
-        self.group_index, self.n_groups = dist.get_rank(self._inter_group), len(groups)
-        self.local_rank, self.group_size = dist.get_rank(self._intra_group), len(groups[0])
+        self._intra_group = intra
+        self._inter_group = inter
+        self.group_index = dist.get_rank(self._inter_group)
+        self.n_groups = len(groups)
+        self.local_rank = dist.get_rank(self._intra_group)
+        self.group_size = len(groups[0])
         self._stream = torch.cuda.Stream(device) if device.type == "cuda" else None
 
     def use_comm_stream(self) -> AbstractContextManager[object]:
@@ -368,7 +371,9 @@ def init_torch_distributed(backend: str, comm: Communicator, timeout_s: float) -
     store = create_tcp_store(comm, min(timeout_s, _RENDEZVOUS_TIMEOUT_S))
     detect = comm.rank == 0 and comm.topology.n_nodes > 1
     with nccl_network.detect_network_from_nccl_log() if detect else nullcontext():
-        rank, size, timeout = comm.rank, comm.size, timedelta(seconds=timeout_s)
+        rank = comm.rank
+        size = comm.size
+        timeout = timedelta(seconds=timeout_s)
         dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
         _warm_up_process_group(dist.group.WORLD)
     return store
@@ -455,7 +460,8 @@ def _release_process_group(group: dist.ProcessGroup | None) -> None:
 
 def create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
-    size, timeout = comm.size, timedelta(seconds=timeout_s)
+    size = comm.size
+    timeout = timedelta(seconds=timeout_s)
     host, problem = find_rank0_address(comm)
     if problem:
         raise RendezvousTimeoutError(

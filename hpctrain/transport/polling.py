@@ -55,9 +55,11 @@ class TransferPacer:
         """Call `is_done` until it returns True."""
         if is_done():
             return
-        began_s, expected_s = time.perf_counter(), min(self._waits_s)
+        began_s = time.perf_counter()
+        expected_s = min(self._waits_s)
         long_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S) * (expected_s > SPIN_S)
-        short_s, due_s = long_s * _PAUSE_FRACTION, began_s + expected_s - long_s
+        short_s = long_s * _PAUSE_FRACTION
+        due_s = began_s + expected_s - long_s
         while True:
             early_s = due_s - time.perf_counter()
             if pause_s := max(short_s, min(early_s, long_s), pause_after(-early_s / 2)):

@@ -80,8 +80,10 @@ class VerificationTraces:
         `other` is multiplied by `factor` before it is compared with `actual`.
         """
         errors = [row for row in self.gradient_rounding_errors if len(row) == len(actual)]
-        eps, overall = self.ranks[0].eps, max(l2_norm(actual), factor * l2_norm(other))
-        margin, indices = _TOLERANCE_FACTOR, []
+        eps = self.ranks[0].eps
+        overall = max(l2_norm(actual), factor * l2_norm(other))
+        margin = _TOLERANCE_FACTOR
+        indices = []
         for index, (a, b) in enumerate(zip(actual, other, strict=True)):
             measured = max((row[index] for row in errors), default=0.0)
             scale = margin * max(l2_norm([a]), factor * l2_norm([b])) + overall
@@ -97,7 +99,9 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
     random masks and per-rank batch normalization. The one on the samples of all ranks gives the
     right gradient for a loss that is not a mean over samples.
     """
-    step, ranks, first = steps[0], len(steps), runs.ranks[0]
+    step = steps[0]
+    ranks = len(steps)
+    first = runs.ranks[0]
     if mismatched := unequal_tensor_indices([s.gradient for s in steps], first.eps):
         return _report_unsynced_gradients(runs, steps, mismatched)
     in_turn = not runs.rank_replays
@@ -140,8 +144,11 @@ def _compare_with_mean_gradient(
     Returns the check's result if they agree, or differ in a known way such as by a constant factor;
     otherwise None.
     """
-    step, ranks, weights = steps[0], len(per_rank), _rank_loss_weights(runs, steps)
-    actual, mean = step.gradient, _weighted_mean_gradient(per_rank, weights)
+    step = steps[0]
+    ranks = len(per_rank)
+    weights = _rank_loss_weights(runs, steps)
+    actual = step.gradient
+    mean = _weighted_mean_gradient(per_rank, weights)
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
     factor = _least_squares_scale(actual, mean) if runs.gradient_mismatches(actual, mean) else 1.0
     if not runs.gradient_mismatches(actual, mean, factor):
@@ -168,7 +175,9 @@ def _compare_with_mean_gradient(
     unweighted = _weighted_mean_gradient(per_rank, [1.0] * ranks)
     if len({*weights}) > 1 and not runs.gradient_mismatches(actual, unweighted):
         index = runs.gradient_mismatches(actual, mean)[0]
-        name, norm, ref = step.names[index], l2_norm([actual[index]]), l2_norm([mean[index]])
+        name = step.names[index]
+        norm = l2_norm([actual[index]])
+        ref = l2_norm([mean[index]])
         return report_mismatch("targets", step, targets=weights, name=name, ranks=norm, alone=ref)
     return None
 
@@ -183,7 +192,8 @@ def _replayed_gradient(
     """
     if trace.error or len(trace.steps) <= number:
         return None
-    grads, counted = trace.steps[number].gradient, trace.steps[number].n_targets
+    grads = trace.steps[number].gradient
+    counted = trace.steps[number].n_targets
     counts = [rank.steps[number].n_targets for rank in ranks]
     if min(abs(counted - n) for n in (sum(counts), counts[0])) > 1e-3 * counted:
         return None  # matches neither the ranks' total nor one rank's (contrastive losses)
@@ -236,7 +246,8 @@ def _least_squares_scale(actual: Gradient, other: Gradient) -> float:
 
 def _report_unsynced_gradients(runs: VerificationTraces, steps: Steps, wrong: list[int]) -> Finding:
     """Return a failed check result for ranks whose gradients differ before the optimizer step."""
-    first, other = steps[0].gradient, steps[1].gradient
+    first = steps[0].gradient
+    other = steps[1].gradient
     factor = _least_squares_scale(other, first)
     if not runs.gradient_mismatches(other, first, factor) and abs(factor - 1) > 0.01:
         return report_mismatch("scaled apart", steps[0], factor=factor)
@@ -248,7 +259,8 @@ def _report_unsynced_gradients(runs: VerificationTraces, steps: Steps, wrong: li
 
 
 def _report_misscaled_gradient(step: StepRecord, factor: float, other: Gradient) -> Finding:
-    norm, ref = l2_norm(step.gradient), l2_norm(other)
+    norm = l2_norm(step.gradient)
+    ref = l2_norm(other)
     return report_mismatch("scaled", step, factor=factor, ranks=norm, alone=ref)
 
 
@@ -260,6 +272,9 @@ def _report_unknown_cause(runs: VerificationTraces, step: StepRecord, other: Gra
     if runs.ranks[0].lossy:
         return Finding("gradient", "note", "not compared: the ranks send it compressed or delayed")
     mismatched = runs.gradient_mismatches(step.gradient, other)
-    norm, ref = l2_norm([step.gradient[mismatched[0]]]), l2_norm([other[mismatched[0]]])
-    name, n, total = step.names[mismatched[0]], len(mismatched), len(step.names)
+    norm = l2_norm([step.gradient[mismatched[0]]])
+    ref = l2_norm([other[mismatched[0]]])
+    name = step.names[mismatched[0]]
+    n = len(mismatched)
+    total = len(step.names)
     return report_mismatch("gradient", step, name=name, number=n, all=total, ranks=norm, alone=ref)

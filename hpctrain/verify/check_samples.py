@@ -41,7 +41,8 @@ def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Fin
 
 def _check_shard_coverage(step: StepRecord, epochs: Epochs, alone: EpochRecord) -> Finding | None:
     """Return a failed check result if the ranks' data shards overlap or leave samples out."""
-    data, line = epochs[0].dataset_hash, epochs[0].line
+    data = epochs[0].dataset_hash
+    line = epochs[0].line
     parts = [epoch.sample_indices() for epoch in epochs]
     is_known = all(e.batches is not None and e.dataset_hash == data and e.ended for e in epochs)
     if not data or not is_known or any(len({*part}) < len(part) for part in parts):
@@ -67,7 +68,8 @@ def _check_epoch_reshuffled(step: StepRecord, before: Epochs, epoch: EpochRecord
     before = [e for e in before if e.line == epoch.line and len(e.batches or ()) > 1]
     if not before or not epoch.has_set_epoch:
         return None
-    first, now = before[-1].sample_indices(), epoch.sample_indices()
+    first = before[-1].sample_indices()
+    now = epoch.sample_indices()
     n_compared = min(len(first), len(now))
     if n_compared < 3 or first[:n_compared] != now[:n_compared] or now == sorted(now):
         return None

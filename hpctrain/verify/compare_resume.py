@@ -70,7 +70,8 @@ def compare_resumed_run(
     if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
         return [min(differences, key=lambda finding: finding.values["update"])]
     error, values = _earliest_rank_error(jobs[-1])
-    done, first = sum(len(job[0].history) for job in jobs[:-1]), ranks[0]
+    done = sum(len(job[0].history) for job in jobs[:-1])
+    first = ranks[0]
     if len(jobs) == 1:
         if error or jobs[0][0].at_stop is None:
             reason = error or "it continues after SIGUSR1, and saves nothing"
@@ -99,7 +100,8 @@ def _report_resume_matches(ranks: Sequence[_RankResumeComparison]) -> Finding:
 
     Its text lists what was and was not compared.
     """
-    first, compared = ranks[0], min(rank.n_compared for rank in ranks)
+    first = ranks[0]
+    compared = min(rank.n_compared for rank in ranks)
     updates = first.baseline.history
     stops = [stop for stop in first.stops if stop < compared or stop == len(updates)]
     if not stops:
@@ -177,7 +179,8 @@ class _RankResumeComparison:
 
     def _compare_final_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> Finding | None:
         """Report a difference after a resume at the last loop's end, which no update can show."""
-        expected, actual = stopped.at_loop_end, job.at_loop_end
+        expected = stopped.at_loop_end
+        actual = job.at_loop_end
         if job.history or expected is None or actual is None:
             return None
         if mismatch := next(self._iter_step_mismatches(expected, actual), None):
@@ -190,7 +193,8 @@ class _RankResumeComparison:
         They are the candidate causes if training differs later.
         """
         self.stops.append(self.n_compared)
-        before, created = stopped.at_stop or {}, self.jobs[0].at_start
+        before = stopped.at_stop or {}
+        created = self.jobs[0].at_start
         changed = {d.path for d in diff_state_snapshots(before, created)}
         lost = [
             d._replace(is_constant=d.path not in changed and d.path in created)

@@ -93,7 +93,8 @@ def _check_weights_equal(runs: VerificationTraces, steps: Steps) -> Finding:
 
 def _check_clipping_order(runs: VerificationTraces, steps: Steps) -> Iterator[Finding]:
     """Yield a failed check result if the ranks clip their gradients before averaging them."""
-    eps, step = runs.ranks[0].eps, steps[0]
+    eps = runs.ranks[0].eps
+    step = steps[0]
     between = [s.early_clipped for s in steps]
     if all(between) and unequal_tensor_indices(between, eps):
         yield report_mismatch("clipped between", step, ranks=[l2_norm(grads) for grads in between])
@@ -126,7 +127,9 @@ def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Step
 
     `history` holds all optimizer steps of rank 0, and those of the single process.
     """
-    first, ranks, lrs = steps[0], len(steps), [step.lr for step in steps]
+    first = steps[0]
+    ranks = len(steps)
+    lrs = [step.lr for step in steps]
     if any(lr != first.lr for lr in lrs):
         return report_mismatch("step sizes", first, ranks=[lr[0] for lr in lrs])
     for values in zip(*(step.plateau_metrics for step in steps), strict=False):
@@ -180,7 +183,8 @@ def _check_script_resume(ranks: Traces, resumed: Traces) -> Iterator[Finding]:
         if error := next((t.error for t in resumed if t.loaded_file and t.error), ""):
             yield Finding("resume", "note", f"started again, {error}")
         return
-    after, eps = ranks[0].saved_files.get(resumed[0].loaded_file, len(ranks[0].steps)), ranks[0].eps
+    after = ranks[0].saved_files.get(resumed[0].loaded_file, len(ranks[0].steps))
+    eps = ranks[0].eps
     for trace, other in zip(ranks, resumed, strict=True):
         for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
             if actual.lr != expected.lr:

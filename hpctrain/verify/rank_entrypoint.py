@@ -34,7 +34,8 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
     launch = detect_launcher_from_env()
     folder.mkdir(exist_ok=True)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, folder, argv))
-    rank, size = launch.rank, launch.size or 1
+    rank = launch.rank
+    size = launch.size or 1
 
     def finish() -> None:
         recorder.trace.lossy |= any(f"hpctrain.exchange.{m}" in sys.modules for m in _LOSSY_MODULES)

@@ -50,8 +50,10 @@ class SingleProcessReplayer(ScriptRecorder):
         end: Callable[[], None],
     ) -> None:
         super().__init__(0, 0, keep_values=False, end=end)
-        self._rank_traces, self._load_batches = parts, read
-        self._first_rank, self._perturb = first, perturb
+        self._rank_traces = parts
+        self._load_batches = read
+        self._first_rank = first
+        self._perturb = perturb
         self._recorded_batches: list[BatchesByEpoch] | None = None
         self._seed_call_index: dict[str, int] = {}
         self._n_clips = self._n_forwards = 0
@@ -63,7 +65,8 @@ class SingleProcessReplayer(ScriptRecorder):
 
         If none was recorded, the loader's real length is returned.
         """
-        recorded, line = self._rank_traces[0].loader_lengths, user_code_location()
+        recorded = self._rank_traces[0].loader_lengths
+        line = user_code_location()
         return recorded[line].pop(0) if recorded.get(line) else get_length()
 
     def _should_end_epoch(self, iterator: Any, epoch: Any) -> bool:
@@ -112,7 +115,8 @@ class SingleProcessReplayer(ScriptRecorder):
             for name, tensor in tensors.items():
                 if starts and name in starts[0]:
                     self._load_recorded_weight(tensor, starts[0][name])
-        now, self._n_forwards = len(self.trace.steps), self._n_forwards + 1
+        now = len(self.trace.steps)
+        self._n_forwards = self._n_forwards + 1
         by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
         if self._n_forwards <= min(map(len, by_rank)):
             forwards = [p[self._n_forwards - 1] for p in by_rank]
@@ -154,7 +158,8 @@ class SingleProcessReplayer(ScriptRecorder):
 
         Both runs thus clip the same gradients, and their results can be compared.
         """
-        number, self._n_clips = self._n_clips, self._n_clips + 1
+        number = self._n_clips
+        self._n_clips = self._n_clips + 1
 
         def clip_recorded() -> Any:
             if number < len(recorded := self._first_rank.gradients_before_clip):
@@ -170,7 +175,8 @@ class SingleProcessReplayer(ScriptRecorder):
             return
         super()._record_pre_step_state(optimizer)
         update = self._first_rank.updates[len(self.trace.steps)]
-        groups, parameters = optimizer.param_groups, trace_recorder.optimizer_parameters(optimizer)
+        groups = optimizer.param_groups
+        parameters = trace_recorder.optimizer_parameters(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
             raise UnsupportedScriptError("its optimizers have other parameters in one process")
         self._load_recorded_gradients(parameters, update.gradients)
@@ -185,7 +191,8 @@ class SingleProcessReplayer(ScriptRecorder):
             return
         for group, settings in zip(optimizer.param_groups, self._script_settings, strict=True):
             group.update(settings)
-        update, self._n_forwards = self._first_rank.updates[len(self.trace.steps) - 1], 0
+        update = self._first_rank.updates[len(self.trace.steps) - 1]
+        self._n_forwards = 0
         parameters = trace_recorder.optimizer_parameters(optimizer)
         for parameter, value in zip(parameters, update.after, strict=True):
             self._load_recorded_weight(parameter, value)

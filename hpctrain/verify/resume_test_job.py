@@ -36,9 +36,11 @@ from hpctrain.verify.trace_recorder import optimizer_parameters
 from hpctrain.verify.training_trace import TrainingTrace
 from hpctrain.verify.truncate_epochs import shorten_epochs
 
-_MAX_EPOCHS, _MAX_UPDATES = 12, 400
+_MAX_EPOCHS = 12
+_MAX_UPDATES = 400
 """The uninterrupted run ends after this many epochs or updates at the latest."""
-_MIN_TRAINING_S, _MAX_TRAINING_S = 4.0, 20.0
+_MIN_TRAINING_S = 4.0
+_MAX_TRAINING_S = 20.0
 """Seconds of training after which it ends: once three epochs are done, and in any case."""
 
 
@@ -112,9 +114,13 @@ class ResumeJobRecorder:
     def __init__(
         self, plan: ResumeJobSettings, folder: Path, rank: int, end: Callable[[], None]
     ) -> None:
-        self.trace, self.end, self.last_progress_s = ResumeJobTrace(), end, time.monotonic()
+        self.trace = ResumeJobTrace()
+        self.end = end
+        self.last_progress_s = time.monotonic()
         self.is_in_final_steps = False
-        self._plan, self._last_update_file, self._rank = plan, folder / "last", rank
+        self._plan = plan
+        self._last_update_file = folder / "last"
+        self._rank = rank
         self._last_update = plan.last_update
         self._update = ResumeStepRecord()
         self._tracked_objects: dict[str, Any] = {}
@@ -166,7 +172,8 @@ class ResumeJobRecorder:
         _, models, objects, *_ = args
         if self._manager is not None:
             self.end()  # a second training; the scratch run folder holds one
-        self._manager, self._tracked_objects = manager, dict(objects)
+        self._manager = manager
+        self._tracked_objects = dict(objects)
         for number, model in enumerate(models):  # a trainer may hold them out of sight
             self._tracked_objects.setdefault(f"model{number or ''}", model.user_model)
             self._tracked_objects.setdefault(f"optimizer{number or ''}", model.optimizer)

@@ -118,7 +118,8 @@ def verify_script(
             def launch_job(where: Path, variables: dict[str, str]) -> str:
                 return run_on_ranks("resume_test_job", where, [limit_s, *script], variables)
 
-            update_s, passes = facts["update_s"], facts["passes"]
+            update_s = facts["update_s"]
+            passes = facts["passes"]
             findings += run_resume_test(launch_job, folder, ranks, update_s, passes)
     return VerificationReport(" ".join(argv), ranks, tuple(findings))
 
@@ -158,7 +159,8 @@ def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split a command into the Python interpreter's part and the script with its arguments."""
     program, *rest = argv or [""]
     if program.endswith(".py"):
-        python, rest = [sys.executable], [*argv]
+        python = [sys.executable]
+        rest = [*argv]
     else:
         # Use the interpreter that has hpctrain, regardless of PATH.
         python = [sys.executable if program in ("python", "python3") else program]

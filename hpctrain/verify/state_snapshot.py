@@ -151,7 +151,8 @@ def _summarize_tensor(tensor: Tensor) -> ValueSummary:
 
 def iter_script_variables() -> Iterator[tuple[str, Any]]:
     """Yield the local variables of the script's running functions, and its globals. Local."""
-    frames, frame = [], sys._getframe()
+    frames = []
+    frame = sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__") != "runpy":
         frame = frame.f_back
         if is_user_file(frame.f_code.co_filename):
@@ -240,7 +241,8 @@ class ScriptStateCollector:
                 return
             value = summarize_value(obj)
             if kind == "variable":
-                owner, kind = path, "generator"
+                owner = path
+                kind = "generator"
         if value is not None and not (isinstance(obj, str) and kind != "variable"):
             is_array = value.numbers is not None and len(value.numbers) > 1
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
@@ -270,14 +272,16 @@ class ScriptStateCollector:
             return
         elif isinstance(obj, torch.optim.Optimizer) and "param_groups" in attributes:
             yield from ((step, part, path, "object") for step, part in _iter_optimizer_state(obj))
-            owner, kind = path, "attribute"
+            owner = path
+            kind = "attribute"
             attributes = {n: v for n, v in attributes.items() if n not in ("state", "param_groups")}
         elif hasattr(type(obj), "state_dict") and not isinstance(obj, torch.optim.Optimizer):
             with suppress(Exception):  # the script's own state_dict() can raise anything
                 state = dict(obj.state_dict())
                 yield from ((f".{name}", part, path, "object") for name, part in state.items())
                 attributes = {n: v for n, v in attributes.items() if n not in state}
-            owner, kind = path, "attribute"
+            owner = path
+            kind = "attribute"
         if kind == "hook":
             attributes |= {name: getattr(obj, name, None) for name in getattr(obj, "__slots__", ())}
         for name, part in attributes.items():

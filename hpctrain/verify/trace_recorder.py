@@ -65,7 +65,9 @@ class ScriptRecorder:
         self.update_times_s: list[float] = []
         """The monotonic time of each update of the first optimizer."""
         self.end = end
-        self._n_steps, self._steps_per_epoch, self._keep_values = steps, epoch, keep_values
+        self._n_steps = steps
+        self._steps_per_epoch = epoch
+        self._keep_values = keep_values
         self._step = StepRecord()
         self._models: list[nn.Module] = []
         self._names: dict[int, str] = {}
@@ -114,7 +116,8 @@ class ScriptRecorder:
                 by_batch = (_base_dataset_indices(iterator, batch) or () for batch in rest)
                 epoch.remaining_indices = [index for indices in by_batch for index in indices]
             raise StopIteration
-        drawn, epoch.ended = draw(), False
+        drawn = draw()
+        epoch.ended = False
         iterator.n_drawn += 1
         indices = _base_dataset_indices(iterator, drawn)
         batches = epoch.batches
@@ -136,8 +139,10 @@ class ScriptRecorder:
             sampler = torch_compat.index_sampler(iterator)
             epoch.has_set_epoch = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
             same = [e for e in self.trace.epochs if e.line == epoch.line]
-            iterator.epoch, iterator.key = epoch, f"{epoch.line} {len(same)}"
-            iterator.n_drawn, iterator.first_update = 0, self._n_updates
+            iterator.epoch = epoch
+            iterator.key = f"{epoch.line} {len(same)}"
+            iterator.n_drawn = 0
+            iterator.first_update = self._n_updates
             self.trace.epochs.append(epoch)
         record: EpochRecord = iterator.epoch
         return record
@@ -153,9 +158,11 @@ class ScriptRecorder:
 
         A single-process rerun of the script later trains on these copies.
         """
-        batch, self.last_progress_s = read(), time.monotonic()
+        batch = read()
+        self.last_progress_s = time.monotonic()
         if self._get_or_create_epoch_record(iterator).trains:
-            number, key = len(self.trace.steps), iterator.key
+            number = len(self.trace.steps)
+            key = iterator.key
             self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
             rng_state = GLOBAL_RNG_STATE.state()
             self.trace.batch_rng_states.setdefault(key, []).append((number, rng_state))
@@ -182,7 +189,8 @@ class ScriptRecorder:
     @torch.no_grad()
     def before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
         """Record a model's inputs, buffers and RNG state; return the arguments to call it with."""
-        step, self.last_progress_s = self._step, time.monotonic()
+        step = self._step
+        self.last_progress_s = time.monotonic()
         step.lines["forward"] = user_code_location()
         if not any(module is model for model in self._models):
             self._register_model(module)
@@ -249,7 +257,8 @@ class ScriptRecorder:
         if target.is_floating_point():
             self._step.n_targets += input.numel() / input.shape[min(input.ndim - 1, 1)]
             return
-        counted, weight = target[target != options["ignore_index"]], options["weight"]
+        counted = target[target != options["ignore_index"]]
+        weight = options["weight"]
         self._step.n_targets += counted.numel() if weight is None else float(weight[counted].sum())
 
     # Updates.
@@ -302,13 +311,19 @@ class ScriptRecorder:
         """
         self._optimizer_stack.append(optimizer)
         optimizer = self._optimizer_stack[0]
-        step, parameters = self._step, optimizer_parameters(optimizer)
+        step = self._step
+        parameters = optimizer_parameters(optimizer)
         if not step.losses and self.trace.steps:  # another optimizer after the same backward pass
             last = self.trace.steps[-1]
-            step.lines, step.losses = dict(last.lines), list(last.losses)
-            step.rng_hashes, step.divisors = list(last.rng_hashes), list(last.divisors)
-            step.n_targets, step.n_rows, step.n_loaded = last.n_targets, last.n_rows, last.n_loaded
-            step.loss_is_sum, step.has_dropout = last.loss_is_sum, last.has_dropout
+            step.lines = dict(last.lines)
+            step.losses = list(last.losses)
+            step.rng_hashes = list(last.rng_hashes)
+            step.divisors = list(last.divisors)
+            step.n_targets = last.n_targets
+            step.n_rows = last.n_rows
+            step.n_loaded = last.n_loaded
+            step.loss_is_sum = last.loss_is_sum
+            step.has_dropout = last.has_dropout
         step.lines["step"] = user_code_location()
         step.optimizer_averages = hasattr(optimizer, "synchronize")
         step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
@@ -335,7 +350,8 @@ class ScriptRecorder:
         self._optimizer_stack.pop()
         if self._optimizer_stack:
             return
-        parameters, self.last_progress_s = optimizer_parameters(optimizer), time.monotonic()
+        parameters = optimizer_parameters(optimizer)
+        self.last_progress_s = time.monotonic()
         self._step.after = [random_projection(p) for p in parameters]
         self._update.after.extend(self._gather_full_tensors(parameters))
         if self._keep_values:
@@ -408,7 +424,8 @@ def _base_dataset_indices(iterator: Any, batch: Any) -> list[int] | None:
         return None
     dataset = torch_compat.iterator_dataset(iterator)
     while isinstance(dataset, Subset):
-        indices, dataset = [int(dataset.indices[index]) for index in indices], dataset.dataset
+        indices = [int(dataset.indices[index]) for index in indices]
+        dataset = dataset.dataset
     return indices
 
 
@@ -420,7 +437,8 @@ def _hash_dataset(dataset: Any) -> str:
     """
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
-    before, samples = GLOBAL_RNGS.state(), list[Any]()
+    before = GLOBAL_RNGS.state()
+    samples = list[Any]()
     try:
         for index in (0, len(dataset) // 2, len(dataset) - 1):
             GLOBAL_RNGS.seed(index)

@@ -200,5 +200,6 @@ def user_code_location(frame: FrameType | None = None) -> str:
         frame = frame.f_back
     if frame is None:
         return "the script"
-    path, cwd = Path(frame.f_code.co_filename), Path.cwd()
+    path = Path(frame.f_code.co_filename)
+    cwd = Path.cwd()
     return f"{path.relative_to(cwd) if path.is_relative_to(cwd) else path}:{frame.f_lineno}"

@@ -41,7 +41,8 @@ def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) 
         if isinstance(loader.dataset, IterableDataset) or is_stateful:
             return
         try:
-            length, attributes = len(sampler), vars(sampler)
+            length = len(sampler)
+            attributes = vars(sampler)
         except (TypeError, NotImplementedError):  # endless, or a plain list
             return
         if length > (batches := updates * passes + length % passes):

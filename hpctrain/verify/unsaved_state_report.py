@@ -35,7 +35,8 @@ class UnrestoredValue(NamedTuple):
         return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
 
     def __str__(self) -> str:
-        resumed, baseline = self.resumed.value.text, self.baseline.value.text
+        resumed = self.resumed.value.text
+        baseline = self.baseline.value.text
         return f"{self.name} is {resumed} after the resume, and {baseline} without the stop"
 
 
@@ -97,7 +98,8 @@ def _checkpoint_advice_template(lost: UnrestoredValue) -> str:
 
     In the text, `{names}` stands for the variables that it applies to.
     """
-    owner, kind = lost.baseline.owner, lost.baseline.kind
+    owner = lost.baseline.owner
+    kind = lost.baseline.kind
     keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
     if lost.is_constant:
         return "create {names} from a fixed seed and in a fixed order: every launch recreates it"

@@ -29,7 +29,8 @@ from hpctrain.transport.network_hierarchy import MERGE_FROM_NODES, MIN_GROUP_NOD
 
 MODEL_ERROR = 0.25
 """The error of a forecast step time; a smaller gain is no reason to prefer a method."""
-CPU_FLOPS, GPU_FLOPS = 50e9, 125e12
+CPU_FLOPS = 50e9
+GPU_FLOPS = 125e12
 """The assumed speed of a rank: one CPU core, or 40 % of an A100's 16-bit peak."""
 _LAST_BUCKET = 0.1
 _NEAR_FACTOR = 4
@@ -129,17 +130,21 @@ def forecast(
 ) -> ScalingForecast:
     """Predict the costs of a method on `nodes` nodes, at a global batch size or at 0. Local."""
     run = _configure(method.settings, work.optimizer)
-    ranks, usable = work.ranks_per_node, usable_bytes(work.gpu_bytes)
+    ranks = work.ranks_per_node
+    usable = usable_bytes(work.gpu_bytes)
     state = training_state_bytes(work.parameters, work.optimizer)
     sharded = ranks > 1 and state + _extra_bytes(work, network, method, nodes) > usable
     if sharded:
-        method, state = method.for_sharded_model(nodes, ranks), state // ranks
+        method = method.for_sharded_model(nodes, ranks)
+        state = state // ranks
     extra = _extra_bytes(work, network, method, nodes)
     growth = batch / work.batch if batch else nodes
-    compute_s, steps = work.step_s * growth / nodes, work.steps / growth
+    compute_s = work.step_s * growth / nodes
+    steps = work.steps / growth
     if work.noise:
         steps *= (work.noise + batch) / (work.noise + work.batch)
-    step_s, sent = compute_s, 0.0
+    step_s = compute_s
+    sent = 0.0
     if nodes > 1:
         assert network is not None
         period = mean_period(run, work.lr_decay, steps)
@@ -148,7 +153,8 @@ def forecast(
             transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
         step_s += (_encode_s(work, method, nodes) + transfer_s) / period
         sent /= period
-    relative_steps, limit = method.steps.get(work.optimizer), ""
+    relative_steps = method.steps.get(work.optimizer)
+    limit = ""
     max_nodes = method.max_nodes.get(work.optimizer)
     if max_nodes and nodes > max_nodes:
         limit = f"its loss is known to hold on at most {max_nodes} nodes"

@@ -168,7 +168,8 @@ def _format_recipe(
     method: Method, nodes: int, network: Network | None, *, sharded: bool
 ) -> Iterator[str]:
     """Yield the lines that select a method on up to `nodes` nodes; none for the default."""
-    settings, argument = list(method.settings), method.argument
+    settings = list(method.settings)
+    argument = method.argument
     needs_attach = sharded and nodes > 1 and not method.has_rounds  # which takes no groups
     if network and method.uses_groups and crosses_uplinks(network, nodes) and not needs_attach:
         settings.append(f"topology.groups=nodes:{network.group_nodes}")

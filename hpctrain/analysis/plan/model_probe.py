@@ -23,7 +23,8 @@ from hpctrain.transport.threads import RankError, run_threads
 
 _MAX_TIMED_PARAMETERS = 20_000_000
 _MAX_TIMED_SAMPLES = 256
-_MAX_STEPS, _MAX_SECONDS = 12, 3.0
+_MAX_STEPS = 12
+_MAX_SECONDS = 3.0
 
 
 def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) -> None:
@@ -38,7 +39,8 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
     """
     run = loaded.run
     ranks = inputs.values.get("ranks_per_node", 1)
-    has_gpus, batch = inputs.values.get("has_gpus", False), run.batch.batch_global
+    has_gpus = inputs.values.get("has_gpus", False)
+    batch = run.batch.batch_global
 
     def probe(comm: Communicator) -> None:
         data = builder.load_data(run, comm)

@@ -90,8 +90,10 @@ def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
         seconds: The time of an all-reduce, by its size in bytes.
     """
     small, middle, large = sorted(seconds)
-    more_bytes, more_s = large - middle, seconds[large] - seconds[middle]
+    more_bytes = large - middle
+    more_s = seconds[large] - seconds[middle]
     if more_s <= 0:  # noise on a very fast link
-        more_bytes, more_s = large, seconds[large]
+        more_bytes = large
+        more_s = seconds[large]
     latency_s = seconds[small] / math.ceil(math.log2(nodes))
     return NetworkLink(latency_s, 2 * (nodes - 1) / nodes * more_bytes / more_s, nodes)

@@ -61,8 +61,10 @@ def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[st
 
 def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> None:
     loaded = load_config(path, settings)
-    run, origin = loaded.run, "configured"
-    batch, length = run.batch.batch_global, run.train
+    run = loaded.run
+    origin = "configured"
+    batch = run.batch.batch_global
+    length = run.train
     steps = length.steps or (length.samples and length.samples / batch)
     inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
     inputs.offer(origin, lr_decay=_sample_lr_decay(run))
@@ -103,7 +105,8 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
         inputs.offer(origin, optimizer=_optimizer_family(run), lr_decay=_sample_lr_decay(run))
     try:
         setup = json.loads(read_with_size_limit(folder / "env.json"))
-        nodes, has_gpus = int(setup["nodes"]), str(setup.get("device")).startswith("cuda")
+        nodes = int(setup["nodes"])
+        has_gpus = str(setup.get("device")).startswith("cuda")
         inputs.offer(origin, ranks_per_node=int(setup["ranks"]) // nodes, has_gpus=has_gpus)
         if checkpoints := list_checkpoints(folder / "checkpoints"):
             inputs.offer(origin, parameters=_count_saved_parameters(max(checkpoints)))
@@ -151,7 +154,8 @@ def _mean_step(totals: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _read_last_lines(folder: Path, kind: str) -> list[dict[str, Any]]:
     """Return the last timed lines of this kind in the metrics file, newest first."""
-    lines, found = [], read_lines_reversed(folder / "metrics.jsonl", f'"kind": "{kind}"'.encode())
+    lines = []
+    found = read_lines_reversed(folder / "metrics.jsonl", f'"kind": "{kind}"'.encode())
     for _, raw in islice(found, _LAST_LINES):
         with suppress(ValueError):  # a run that was killed leaves half a line
             lines.append(json.loads(raw))

@@ -110,7 +110,8 @@ def _read_table(
     config: NamedColumns, path: Path, data: DataDescription, keep: list[str]
 ) -> Iterator[InputBatch]:
     words = {to_unicode_nfc(name): known for name, known in config.words.items()}
-    columns, matchable = data.input_columns, _find_categories_matched_by_value(config, data, words)
+    columns = data.input_columns
+    matchable = _find_categories_matched_by_value(config, data, words)
     warned: set[str] = set()
     # A second reader, because a copied column may be an input too, and "NA" must stay as it is.
     verbatim = config.options | {"keep_default_na": False, "na_values": [""]}
@@ -159,7 +160,8 @@ def _find_categories_matched_by_value(
         return {name: words[name] for name in data.matched_by_value if name in words}
     # Such a run has not noted which columns pandas read as numbers. In those, a category such as
     # 01 never occurred, so that its input has a mean of 0.
-    matchable, means = {}, iter(config.mean)
+    matchable = {}
+    means = iter(config.mean)
     for name in data.input_columns:
         mean_of = {text: next(means, 1.0) for text in words.get(name, [""])}
         numbers = [*filter(categorical.is_spelled_as_number, mean_of)]

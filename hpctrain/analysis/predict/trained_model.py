@@ -85,7 +85,8 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
 
     The caller's generators stay as they are. `check` is that of `load`.
     """
-    saved, run = _read_weights(folder, weights), with_saved_class_labels(run, folder)
+    saved = _read_weights(folder, weights)
+    run = with_saved_class_labels(run, folder)
     with preserve_generators():
         data = read_data_description(folder) or _describe_training_data(folder, run)
         GLOBAL_RNGS.seed(run.seed)  # what the model draws and does not save must be the same

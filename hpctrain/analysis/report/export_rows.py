@@ -124,7 +124,8 @@ def _build_account_row(name: str, account: RunAccount) -> Row:
 
 def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit) -> list[Row]:
     """Convert one run's logged metrics to table rows, one per evaluation or per logged step."""
-    steps, evaluations = history.steps, history.evaluations
+    steps = history.steps
+    evaluations = history.evaluations
     at = np.unique(evaluations["step"])
     if history.recorded and not len(at):
         logged = (at[np.isfinite(values)] for at, values in history.recorded.values())

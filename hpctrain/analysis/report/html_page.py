@@ -28,8 +28,10 @@ from hpctrain.units import choose_size_unit
 STYLE = Path(__file__).with_name("page.css")
 _TABLE_ROWS = 12
 """Number of rows in the data table under a chart."""
-_MAX_SYNC_CHARTS, _MAX_NOTES = 12, 40
-MAX_CHARTED, _MAX_ON_ALL_AXES = 24, 4
+_MAX_SYNC_CHARTS = 12
+_MAX_NOTES = 40
+MAX_CHARTED = 24
+_MAX_ON_ALL_AXES = 4
 """Limits on custom metrics: how many get a chart, and how many get one for each x axis."""
 _LONG_HEAD = 9
 _EMPTY = np.empty(0)
@@ -253,7 +255,8 @@ def _render_chart_per_x_axis(
 
         def pick(run: RunHistory, axis: str = axis, scale: float = scale) -> Pair:
             columns = source(run)
-            x, y = scale * columns[axis], columns.get(name, _EMPTY)
+            x = scale * columns[axis]
+            y = columns.get(name, _EMPTY)
             known = axis == "step" or np.nan_to_num(x).any()
             return (x, y) if len(y) and known else (_EMPTY, _EMPTY)
 
@@ -307,10 +310,13 @@ def _should_offer_log_scale(curves: Sequence[ChartCurve]) -> bool:
 
 def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
     """Yield a chart of the planned batch size, and of the measured gradient diversity."""
-    curves, changes, noise = [], False, False
+    curves = []
+    changes = False
+    noise = False
     for number, run in enumerate(runs):
         steps = run.steps
-        x, batch = steps["step"], run.nominal_batch_sizes()
+        x = steps["step"]
+        batch = run.nominal_batch_sizes()
         known = batch[np.isfinite(batch)]
         if not len(known):  # a loop without a loader
             continue

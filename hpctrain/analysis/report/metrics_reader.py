@@ -114,7 +114,8 @@ def float_or_nan(value: object) -> float:
 
 def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
     """Parse the metrics rows that begin in the byte range [start, stop)."""
-    parsed, rows = ParsedMetrics(), []
+    parsed = ParsedMetrics()
+    rows = []
     with open(path, "rb") as file:
         file.seek(max(start - 1, 0))
         lines = read_lines(file)

@@ -142,7 +142,8 @@ class RunHistory:
         A user's own training loop does not log intended sizes, so there a smaller batch that ends
         an epoch counts as the size before it.
         """
-        steps, actual = self.steps, self.steps["batch_global"]
+        steps = self.steps
+        actual = self.steps["batch_global"]
         if self.plan:
             after, sizes = np.array(self.plan).T
             planned = sizes[(np.searchsorted(after, steps["step"]) - 1).clip(0)]
@@ -244,7 +245,9 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
         means["step_s"] = np.where(same, elapsed, nan) / np.maximum(weights, 1.0)
     sums = {}
     for name in SUMMED_FIELDS:
-        added, start, before = means[name] * weights, 0, 0.0
+        added = means[name] * weights
+        start = 0
+        before = 0.0
         for line in totals:
             stop = int(np.searchsorted(steps["step"], line["step"], side="right"))
             if stop > start and isfinite(total := float_or_nan(line.get(name))):
@@ -252,7 +255,8 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
                 if not estimate.any():
                     estimate[-1] = 1.0
                 added[start:stop] = estimate / estimate.sum() * (total - before)
-                start, before = stop, total
+                start = stop
+                before = total
         sums[name] = _nan_cumsum(added)
     return sums
 
@@ -272,7 +276,8 @@ def _compute_run_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float
     last = lines[-1] if lines else {}
     if last and not totals["step"] > last["step"]:
         totals = {name: float_or_nan(last.get(name)) for name in totals}
-    seconds, timed = totals["step_s"], totals["samples"] - (last.get("after_samples") or 0)
+    seconds = totals["step_s"]
+    timed = totals["samples"] - (last.get("after_samples") or 0)
     return totals | {
         "seconds": seconds,
         "gigabytes": (totals["bytes_sent_intra"] + totals["bytes_sent_inter"]) / 1e9,

@@ -108,7 +108,8 @@ class BucketMessages:
 
     def __init__(self, codec: Codec, n: int, size: int, hops: Sequence[Hop]) -> None:
         bounds = (shard_bounds(n, owner, size) for owner in range(size))
-        self._codec, self._lengths = codec, [stop - start for start, stop in bounds]
+        self._codec = codec
+        self._lengths = [stop - start for start, stop in bounds]
         nbytes = [codec.message_bytes(length) for length in self._lengths]
         self.sums = np.empty(sum(nbytes), np.uint8)
         """The quantized sums of all slices, in the order of their owners."""

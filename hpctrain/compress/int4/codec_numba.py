@@ -24,8 +24,11 @@ from hpctrain.compress.kernel_cache import inlined, kernel
 _THRESHOLDS = tuple(map(np.float32, levels.THRESHOLDS))
 _MIN_RATIO = np.float32(levels.MIN_SCALE_RATIO)
 _MISMATCH = "the vectors and the messages must have the same number of chunks"
-_ZERO_CODE, _A, _B = np.float32(levels.ZERO_CODE), np.float32(A), np.float32(B)
-_VECTOR, _MESSAGE = float32[::1], uint8[::1]
+_ZERO_CODE = np.float32(levels.ZERO_CODE)
+_A = np.float32(A)
+_B = np.float32(B)
+_VECTOR = float32[::1]
+_MESSAGE = uint8[::1]
 
 
 @intrinsic
@@ -71,11 +74,13 @@ def _add_decoded_chunk(x_K: Any, message: Any, chunk: Any, n_chunks: Any) -> Non
 @inlined
 def _scale_bits(x_K: Any, sums_K: Any) -> Any:
     """Return the float32 bits of a chunk's scale; `sums_K` is scratch space."""
-    count, largest = int32(0), int32(0)
+    count = int32(0)
+    largest = int32(0)
     for j in range(CHUNK):
         # Non-negative floats order like their bit patterns, and integer max vectorizes.
         bits = np.float32(abs(x_K[j])).view(int32)
-        largest, count = max(largest, bits), int32(count + int32(bits != 0))
+        largest = max(largest, bits)
+        count = int32(count + int32(bits != 0))
     # The magnitudes are added in pairs: element j and j + 128, then j and j + 64, and so on.
     for j in range(32):
         even = (abs(x_K[j]) + abs(x_K[j + 128])) + (abs(x_K[j + 64]) + abs(x_K[j + 192]))
@@ -93,11 +98,13 @@ def _scale_bits(x_K: Any, sums_K: Any) -> Any:
 @inlined
 def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
     """Quantize `x_K` into one chunk of a message, and leave its rounding error in `x_K`."""
-    bits, at = _scale_bits(x_K, levels_K), uintp(SCALE_BYTES * chunk)
+    bits = _scale_bits(x_K, levels_K)
+    at = uintp(SCALE_BYTES * chunk)
     message[at], message[at + uintp(1)] = uint8(bits >> 16 & 255), uint8(bits >> 24 & 255)
     scale = np.int32(bits).view(float32)
     for j in range(CHUNK):
-        x, size = x_K[j], float32(0)
+        x = x_K[j]
+        size = float32(0)
         for level in range(len(_THRESHOLDS)):
             size = float32(level + 1) if abs(x) > scale * _THRESHOLDS[level] else size
         signed = -size if x < 0 else size
@@ -125,13 +132,16 @@ def encode_sum(
     `y_N` may be empty, and so may `received_MB`. `error_N` gets the rounding error, and may be
     `x_N` itself.
     """
-    n, n_chunks = len(x_N), -(-len(x_N) // CHUNK)
+    n = len(x_N)
+    n_chunks = -(-len(x_N) // CHUNK)
     fits = len(error_N) == n and (len(y_N) == n or len(y_N) == 0) and 0 <= start <= stop <= n_chunks
     if not (fits and received_MB.shape[1] == len(message) == n_chunks * (SCALE_BYTES + CODE_BYTES)):
         raise ValueError(_MISMATCH)
-    sum_K, scratch_K = carray(_chunk_on_stack(), CHUNK), carray(_chunk_on_stack(), CHUNK)
+    sum_K = carray(_chunk_on_stack(), CHUNK)
+    scratch_K = carray(_chunk_on_stack(), CHUNK)
     for chunk in range(start, stop):
-        first, length = uintp(chunk * CHUNK), uintp(min(CHUNK, n - chunk * CHUNK))
+        first = uintp(chunk * CHUNK)
+        length = uintp(min(CHUNK, n - chunk * CHUNK))
         if len(y_N):
             for j in range(length):
                 sum_K[j] = _multiply_add(y_N[first + j], factor, x_N[first + j])
@@ -150,12 +160,14 @@ def encode_sum(
 @kernel(void(_MESSAGE, _VECTOR, boolean, int64, int64))
 def decode_and_add(message: Any, out_N: Any, overwrite: Any, start: Any, stop: Any) -> None:
     """Decode the chunks [start, stop) of a message, and add them to `out_N` or overwrite it."""
-    n, n_chunks = len(out_N), -(-len(out_N) // CHUNK)
+    n = len(out_N)
+    n_chunks = -(-len(out_N) // CHUNK)
     if len(message) != n_chunks * (SCALE_BYTES + CODE_BYTES) or not 0 <= start <= stop <= n_chunks:
         raise ValueError(_MISMATCH)
     sum_K = carray(_chunk_on_stack(), CHUNK)
     for chunk in range(start, stop):
-        first, length = uintp(chunk * CHUNK), uintp(min(CHUNK, n - chunk * CHUNK))
+        first = uintp(chunk * CHUNK)
+        length = uintp(min(CHUNK, n - chunk * CHUNK))
         for j in range(CHUNK):
             sum_K[j] = 0
         if not overwrite:

@@ -14,7 +14,8 @@ CODE_BYTES = CHUNK // 2
 """Bytes that the codes of one chunk take."""
 ZERO_CODE = 7
 """The code of zero, which is also the number of levels on each side of zero."""
-A, B = 0.22, 0.055
+A = 0.22
+B = 0.055
 """Coefficients of the levels, which reach up to 4.2 times the mean magnitude."""
 LEVELS = [d * (A + B * d) for d in range(ZERO_CODE + 1)]
 THRESHOLDS = [(low + high) / 2 for low, high in pairwise(LEVELS)]

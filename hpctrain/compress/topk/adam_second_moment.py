@@ -60,7 +60,9 @@ class AdamSecondMoment:
         self.exp_avg_sq_N = torch.zeros_like(params_N)
         """The second moment v after the last committed step."""
         self._next_N = torch.zeros_like(params_N)
-        self._scaling, self._updates_R, self._lengths_R = scaling, updates_R, lengths_R
+        self._scaling = scaling
+        self._updates_R = updates_R
+        self._lengths_R = lengths_R
         self._factor_N: float | Tensor = 1.0
         self._eps_N: float | Tensor = 0.0
 

@@ -92,7 +92,8 @@ def add_change_and_select_by_chunk(
     def select_in_chunks(first: int, last: int) -> tuple[np.ndarray, np.ndarray]:
         part = slice(first * chunk, last * chunk)
         k = count_chunked_topk(len(residual_N[part]), chunk, density)
-        indices_K, values_K = np.empty(k, np.uint32), np.empty(k, np.float32)
+        indices_K = np.empty(k, np.uint32)
+        values_K = np.empty(k, np.float32)
         change = residual_N[part], decay, center_N[part], params_N[part]
         results = indices_K, values_K, unselected_sq_C[first:last]
         count = add_change_and_select(*change, chunk, density, *results)

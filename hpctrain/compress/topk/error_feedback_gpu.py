@@ -63,11 +63,17 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self.velocity_N = torch.zeros_like(grad_N if rule.momentum else grad_N[:0])
         self._residual_sq = AsyncHostCopy(torch.zeros((), dtype=torch.float32, device="cpu"))
         self._buffers = [self.residual_N] if has_residual else []
-        self._rule, self._grad_N, self._params_N = rule, grad_N, params_N
-        self._sum_N, self._has_residual, self.second_moment = sum_N, has_residual, second_moment
+        self._rule = rule
+        self._grad_N = grad_N
+        self._params_N = params_N
+        self._sum_N = sum_N
+        self._has_residual = has_residual
+        self.second_moment = second_moment
         self._next_velocity_N = torch.zeros_like(self.velocity_N)
         self._acc_N = self.residual_N if has_residual else torch.zeros_like(grad_N)
-        self._lr, self._clip, self._track_norm = 0.0, 1.0, True
+        self._lr = 0.0
+        self._clip = 1.0
+        self._track_norm = True
         self._accumulated = False
         self._prefetched: AsyncHostCopy | None = None
         """The device-to-host copy that the last `prefetch_*` call started."""
@@ -87,8 +93,12 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
         The accumulator (residual + lr * update direction) is marked as not yet computed.
         """
-        self._lr, self._clip, self._track_norm = lr, clip, track_norm
-        self._accumulated, self._prefetched, self._finite = False, None, None
+        self._lr = lr
+        self._clip = clip
+        self._track_norm = track_norm
+        self._accumulated = False
+        self._prefetched = None
+        self._finite = None
         if self._buffers:
             self._acc_N = self._unused_residual_buffer()
         if self.second_moment:
@@ -272,7 +282,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
     def _wait_for_host_copy(self) -> np.ndarray:
         """Wait for the pending device-to-host copy and return its array."""
         assert self._prefetched is not None
-        copy, self._prefetched = self._prefetched, None
+        copy = self._prefetched
+        self._prefetched = None
         return copy.wait_and_get_tensor().numpy()
 
     def _add_update_to_residual(self) -> None:
@@ -283,7 +294,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if self._accumulated:
             return
         self._accumulated = True
-        rule, grad = self._rule, self._grad_N
+        rule = self._rule
+        grad = self._grad_N
         if self._clip != 1.0:
             grad.mul_(self._clip)
         if rule.weight_decay:

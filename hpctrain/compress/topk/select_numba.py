@@ -26,7 +26,8 @@ WORD = 64
 """Elements that are compared at once, giving one bit each."""
 _TILE = 512
 """Elements that are accumulated before they are searched."""
-FLOATS, INDICES = float32[::1], uint32[::1]
+FLOATS = float32[::1]
+INDICES = uint32[::1]
 _intrinsic: Any = intrinsic  # its annotations count the typing context among the arguments
 
 
@@ -73,7 +74,8 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
 
     `indices` holds `count` entries, and has room for stop - start + 1 more.
     """
-    end, tail = uint64(count), stop - (stop - start) % WORD
+    end = uint64(count)
+    tail = stop - (stop - start) % WORD
     for first in range(start, tail, WORD):
         mask = _mask_above(x_N, first, limit)
         # Write three indices, but advance only on a hit: cheaper than a mispredicted branch.

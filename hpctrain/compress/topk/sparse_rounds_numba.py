@@ -86,10 +86,12 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         raise ValueError("the vectors differ in length")
     if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != -(-n // chunk):
         raise ValueError("the chunks or their density do not fit the vector")
-    found_L, bits_L = np.empty(min(chunk, n) + 1, np.uint32), np.empty(min(chunk, n), np.int32)
+    found_L = np.empty(min(chunk, n) + 1, np.uint32)
+    bits_L = np.empty(min(chunk, n), np.int32)
     count = 0
     for start in range(0, n, chunk):
-        stop, first = min(start + chunk, n), count
+        stop = min(start + chunk, n)
+        first = count
         k = math.ceil(density * (stop - start))
         if count + k > len(indices_K):
             raise ValueError("the buffers for the entries are too short")
@@ -100,7 +102,8 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         for i in range(m):
             bits_L[i] = magnitude_bits(residual_N[found_L[i]])
         cutoff = _find_cutoff(bits_L, m, k)
-        ties, kept = k - _count_above(bits_L, m, cutoff), uint64(0)
+        ties = k - _count_above(bits_L, m, cutoff)
+        kept = uint64(0)
         for i in range(m):
             tied = (bits_L[i] == cutoff) & (ties > 0)
             ties -= tied

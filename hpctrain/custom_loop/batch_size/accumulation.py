@@ -54,12 +54,14 @@ class GradientAccumulator:
         """The factor on the learning rate of the update that was last due."""
         self.divides_gradients = True
         """False if the loop weights its losses by samples, which yields the mean already."""
-        self._is_due, self._is_synced = False, True
+        self._is_due = False
+        self._is_synced = True
         self._checks_clearing = True
         self._grad_nodes: dict[Tensor, Any] = {}
         """The parameters' `AccumulateGrad` nodes, which torch holds only weakly."""
         self._script_lrs: list[tuple[dict[str, Any], Any]] = []
-        self._without_sync, self._gradient_hooks = ExitStack(), ExitStack()
+        self._without_sync = ExitStack()
+        self._gradient_hooks = ExitStack()
         self._cleanup = ExitStack()
         if model.ddp is not None:
             note = torch.compiler.disable(self._note_sync_mode)

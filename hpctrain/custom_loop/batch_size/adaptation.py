@@ -38,7 +38,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self, loop: ScriptLoop, options: BatchOptions, loaders: list[PositionTrackingLoader]
     ) -> None:
         assert options.policy is not None
-        loader, model = next(iter(loaders), None), loop.model
+        loader = next(iter(loaders), None)
+        model = loop.model
         self._policy, self._per_pass = fit_policy_to_loader(options.policy, loader, loop.comm.size)
         super().__init__(loop, options, loaders)
         self._lr_scaling, self._reference_batch = options.lr_scaling, self._policy.batch_global
@@ -84,7 +85,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._clock.step += 1
         self._clock.samples += self._samples_of_update()
         if self._losses:
-            losses, self._losses = self._losses, []
+            losses = self._losses
+            self._losses = []
             self._totals.loss += float(sum(losses))
             self._totals.samples += len(losses)
         self._end_update()
@@ -166,7 +168,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
             self._decide()
         assert self._controller.decision is not None
         decision = self._round_to_passes(self._controller.decision)
-        batch, per_replica = decision.batch_global, decision.batch_global // self._n_replicas
+        batch = decision.batch_global
+        per_replica = decision.batch_global // self._n_replicas
         lr_factor = self._lr.lr_at(0, 1, 1, batch, per_replica, gain=decision.gain)
         self.accumulator.begin_update(batch // self._per_pass, lr_factor)
         super()._begin_update()

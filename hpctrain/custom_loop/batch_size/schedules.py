@@ -79,4 +79,6 @@ class ScheduleFollower:
             if positions:  # on another world size, the schedulers may have been moved
                 for index, step in enumerate(json.loads(str(state.counters.get("steps", "[]")))):
                     positions[index] += self._schedulers[index].last_epoch - step
-            self._positions, self._advances, self._epoch = positions, advances, epoch
+            self._positions = positions
+            self._advances = advances
+            self._epoch = epoch

@@ -25,7 +25,8 @@ def plan_measurement(
     Raises:
         UsageError: They do not fit the script; the message says what does.
     """
-    model, sharded = loop.model, is_sharded(loop.model.user_model)
+    model = loop.model
+    sharded = is_sharded(loop.model.user_model)
     options = BatchOptions.from_arguments(model.optimizer, is_sharded=sharded, **arguments)
     if options and sharded and not fsdp2_modules(model.user_model):
         raise UsageError(

@@ -178,7 +178,8 @@ def _find_running_loops(frame: FrameType) -> tuple[ast.AST, list[Loop]]:
         if not node.lineno <= frame.f_lineno <= (node.end_lineno or 0):
             continue
         if isinstance(node, ast.FunctionDef):
-            scope, loops = node, []
+            scope = node
+            loops = []
         else:
             loops.append(node)
     return scope, loops

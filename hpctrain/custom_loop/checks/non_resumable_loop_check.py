@@ -138,7 +138,8 @@ def _describe_restart(
     target: ast.expr | None, call: ast.Call, loop: ast.For, frame: FrameType
 ) -> str | None:
     """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
-    name, text = _callee_name(call), ast.unparse(call)
+    name = _callee_name(call)
+    text = ast.unparse(call)
     first_batch = f"{_first_batch_owner(call, frame)}.first_batch"
     if name == "enumerate" and isinstance(target, ast.Tuple):
         start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]

@@ -43,7 +43,8 @@ class UnsavedStateChecker:
     """
 
     def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
-        self._state, self._warn = state, warnings.warn
+        self._state = state
+        self._warn = warnings.warn
         self._thread = threading.get_ident()
         self._checked: WeakSet[Any] = WeakSet()
         self._first_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()

@@ -96,7 +96,8 @@ def node_mesh() -> DeviceMesh:
             "torch.distributed runs already; make the mesh of its ranks on this node with "
             "torch.distributed.device_mesh.DeviceMesh, or leave init_process_group out"
         )
-    kind, node = device().type, world_communicator().node()
+    kind = device().type
+    node = world_communicator().node()
     store = init_torch_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
     atexit.register(_destroy_process_group, store)
     return DeviceMesh(kind, list(range(node.size)))

@@ -25,8 +25,10 @@ from hpctrain.transport.group_timeouts import chosen_timeout_s, torch_timeout_s
 SYNC_ROUND_PHASE = "a synchronization round in optimizer.step()"
 """The phase in which a replica waits for the other replicas."""
 
-_WARN_S, _HEARTBEAT_S = 60.0, 2.5
-_UNEVEN_WARN_S, _UNEVEN_ABORT_S = 10.0, 30.0
+_WARN_S = 60.0
+_HEARTBEAT_S = 2.5
+_UNEVEN_WARN_S = 10.0
+_UNEVEN_ABORT_S = 30.0
 """Seconds that all replicas must have waited before unequal step counts warn, and abort."""
 
 
@@ -42,7 +44,8 @@ class SyncPoint(enum.IntEnum):
     def __new__(cls, description: str) -> SyncPoint:
         """Create an enum member from its description, numbering the members from 0."""
         point = int.__new__(cls, len(cls.__members__))
-        point._value_, point.description = int(point), description
+        point._value_ = int(point)
+        point.description = description
         return point
 
     BACKWARD = "backward()"

@@ -197,7 +197,8 @@ class DdpGradientReducer(LoopExchange):
 
     def _return_buckets(self, factor: Tensor | None) -> None:
         """Copy the sums into DDP's buckets, multiplied by a scalar if one is given. Local."""
-        buckets, self._buckets = self._buckets, []
+        buckets = self._buckets
+        self._buckets = []
         for bucket, future in buckets:
             for parameter, gradient_N in _split_bucket(bucket):
                 if factor is None:  # torch skips the copy of a lent gradient onto itself

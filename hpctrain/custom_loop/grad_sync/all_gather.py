@@ -52,7 +52,8 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
     # MPI cannot sum half precision, booleans or small integer types.
     narrowest = torch.float32 if local.is_floating_point() else torch.int64
     sum_dtype = torch.promote_types(local.dtype, narrowest)
-    before, after = sum(counts[: comm.rank]), sum(counts[comm.rank + 1 :])
+    before = sum(counts[: comm.rank])
+    after = sum(counts[comm.rank + 1 :])
     zeros = local.new_zeros(before + after, *local.shape[1:])
     padded = torch.cat([zeros[:before], local, zeros[before:]]).to(sum_dtype)
     rows: Tensor = DifferentiableAllreduce.apply(padded, comm, coordinator)

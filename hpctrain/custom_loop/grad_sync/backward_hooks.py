@@ -28,7 +28,8 @@ from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.transport.communicator import Communicator
 
-_WEIGHTED_SLOT, _SAMPLES_SLOT = len(SyncPoint), len(SyncPoint) + 1
+_WEIGHTED_SLOT = len(SyncPoint)
+_SAMPLES_SLOT = len(SyncPoint) + 1
 """Positions in the int64 message of a rendezvous, after one slot for each `SyncPoint`."""
 _HASH_SLOT, _HASH_SQ_SLOT, _RNG_SLOT = range(_SAMPLES_SLOT + 1, _SAMPLES_SLOT + 4)
 _FLAGS_SLOT = _RNG_SLOT + 6
@@ -58,7 +59,8 @@ class BackwardCoordinator:
         *,
         sums_grads: bool = False,
     ) -> None:
-        self._comm, self.sums_grads = comm.duplicate(), sums_grads
+        self._comm = comm.duplicate()
+        self.sums_grads = sums_grads
         self._num_shards = world.size / comm.size
         """Ranks per sharded model. FSDP averages over them, so a sum is multiplied by this."""
         self._thread = get_ident()
@@ -197,7 +199,8 @@ class BackwardCoordinator:
         message = np.concatenate([message, *flags])
         self._comm.iallreduce(message).wait()  # unlike allreduce, this sleeps while it waits
         self._check_ranks_at_same_point(point, message)
-        checksums, rng = message[_RNG_SLOT:_FLAGS_SLOT].tolist(), self._shared_rng
+        checksums = message[_RNG_SLOT:_FLAGS_SLOT].tolist()
+        rng = self._shared_rng
         same_shuffle = rng is None or rng.verify_checksums(checksums, self._comm.size)
         if not same_shuffle and not self.data_is_split:
             raise UsageError(
@@ -261,13 +264,15 @@ class BackwardCoordinator:
         `flags` holds the sums over ranks of the reducers' `has_grad_flags`, concatenated.
         """
         accumulated = any(reducer.adds_to_grads for reducer in self.reducers)
-        reached, rest = [], iter(flags)
+        reached = []
+        rest = iter(flags)
         for reducer in self.reducers:
             has_grads, *ranks = islice(rest, 1 + len(reducer.parameters))
             if has_grads:
                 reducer.reduce_gradients(totals, local_counts, ranks)
                 reached += [p for p in reducer.flat.parameters if p.grad is not None]
-        graph, self._graph_grads = self._graph_grads, {}
+        graph = self._graph_grads
+        self._graph_grads = {}
         if not graph:
             return
         divisor = max(1, totals[1] or totals[0])
@@ -289,7 +294,8 @@ class BackwardCoordinator:
 
     def _warn_if_same_batches(self, hash_sum: int, squares: int) -> None:
         """Warn if the first gradients were equal on all ranks, a sign of unsharded data."""
-        size, self._grad_hash = self._comm.size, 0
+        size = self._comm.size
+        self._grad_hash = 0
         # The hashes are all equal if their variance is zero.
         self._identical_passes += size > 1 and hash_sum > 0 and size * squares == hash_sum**2
         always_equal = self._identical_passes == _CHECKED_PASSES == self.num_reductions
@@ -301,7 +307,8 @@ class BackwardCoordinator:
 
     def _check_ranks_at_same_point(self, point: SyncPoint, message: np.ndarray) -> None:
         """Raise `UsageError` on all ranks if they came from incompatible points of the loop."""
-        size, joined = self._comm.size, int(message[SyncPoint.JOIN])
+        size = self._comm.size
+        joined = int(message[SyncPoint.JOIN])
         in_autograd = SyncPoint.GATHER_BACKWARD, SyncPoint.DOUBLE_BACKWARD
         unanimous = SyncPoint.COLLECTIVE, SyncPoint.NEXT_BATCH, *in_autograd
         mismatch = any(0 < message[place] < size for place in unanimous)

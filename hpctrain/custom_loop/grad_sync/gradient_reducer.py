@@ -209,7 +209,8 @@ class GradientReducer(LoopExchange):
         if not self.is_accumulating:
             self._update_hooks.gradients.find_discarded()
             self._stash_gradients()
-        before, samples = self._samples, totals[1]
+        before = self._samples
+        samples = totals[1]
         self._divisor = divisor = self._grad_mean_divisor(*totals)
         reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
@@ -247,7 +248,8 @@ class GradientReducer(LoopExchange):
         self._restore_stashed_grads(before / divisor if samples else 1.0)
         if samples:
             self._samples = divisor
-        self.is_accumulating, self.grads_averaged = False, True
+        self.is_accumulating = False
+        self.grads_averaged = True
         self._other_has_stepped = False
         if self.manual_updates:
             self._param_checksum = combined_tensor_checksum(self.trainable_tensors())
@@ -517,7 +519,8 @@ class GradientReducer(LoopExchange):
                 self._set_grad(parameter, restored)
             elif self.adds_to_grads:
                 parameter.grad.add_(gradient, alpha=factor)
-        self.adds_to_grads, self._stash = False, {}
+        self.adds_to_grads = False
+        self._stash = {}
 
     def _set_grad(self, parameter: nn.Parameter, gradient: Tensor) -> None:
         """Set a parameter's `.grad`, as a view of the flat gradient vector if it is in it.

@@ -87,7 +87,8 @@ class NonFiniteGradGuard:
 
     def raise_if_last_step_skipped(self) -> None:
         """Raise `NonFinite` if the GPU skipped the previous update because of inf or NaN."""
-        host_flag, self._host_flag = self._host_flag, None
+        host_flag = self._host_flag
+        self._host_flag = None
         if host_flag is not None and host_flag.wait_and_get_tensor():
             raise NonFinite(
                 "a gradient of the last update was inf or NaN; the GPU has skipped that update. "

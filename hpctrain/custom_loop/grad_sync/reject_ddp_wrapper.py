@@ -52,7 +52,8 @@ def forbid_ddp_wrapping(updates: UpdateHooks) -> ExitStack:
         if wraps and child is not None and set(child.parameters()) & set(model.parameters()):
             raise UsageError(_DDP_ERROR_MESSAGE)
 
-    hooks, until_first_step = ExitStack(), ExitStack()
+    hooks = ExitStack()
+    until_first_step = ExitStack()
     hooks.callback(register_module_module_registration_hook(on_new_child).remove)
     hooks.callback(until_first_step.close)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:

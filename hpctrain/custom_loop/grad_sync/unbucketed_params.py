@@ -31,7 +31,8 @@ def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: in
     values = torch.empty(0, *parameter.shape[1:], dtype=_allreduce_dtype(parameter), device="cpu")
     if parameter.grad is not None:
         local = parameter.grad.detach().coalesce().cpu()
-        rows, values = local.indices()[0], local.values().to(values.dtype)
+        rows = local.indices()[0]
+        values = local.values().to(values.dtype)
     all_rows = b"".join(comm.allgather_bytes(rows.numpy().tobytes()))
     all_values = b"".join(comm.allgather_bytes(values.numpy().tobytes()))
     rows = torch.from_numpy(np.frombuffer(all_rows, np.int64).copy())

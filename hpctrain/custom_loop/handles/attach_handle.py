@@ -55,7 +55,9 @@ class GradSyncHandle(LoopHandle):
         reducer: GradientReducer,
     ) -> None:
         super().__init__(comm, model)
-        self._coordinator, self._reducer, self._optimizer = coordinator, reducer, reducer.optimizer
+        self._coordinator = coordinator
+        self._reducer = reducer
+        self._optimizer = reducer.optimizer
         self._updates = 0
         self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in model.hooks.given})
         """The parameters that each optimizer had at its last step, by id."""
@@ -98,7 +100,8 @@ class GradSyncHandle(LoopHandle):
         self._record_batch_size(samples)
         if (manager := self._context.resume_manager) and manager.measurement:
             manager.measurement.note_weighted_loss()
-        reductions, weight = self._coordinator.num_reductions, samples
+        reductions = self._coordinator.num_reductions
+        weight = samples
         if (shard_comm := self._reducer.shard_comm) is not None:
             if loss is None:
                 raise UsageError(

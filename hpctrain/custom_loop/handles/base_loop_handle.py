@@ -76,11 +76,13 @@ class LoopHandle:
     """
 
     def __init__(self, comm: Communicator, model: CheckpointedModel) -> None:
-        self.rank, self.size = comm.rank, comm.size
+        self.rank = comm.rank
+        self.size = comm.size
         self.has_samples = True
         """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
         """
-        self._comm, self._is_closed = comm, False
+        self._comm = comm
+        self._is_closed = False
         self._is_joined = False
         self.model = model
         self.called_model = model.user_model

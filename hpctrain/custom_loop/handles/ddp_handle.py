@@ -30,7 +30,8 @@ class DdpReplicaHandle(ReplicaHandle):
             self._average_replicas()
 
     def _takes_recorded_loss(self) -> bool:
-        awaited, self._awaits_loss = self._awaits_loss, False
+        awaited = self._awaits_loss
+        self._awaits_loss = False
         return awaited
 
     def _remove_model_hooks(self, *, collective: bool) -> None:

@@ -94,8 +94,11 @@ class DistributedLoader(PositionTrackingLoader):
         if loader.num_workers:
             check_tmpdir_path_length()
         _check_same_subset(loader.dataset, comm)
-        self._wrapped, self._comm, self._set_weight = loader, comm.duplicate(), set_weight
-        self._on_start, self._loss_weight = on_start, 1.0
+        self._wrapped = loader
+        self._comm = comm.duplicate()
+        self._set_weight = set_weight
+        self._on_start = on_start
+        self._loss_weight = 1.0
         self.per_rank = per_rank
         self._batches_per_step = comm.size if per_rank else 1
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
@@ -147,7 +150,8 @@ class DistributedLoader(PositionTrackingLoader):
         """
         from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm
 
-        before, weights = self._loss_weight, SyncBatchNormRankWeight()
+        before = self._loss_weight
+        weights = SyncBatchNormRankWeight()
         undo = convert_to_sync_batchnorm(model, self._comm, weights)
         try:
             for batch, _ in self._iter_batches(0):  # also updates layers that were synced before
@@ -220,7 +224,8 @@ class DistributedLoader(PositionTrackingLoader):
 
         The result can be restored at any world size.
         """
-        rng, saved = self._find_sampler_generator(), self._pass_start
+        rng = self._find_sampler_generator()
+        saved = self._pass_start
         rng_state = rng.get_state() if rng is not None and saved is None else saved
         return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
@@ -232,7 +237,8 @@ class DistributedLoader(PositionTrackingLoader):
         peeks = state.get("looks", 0)
         peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
         super().load_state_dict(older | state | {"looks": peeks})
-        self._seed, self._pass_start = state["seed"], state["sampler"]
+        self._seed = state["seed"]
+        self._pass_start = state["sampler"]
         self._adapt_to_changed_sizes(state)
 
     def _iter_local_indices(
@@ -267,7 +273,8 @@ class DistributedLoader(PositionTrackingLoader):
         and one that leaves early would miss a later broadcast.
         """
         steps = _BROADCAST_BATCHES if training else max(_BROADCAST_BATCHES, (self.length or 0) + 1)
-        size, is_last = steps * self._batches_per_step, False
+        size = steps * self._batches_per_step
+        is_last = False
         batches = self._draw_batch_indices()
         blocks = draw_batches_in_seeded_chunks(batches, size, self._seed, self.num_passes)
         while not is_last:

@@ -41,7 +41,8 @@ class LoaderChangeDetector:
         size = size if isinstance(size, int) else None
         self.batch_size = size
         self._sizes = {"batch size": size, "samples": samples, "batches": batches}
-        self.ranks, self._warn = ranks, warn
+        self.ranks = ranks
+        self._warn = warn
         self.last_batch: tuple[int, Sequence[Any]] | None = None
         """The 1-based number of the latest batch of this pass, and its first sample indices."""
         self._first_batch_hash: str | None = None
@@ -70,7 +71,8 @@ class LoaderChangeDetector:
         now = self._sizes
         changed = [key for key in now if saved[key] and now[key] and saved[key] != now[key]]
         if not changed:
-            self.last_batch, self._first_batch_hash = saved["last"], saved["first"]
+            self.last_batch = saved["last"]
+            self._first_batch_hash = saved["first"]
             return consumed
         if "batch size" in changed:
             at_end = consumed == saved["batches"] and now["batches"]

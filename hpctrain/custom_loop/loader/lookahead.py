@@ -107,11 +107,13 @@ class Lookahead:
         probe = self._probe
         probe.pause()
         if probe.has_trained and (not self.depth or len(probe.counts) > 1):
-            self._depth, self._is_measuring = self.depth, False
+            self._depth = self.depth
+            self._is_measuring = False
             if probe.counts[:1] == [1]:
                 self._direct_readers.add(self._reader)
         elif probe.num_fetched >= _MAX_MEASURED_BATCHES:
-            self._depth, self._is_measuring = self.depth if probe.counts else 0, False
+            self._depth = self.depth if probe.counts else 0
+            self._is_measuring = False
 
     def before_fetch(self) -> bool:
         """Record or restore the random state of the next batch; True if that is a repeated one."""

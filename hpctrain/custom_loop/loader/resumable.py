@@ -53,9 +53,11 @@ class ResumableLoader(PositionTrackingLoader):
         self, name: str, loader: DataLoader[Any], comm: Communicator, random: LoopRngState
     ) -> None:
         super().__init__()
-        self._name, self._random = name, random
+        self._name = name
+        self._random = random
         self._loader: Any = loader
-        self._rank, self._size = comm.rank, comm.size
+        self._rank = comm.rank
+        self._size = comm.size
         self._source: Any = vars(loader).get("base_dataloader", loader)  # Accelerate wraps it
         self._stateful = hasattr(self._source, "load_state_dict")
         self._is_stream = isinstance(self._source.dataset, IterableDataset)
@@ -140,7 +142,8 @@ class ResumableLoader(PositionTrackingLoader):
         A resumed epoch first restores the sampler attributes and the RNG state of its beginning, so
         that the sampler draws the same order. The loop's RNG state is put back after the skip.
         """
-        resuming, loop_rng = self._pass_start is not None, self._random.state()
+        resuming = self._pass_start is not None
+        loop_rng = self._random.state()
         if resuming:
             self._attributes.restore_attributes(self._pass_start["numbers"])
             tensors = {name: Placed(tensor) for name, tensor in self._pass_start["random"].items()}
@@ -187,7 +190,8 @@ class ResumableLoader(PositionTrackingLoader):
             samples = sampler_pass.pop_next_batch_size(batch)
             self._fingerprint.last_batch = sampler_pass.last_batch
             yield batch, samples * self._size
-        self._yields_all, self._yields_all_known = sampler_pass.num_requested == number, True
+        self._yields_all = sampler_pass.num_requested == number
+        self._yields_all_known = True
 
     def _fetch_batch(self, batches: Iterator[Any], sampler_pass: ResumableSamplerIterator) -> Any:
         """Return the `DataLoader`'s next batch, or the sentinel `_END` after the last one.
@@ -251,7 +255,8 @@ class ResumableLoader(PositionTrackingLoader):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
         super().load_state_dict(state)
-        self._yields_all, self._yields_all_known = state["each"], state["known"]
+        self._yields_all = state["each"]
+        self._yields_all_known = state["known"]
         self._must_replay = self._is_stream or not self._yields_all
         if state["ranks"] != self._size:
             self._resume_at_new_world_size(state)
@@ -270,7 +275,8 @@ class ResumableLoader(PositionTrackingLoader):
             self._consumed += len(state["ahead"])
             self.lookahead.repeat([])
         if _has_dataset_state(state["left"]):
-            self._saved_state, self._must_replay = state["left"], False
+            self._saved_state = state["left"]
+            self._must_replay = False
 
     def _resume_at_new_world_size(self, state: dict[str, Any]) -> None:
         """Estimate the batch at which to resume the epoch when the world size has changed.
@@ -282,7 +288,8 @@ class ResumableLoader(PositionTrackingLoader):
         # Accelerate nests its samplers differently on one rank, and sets their epoch itself.
         scalars = {key: value for key, value in scalars.items() if self._attributes.has_owner(key)}
         self._attributes.restore_attributes(scalars)
-        before, now = state["length"], self.length
+        before = state["length"]
+        now = self.length
         if self._stateful:
             self._consumed = 0
         elif before and now and now != before:

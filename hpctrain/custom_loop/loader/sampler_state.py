@@ -176,8 +176,10 @@ class ResumableSamplerIterator(Iterator[Any]):
         lazy: bool,
         check: Callable[[Iterator[Any]], Iterator[Any]],
     ) -> None:
-        self._seed, self._order_seed = seed, order_seed
-        self._consumed, self._start = consumed, consumed if skip_consumed else 0
+        self._seed = seed
+        self._order_seed = order_seed
+        self._consumed = consumed
+        self._start = consumed if skip_consumed else 0
         self.num_requested = 0
         """Batches requested in this epoch, including those before a resume."""
         self._in_flight: deque[tuple[int, tuple[int, Sequence[Any]]]] = deque()
@@ -186,8 +188,11 @@ class ResumableSamplerIterator(Iterator[Any]):
         """The number of the batch that was yielded last, and its first sample indices."""
         self.restore_rng = ExitStack()
         """Restores the loop's RNG state when closed; non-empty while that state is swapped out."""
-        self._has_workers, self._seed_in_process = has_workers, seed_in_process
-        self._lazy, self._check, self._thread = lazy, check, get_ident()
+        self._has_workers = has_workers
+        self._seed_in_process = seed_in_process
+        self._lazy = lazy
+        self._check = check
+        self._thread = get_ident()
 
     def start_at_resume_position(self, sampler: Any) -> ResumableSamplerIterator:
         """Start iterating over `sampler` at the resume position, and return this iterator."""
@@ -203,7 +208,8 @@ class ResumableSamplerIterator(Iterator[Any]):
 
     def __next__(self) -> Any:
         """Return the next batch's indices, and arrange for the loading process to be seeded."""
-        index, seed = next(self._indices), next(self._batch_seeds)
+        index = next(self._indices)
+        seed = next(self._batch_seeds)
         self.restore_rng.close()
         self.num_requested += 1
         samples = index if isinstance(index, (list, tuple)) else [index]

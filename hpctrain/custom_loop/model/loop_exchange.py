@@ -338,7 +338,8 @@ class LoopExchange:
 
     def _read_overflow_if_unapplied(self) -> None:
         """Wait for the GPU's check of the last sum, unless the loop has applied all of it."""
-        check, self._unread_check = self._unread_check, None
+        check = self._unread_check
+        self._unread_check = None
         if check and self._rollback.has_unapplied:
             finite, reached = check
             if not finite.wait_and_get_tensor():

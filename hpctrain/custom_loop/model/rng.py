@@ -171,7 +171,8 @@ class LoopRngState(RngState):
         shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
         same_size = "torch" in state.tensors
         # Turn the shared RNG off, or the seeding below would reseed it too.
-        shared_rng, ACTIVE_RNG.shared = ACTIVE_RNG.shared, None
+        shared_rng = ACTIVE_RNG.shared
+        ACTIVE_RNG.shared = None
         if same_size:
             self.load_state(state)
         else:

@@ -74,7 +74,8 @@ class ReplicaSynchronizer:
         pool: CollectivesPool | None = None,
         has_scaler: bool = False,
     ) -> None:
-        self._optimizer, self._shard_comm = optimizer, shard_comm
+        self._optimizer = optimizer
+        self._shard_comm = shard_comm
         self._known = {id(p): p for p in model.parameters() if p.requires_grad}
         """The trainable parameters by `id`. A tensor's own hash is too slow for every step."""
         self._model = model

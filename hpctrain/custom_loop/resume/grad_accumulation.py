@@ -30,7 +30,8 @@ class GradAccumulationMonitor:
 
     def __init__(self, models: Sequence[CheckpointedModel]) -> None:
         self._models = models
-        self._updated_at_step, self._updated_at_s = -1, time.monotonic()
+        self._updated_at_step = -1
+        self._updated_at_s = time.monotonic()
         self._intervals_s = (0.0, 0.0)
         """The last two times between updates that took several steps."""
         self._has_updated = False
@@ -62,15 +63,18 @@ class GradAccumulationMonitor:
             now_s = time.monotonic()
             took_s = now_s - self._updated_at_s if step > self._updated_at_step + 1 else 0.0
             self._intervals_s = self._intervals_s[1], took_s
-            self._updated_at_step, self._updated_at_s = step, now_s
+            self._updated_at_step = step
+            self._updated_at_s = now_s
 
     def poll_accumulation(self) -> bool:
         """Record the progress since the last poll, and return True if gradients await an update.
 
         Call it at each step while a checkpoint is due.
         """
-        has_updated, self._has_updated = self._has_updated, False
-        previous, self._checksums = self._checksums, []
+        has_updated = self._has_updated
+        self._has_updated = False
+        previous = self._checksums
+        self._checksums = []
         if any(model.is_accumulating for model in self._models):
             return True
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
@@ -106,4 +110,5 @@ class GradAccumulationMonitor:
 
     def reset_after_checkpoint(self) -> None:
         """After a checkpoint, reset the count of optimizer steps for which it was delayed."""
-        self._checksums, self._waited_updates = [], 0
+        self._checksums = []
+        self._waited_updates = 0

@@ -207,7 +207,8 @@ class LoopCheckpoints:
             True if there were any.
         """
         self.reach(Place.JOIN)
-        joined, self._joined = self._joined, None
+        joined = self._joined
+        self._joined = None
         has_changed = None  # stays None on a rank that has trained in this job
         if joined and self._saved_point == self._position.resume_point:
             has_changed = joined[1] != self._checksum()

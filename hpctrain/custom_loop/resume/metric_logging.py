@@ -89,13 +89,18 @@ class MetricLogger:
         synchronous: bool,
         on_gpu: bool,
     ) -> None:
-        self._comm, self._logger, self._extra_fields = comm.duplicate(), logger, extra_fields
-        self._every, self._synchronous, self._on_gpu = every, synchronous, on_gpu
+        self._comm = comm.duplicate()
+        self._logger = logger
+        self._extra_fields = extra_fields
+        self._every = every
+        self._synchronous = synchronous
+        self._on_gpu = on_gpu
         self._trigger = IntervalTrigger(every)
         self._trigger.should_fire(progress.step)
         self._names = list(_TOP_LEVEL_METRICS)
         """The metric names that all ranks know, in the order of the all-reduce message."""
-        self._local_names, self._all_names = MetricNameFilter(), MetricNameFilter()
+        self._local_names = MetricNameFilter()
+        self._all_names = MetricNameFilter()
         """Enforce the limits on metric names: for this rank, and for all ranks together."""
         self._exceeded_limits: set[str] = set()
         self._pending: WeightedSums = {}
@@ -107,7 +112,8 @@ class MetricLogger:
         self._last_row: tuple[int, dict[str, float]] = -1, {}
         self._first_step = progress.step + 1
         self._window_start = progress.step, progress.samples, time.monotonic()
-        self._samples, self._batch = progress.samples, 0
+        self._samples = progress.samples
+        self._batch = 0
         self._bytes = self._bytes_sent()
 
     def add_values(self, values: Mapping[str, Any], samples: float) -> None:
@@ -184,7 +190,8 @@ class MetricLogger:
         snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
         index = min(progress.step - self._window_start[0], self._every)
         row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
-        row.progress, row.lr = snapshot, lr
+        row.progress = snapshot
+        row.lr = lr
         _add_weighted_sums(row.sums, self._pending)
         self._pending = {}
         return row
@@ -194,8 +201,11 @@ class MetricLogger:
 
         This computes their throughput, and starts copying metric sums from the GPU to the host.
         """
-        step, samples, now_s = progress.step, progress.samples, time.monotonic()
-        n_steps, elapsed_s = max(step - self._window_start[0], 1), now_s - self._window_start[2]
+        step = progress.step
+        samples = progress.samples
+        now_s = time.monotonic()
+        n_steps = max(step - self._window_start[0], 1)
+        elapsed_s = now_s - self._window_start[2]
         n_samples = samples - self._window_start[1]
         fields = {
             "step_s": elapsed_s / n_steps,
@@ -204,9 +214,12 @@ class MetricLogger:
             "bytes_source": self._comm.ledger.source,
             **self._extra_fields(),
         }
-        bytes_before, self._bytes = self._bytes, self._bytes_sent()
+        bytes_before = self._bytes
+        self._bytes = self._bytes_sent()
         window = _MetricsWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
-        self._rows, self._batch, self._window_start = {}, 0, (step, samples, now_s)
+        self._rows = {}
+        self._batch = 0
+        self._window_start = (step, samples, now_s)
         totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
         if tensors := [total for total in totals if isinstance(total, Tensor)]:
             stacked = torch.stack([t.to(tensors[0].device) for t in tensors])
@@ -221,7 +234,8 @@ class MetricLogger:
         shape (2 + (every + 1) * names, 2): whether a rank has new or refused names, the bytes sent,
         and the total and weight of each name in each row.
         """
-        window, self._closed_window = self._closed_window, None
+        window = self._closed_window
+        self._closed_window = None
         if window is None:
             return
         self._finish_allreduce()
@@ -229,7 +243,8 @@ class MetricLogger:
         columns = {name: column for column, name in enumerate(self._names)}
         table = np.zeros((self._every + 1, len(columns), 2))
         for index, row in window.rows.items():
-            sums, row.sums = row.sums, {}
+            sums = row.sums
+            row.sums = {}
             for name, (total, weight) in sums.items():
                 pair = next(copied) if isinstance(total, Tensor) else total, weight
                 if name in columns:
@@ -282,7 +297,8 @@ class MetricLogger:
         if window.is_written:
             return
         window.is_written = True
-        rows, last = window.rows, max(window.rows)
+        rows = window.rows
+        last = max(window.rows)
         table: Any = message[2:].reshape(self._every + 1, -1, 2).tolist()
         known: list[WeightedSums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
         reduced: dict[int, WeightedSums] = {index: {} for index in rows}

@@ -156,7 +156,8 @@ class OptimizerWrapperState:
     """Saves the state that an optimizer wrapper adds to its inner optimizer's. Local."""
 
     def __init__(self, wrapper: Any, inner: torch.optim.Optimizer) -> None:
-        self._wrapper, self._inner = wrapper, inner
+        self._wrapper = wrapper
+        self._inner = inner
 
     def state_dict(self) -> dict[str, Any]:
         """Return the entries that an optimizer wrapper adds to its inner optimizer's state dict.
@@ -199,5 +200,6 @@ def _load_local_optim_state_dict(optimizer: Any, state: Any) -> None:
     if _is_zero_redundancy_optimizer(optimizer):
         for group, settings in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(settings)
-        optimizer, state = optimizer.optim, state["share"]
+        optimizer = optimizer.optim
+        state = state["share"]
     load_received_state_dict(optimizer, state)

@@ -49,7 +49,8 @@ class RunDirectoryLock:
         keeper: TensorKeeper | None = None,
     ) -> None:
         # The launcher's choice wins over `out`: job scripts watch the directory that they name.
-        root, own = os.environ.get(RUN_DIR_VAR), None if out is None else os.fspath(out)
+        root = os.environ.get(RUN_DIR_VAR)
+        own = None if out is None else os.fspath(out)
         used = _USED_FOLDERS.setdefault(comm, [])
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
         earlier = [name for launcher_folder, name in used if launcher_folder == root]
@@ -73,7 +74,8 @@ class RunDirectoryLock:
                 first = outs[0] if outs else None
                 with sharing_errors(comm):  # the others wait in `open_and_lock_run_folder`
                     folder = choose_training_folder(folder, own or "", first, outs)
-        folder, runs_dir = folder and relative_to_cwd(folder), relative_to_cwd(start / RUNS_DIR)
+        folder = folder and relative_to_cwd(folder)
+        runs_dir = relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper)
         self.run = self.exit_stack.enter_context(locked_run)
         self._n_earlier = len(used)

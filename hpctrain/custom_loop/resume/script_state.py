@@ -70,7 +70,9 @@ class ScriptCheckpointState:
         if reserved := sorted(_RESERVED_NAMES & objects.keys()):
             raise UsageError(f"track({reserved[0]}=...): this name is reserved; use another")
         _check_ranks_save_same_objects(comm, sorted(objects))
-        self.models, self._comm, self._warnings = models, comm, warnings
+        self.models = models
+        self._comm = comm
+        self._warnings = warnings
         self._restored_fingerprint: object = None
         """The fingerprint of the modules and optimizers as `track` has restored them."""
         self.replicas = next((model.replicas for model in models if model.replicas), None)
@@ -253,7 +255,8 @@ class ScriptCheckpointState:
         Raises:
             ConfigError: The checkpoint holds an object that the script no longer gives.
         """
-        missing, surplus = current.keys() - stored.keys(), stored.keys() - current.keys()
+        missing = current.keys() - stored.keys()
+        surplus = stored.keys() - current.keys()
         if surplus or not missing <= self.objects.keys() - self.loaders.keys():
             raise ConfigError(
                 f"{checkpoint}: lacks {sorted(missing) or 'nothing'}, and has besides "

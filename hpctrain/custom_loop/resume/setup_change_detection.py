@@ -19,7 +19,8 @@ _PROGRESS_KEYS = frozenset(
     | {"best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
 )
 """State entries that are not hyperparameters, even if the script restored its objects itself."""
-_MAX_SETTINGS, _MAX_SHOWN = 500, 3
+_MAX_SETTINGS = 500
+_MAX_SHOWN = 3
 
 Hyperparameters = dict[str, dict[str, Any]]
 """Maps an object's name to its hyperparameters, which are keyed by their dotted path."""
@@ -36,7 +37,8 @@ class InitialSettingsSnapshot:
     """
 
     def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
-        self._state, self._warnings = state, warnings
+        self._state = state
+        self._warnings = warnings
         self._hyperparameters = _collect_hyperparameters(state)
         self._loaded_optimizers = {
             _display_name(state, name)
@@ -122,7 +124,8 @@ class InitialSettingsSnapshot:
 
     def restore_requires_grad(self, record: LoopRecord) -> list[Tensor]:
         """Restore the saved `requires_grad` flags, and return the newly unfrozen parameters."""
-        named, unfrozen = self._state.named_parameters(), []
+        named = self._state.named_parameters()
+        unfrozen = []
         for name, flag in json.loads(record.get("requires_grad", "{}")).items():
             if name in named and named[name].requires_grad != flag:
                 named[name].requires_grad_(flag)
@@ -142,7 +145,8 @@ def _collect_hyperparameters(state: ScriptCheckpointState) -> Hyperparameters:
             values = {"class": kinds, "param_groups": groups}
             values["defaults"] = getattr(adapter.obj, "defaults", {})
         elif any(hasattr(adapter.obj, link) for link in ("optimizer", "optimizers")):
-            name, values = f"{name} ({type(adapter.obj).__name__})", adapter.state_dict()
+            name = f"{name} ({type(adapter.obj).__name__})"
+            values = adapter.state_dict()
         if values is not None:
             by_object[name] = dict(list(_flatten_scalars(values, ""))[:_MAX_SETTINGS])
     return by_object

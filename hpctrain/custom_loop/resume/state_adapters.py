@@ -69,7 +69,9 @@ class StateDictCheckpointer:
     def __init__(
         self, name: str, obj: Any, sharded: Sequence[Tensor] = (), gpu: torch.device | None = None
     ) -> None:
-        self.name, self.obj, self._gpu = name, obj, gpu
+        self.name = name
+        self.obj = obj
+        self._gpu = gpu
         self._sharded_by_shape = {tuple(parameter.shape): parameter for parameter in sharded}
         self._restore_in_place = False
         """True if a restore may overwrite the tensors that the object currently holds."""
@@ -113,7 +115,8 @@ class StateDictCheckpointer:
 
     def load_state(self, state: State) -> None:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""
-        current, text = self.state_dict(), str(state.counters[CONTENT])
+        current = self.state_dict()
+        text = str(state.counters[CONTENT])
         _, live = serialize(current, self.name, objects=True)
         count = sum(name.isdigit() for name in state.tensors)
         shapes = serialized_dtensor_shapes(text)

@@ -134,7 +134,8 @@ class PendingGradients:
             self._stamp_gradients()
 
     def _find_removed(self) -> set[Tensor]:
-        reached, self._reached = self._reached, set()
+        reached = self._reached
+        self._reached = set()
         return {p for p in (*self._pending, *reached) if p.grad is None}
 
     def _discard(self, parameters: set[Tensor]) -> None:

@@ -61,7 +61,8 @@ class AsyncGpuCopier:
     """
 
     def __init__(self, device: torch.device, expand: Callable[[Any], BatchData] | None) -> None:
-        self._device, self._expand = device, expand
+        self._device = device
+        self._expand = expand
         self._stream = torch.cuda.Stream(device)
 
     def set_current_cuda_device(self) -> None:

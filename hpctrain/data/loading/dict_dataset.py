@@ -53,7 +53,8 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
                 f'{_KEYS}: the field {texts[0]} holds text ("{first[texts[0]][:40]}"), not '
                 "numbers; leave it out, or make numbers of it first, as a tokenizer does"
             )
-        self._inputs, self._targets = inputs, targets
+        self._inputs = inputs
+        self._targets = targets
         self.field_names = {"inputs": inputs, "targets": targets}
         """The values of `data.inputs` and `data.targets`, as configured or inferred."""
         hf_format = getattr(dataset, "format", None)

@@ -31,16 +31,19 @@ def iter_eval_batches(
     if device.type != "cuda":
         yield from map_with_prefetch(partial(samples.batch, epoch=0), parts, processes)
         return
-    read, expand = samples.batch, None
+    read = samples.batch
+    expand = None
     if isinstance(samples, CompactDataset):
-        read, expand = samples.read_raw_batch, samples.to_model_inputs
+        read = samples.read_raw_batch
+        expand = samples.to_model_inputs
 
     def read_pinned(rows: np.ndarray) -> tuple[BatchData, BatchData]:
         torch.cuda.set_device(device)  # a new thread would pin memory through GPU 0
         inputs, targets = read(rows, epoch=0)
         return inputs.pin_memory(), targets.pin_memory()
 
-    copier, pending = AsyncGpuCopier(device, expand), None
+    copier = AsyncGpuCopier(device, expand)
+    pending = None
     for inputs, targets in map_with_prefetch(read_pinned, parts, processes):
         following: GpuCopy = copier.start_copy_to_gpu(inputs, targets)
         if pending is not None:

@@ -31,7 +31,8 @@ class IndexPermutation:
 
     def _permute(self, values: np.ndarray) -> np.ndarray:
         bits = self._half_bits
-        left, right = values >> bits, values & ((np.uint64(1) << bits) - np.uint64(1))
+        left = values >> bits
+        right = values & ((np.uint64(1) << bits) - np.uint64(1))
         for key in self._keys:
             mixed = (right + key) * np.uint64(0x9E3779B97F4A7C15)
             mixed = (mixed ^ (mixed >> np.uint64(32))) * np.uint64(0xD6E8FEB86659FD93)

@@ -179,7 +179,8 @@ class PrefetchingLoader:
         device: torch.device | None = None,
         processes: int = 0,
     ) -> None:
-        self._sampler, self._micro_batch = sampler, micro_batch
+        self._sampler = sampler
+        self._micro_batch = micro_batch
         self._depth = prefetch = max(prefetch, 2 * processes)
         self._read = samples.batch
         self._is_opaque = getattr(samples, "is_opaque", False)
@@ -187,7 +188,8 @@ class PrefetchingLoader:
         if device is not None and device.type == "cuda":
             expand = None
             if isinstance(samples, CompactDataset):
-                self._read, expand = samples.read_raw_batch, samples.to_model_inputs
+                self._read = samples.read_raw_batch
+                expand = samples.to_model_inputs
             self._copier = AsyncGpuCopier(device, expand)
         self._pool = ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
         self._prefetched: deque[tuple[GlobalBatchRange, Future[RankBatch]]] = deque()

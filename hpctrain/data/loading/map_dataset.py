@@ -133,7 +133,8 @@ class TorchDatasetAdapter:
         The targets are validated and converted to what the loss expects, such as int64 class
         indices.
         """
-        rows, spec = self.rows[indices].tolist(), self.spec
+        rows = self.rows[indices].tolist()
+        spec = self.spec
         if self.workers is None:
             inputs, targets = self.reader.read_batch(self.dataset, rows)
         else:

@@ -21,7 +21,8 @@ class NestedBatch:
     """
 
     def __init__(self, tree: Any, size: int) -> None:
-        self.tree, self._size = tree, size
+        self.tree = tree
+        self._size = size
 
     def __len__(self) -> int:
         return self._size

@@ -47,7 +47,8 @@ class WorkerSeedingIndex:
     """
 
     def __init__(self, bits: int, index: Any) -> None:
-        self._bits, self._index = bits, index
+        self._bits = bits
+        self._index = index
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _seed_and_return_index, (self._bits, self._index)

@@ -175,7 +175,8 @@ class _RngReseedingIndexList(list[int]):
 
     def __init__(self, rows: list[int], bits: list[int], reseed: Callable[[int], None]) -> None:
         super().__init__(rows)
-        self._bits, self._reseed = bits, reseed
+        self._bits = bits
+        self._reseed = reseed
 
     def __iter__(self) -> Iterator[int]:
         for row, bits in zip(super().__iter__(), self._bits, strict=True):

@@ -51,9 +51,12 @@ def build_image_datasets(
     config: Images, shared: NodeSharedArrays, n_classes: int, seed: int
 ) -> DataSets:
     """Wrap image and label arrays in shared memory as training and validation sets. Local."""
-    arrays, mean, std = shared.arrays, tuple(shared.metadata["mean"]), tuple(shared.metadata["std"])
+    arrays = shared.arrays
+    mean = tuple(shared.metadata["mean"])
+    std = tuple(shared.metadata["std"])
     augment_seed = seed if config.augment == "crop-flip" else None
-    images, labels = arrays["train_images"], arrays["train_labels"]
+    images = arrays["train_images"]
+    labels = arrays["train_labels"]
     train = InMemoryArrayDataset(images, labels, mean, std, augment_seed)
     test = InMemoryArrayDataset(arrays["test_images"], arrays["test_labels"], mean, std)
     spec = Spec("classification", train.inputs.shape[1:], "float32", n_classes)

@@ -33,7 +33,8 @@ def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
         known: Categories from the configuration. They keep their spelling, since a trained model
             has an input or output for each. Other texts are composed.
     """
-    exact, by_form = set(known), {to_unicode_nfc(text): text for text in known}
+    exact = set(known)
+    by_form = {to_unicode_nfc(text): text for text in known}
     forms = ((text, to_unicode_nfc(text)) for text in column.unique())
     spellings = {text: text if text in exact else by_form.get(nfc, nfc) for text, nfc in forms}
     return column.map(spellings)
@@ -64,7 +65,8 @@ def match_categories(column: Any, known: Sequence[str], *, by_value: bool = Fals
     texts = unify_unicode_forms(cells.str.strip(), known)
     if not by_value:
         return texts
-    exact, of_value = set(known), {parse_code(text): text for text in reversed(known)}
+    exact = set(known)
+    of_value = {parse_code(text): text for text in reversed(known)}
     of_value.pop(None, None)
     spellings = {
         text: text if text in exact else of_value.get(parse_code(text), text)

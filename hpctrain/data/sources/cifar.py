@@ -123,7 +123,8 @@ def _read_records(
 ) -> None:
     """Read one CIFAR-10 file's records into the image and label arrays, up to the sample limit."""
     split, first = slot
-    images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
+    images = arrays[f"{split}_images"]
+    labels = arrays[f"{split}_labels"]
     n_records = max(0, min(config.records_per_file, len(labels) - first))
     for done in range(0, n_records, _BLOCK_RECORDS):
         count = min(_BLOCK_RECORDS, n_records - done)

@@ -20,7 +20,8 @@ from hpctrain.data.sources.chunked_text_reader import iter_size_checked_chunks
 from hpctrain.errors import ConfigError, DataError
 
 MAX_COLUMNS = 100_000
-_START_LINES, _START_ROWS = 10_000, 20
+_START_LINES = 10_000
+_START_ROWS = 20
 """The layout is inferred from this many rows, among at most this many lines."""
 _SEPARATORS = (";", "\t", "|", ",")
 """In the order of preference, where several fit equally well."""
@@ -180,7 +181,8 @@ def _encoding_from_bom(raw: bytes) -> str:
 
 def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     """Decode the first lines of a CSV file, from which its separator and header are detected."""
-    lines, n_rows = [], 0
+    lines = []
+    n_rows = 0
     try:
         for line in islice(io.TextIOWrapper(io.BytesIO(raw), encoding, "replace"), _START_LINES):
             lines.append(line.removesuffix("\n"))
@@ -289,7 +291,8 @@ def _find_totals_label(frame: Any) -> str:
     import pandas
 
     for name, column in frame.select_dtypes(exclude="number").items():
-        above, last = column.iloc[:-1], column.iloc[-1]
+        above = column.iloc[:-1]
+        last = column.iloc[-1]
         if not isinstance(last, str):
             continue
         others = {to_unicode_nfc(str(text).strip()) for text in above.dropna().unique()}
@@ -308,7 +311,8 @@ def _detect_column_sums_row(frame: Any) -> str:
     """
     numbers = frame.select_dtypes("number")
     values_ND = numbers.to_numpy(np.float64, na_value=np.nan)
-    above_ND, last_D = values_ND[:-1], np.nan_to_num(values_ND[-1])
+    above_ND = values_ND[:-1]
+    last_D = np.nan_to_num(values_ND[-1])
     with np.errstate(all="ignore"):
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))

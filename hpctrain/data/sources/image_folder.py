@@ -60,8 +60,11 @@ _TIFF_RECIPE = (
 _DEFAULT_WORKERS = 2
 _RESIZE_RATIO = 256 / 224
 """Ratio of the resized shorter side to the output size, for a center crop."""
-_AREA, _ASPECT, _TRIES = (0.08, 1.0), (3 / 4, 4 / 3), 10
-_MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+_AREA = (0.08, 1.0)
+_ASPECT = (3 / 4, 4 / 3)
+_TRIES = 10
+_MEAN = (0.485, 0.456, 0.406)
+_STD = (0.229, 0.224, 0.225)
 """ImageNet's channel statistics on the scale 0 to 1, which pretrained models expect."""
 
 
@@ -107,7 +110,8 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         count = cap_sample_count(len(rows), limit)
         # Rows are sorted by class, so take evenly spaced ones.
         rows = rows[np.arange(count) * len(rows) // count]
-        paths, labels = files[folder], labels_N[folder][rows]
+        paths = files[folder]
+        labels = labels_N[folder][rows]
         splits.append(ImageFileDataset(paths, rows, labels, trains, read, workers, mean, std, bad))
     return DataSets(
         splits[0],
@@ -473,8 +477,10 @@ def _random_crop_box(width: int, height: int, rng: np.random.Generator) -> _Box:
     for _ in range(_TRIES):
         area = width * height * rng.uniform(*_AREA)
         aspect = math.exp(rng.uniform(math.log(_ASPECT[0]), math.log(_ASPECT[1])))
-        wide, high = math.sqrt(area * aspect), math.sqrt(area / aspect)
+        wide = math.sqrt(area * aspect)
+        high = math.sqrt(area / aspect)
         if wide <= width and high <= height:
-            left, top = rng.uniform(0, width - wide), rng.uniform(0, height - high)
+            left = rng.uniform(0, width - wide)
+            top = rng.uniform(0, height - high)
             return left, top, left + wide, top + high
     return _center_crop_box(width, height)

@@ -142,7 +142,8 @@ def _plan_libsvm_arrays(config: Libsvm) -> ArrayLoadPlan:
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     entries = {key: int(files[key][0].rows.nnz_per_row()[rows[key]].sum()) for key in rows}
     count = sum(map(len, rows.values()))
-    dense, sparse = 4 * count * n_features, 8 * (count + sum(entries.values()))
+    dense = 4 * count * n_features
+    sparse = 8 * (count + sum(entries.values()))
     keep_sparse = sparse < dense and dense > _DENSE_BYTES
     batches = _MIN_DENSE_ROWS * 4 * n_features
     _check_free_memory(train.path, count, n_features, min(dense, sparse + batches))

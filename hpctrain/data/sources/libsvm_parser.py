@@ -93,13 +93,15 @@ def parse_libsvm_file(path: Path, *, first_index: int, n_features: int | None) -
 def _iter_line_blocks(stream: DecompressingReader) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (number of the first line, complete lines) for each chunk of a file."""
     chunks = iter_size_checked_chunks(stream)
-    number, rest = 1, [strip_bom(stream.path, next(chunks, b""))]
+    number = 1
+    rest = [strip_bom(stream.path, next(chunks, b""))]
     for piece in chunks:
         head, newline, tail = piece.rpartition(b"\n")
         if newline:
             lines = b"".join([*rest, head]).split(b"\n")
             yield number, lines
-            number, rest = number + len(lines), []
+            number = number + len(lines)
+            rest = []
         rest.append(tail)
     yield number, b"".join(rest).split(b"\n")
 
@@ -108,7 +110,9 @@ def _parse_lines(
     path: Path, first: int, block: list[bytes], first_index: int, n_features: int | None
 ) -> tuple[np.ndarray, ...]:
     """Parse LIBSVM lines into arrays: (line numbers, labels, entry counts, columns, values)."""
-    numbers, counts, texts = [], [], []
+    numbers = []
+    counts = []
+    texts = []
     for number, raw in enumerate(block, start=first):
         line = raw.partition(b"#")[0]
         if _LINE.fullmatch(line):
@@ -122,8 +126,10 @@ def _parse_lines(
     entries = np.array(counts, np.int64)
     before = np.cumsum(entries) - entries
     label_at = 2 * before + np.arange(len(entries))
-    labels, pairs = flat[label_at], np.delete(flat, label_at).reshape(-1, 2)
-    indices, values = pairs[:, 0], pairs[:, 1]
+    labels = flat[label_at]
+    pairs = np.delete(flat, label_at).reshape(-1, 2)
+    indices = pairs[:, 0]
+    values = pairs[:, 1]
 
     if len(wrong := np.flatnonzero(np.abs(labels) > _FLOAT32_MAX)):
         label = _shorten_for_message(texts[wrong[0]].split()[0])

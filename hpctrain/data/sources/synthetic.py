@@ -83,7 +83,8 @@ def _plan_synthetic_arrays(config: Synthetic) -> ArrayLoadPlan:
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         truth = sample_teacher_weights(config)
         for number, split in enumerate(_SPLITS):
-            inputs, targets = arrays[f"{split}_inputs"], arrays[f"{split}_targets"]
+            inputs = arrays[f"{split}_inputs"]
+            targets = arrays[f"{split}_targets"]
             for block, start in enumerate(range(0, counts[split], _BLOCK_ROWS)):
                 # A block has its own stream: a limited set is the beginning of the whole one.
                 rng = make_seeded_generator(RngPurpose.EXAMPLES, config.teacher_seed, number, block)

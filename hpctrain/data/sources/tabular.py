@@ -66,11 +66,13 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
         BackendError: pandas is not installed.
     """
     shared = load_into_shared_memory(node, lambda: parse_table_for_loading(config))
-    arrays, meta = shared.arrays, shared.metadata
+    arrays = shared.arrays
+    meta = shared.metadata
     train = InMemoryArrayDataset(arrays["train_inputs"], arrays["train_targets"])
     test = InMemoryArrayDataset(arrays["test_inputs"], arrays["test_targets"])
     mean, std = (tuple(meta["found"].get(key, ())) for key in ("target_mean", "target_std"))
-    task, shape = meta["task"], train.inputs.shape[1:]
+    task = meta["task"]
+    shape = train.inputs.shape[1:]
     spec = Spec(task, shape, "float32", meta["n_outputs"], target_mean=mean, target_std=std)
     keys = ("found", "classes", "question", "columns", "input_columns", "matched_by_value")
     details = {key: meta[key] for key in (*keys, "warnings")}
@@ -100,7 +102,8 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
     """
     import pandas
 
-    files, config = config.find_data_files(), _normalize_column_names(config)
+    files = config.find_data_files()
+    config = _normalize_column_names(config)
     frames = {
         key: next(iter_table_chunks(file, config.options, config.words, rows), pandas.DataFrame())
         for key, file in files.items()
@@ -123,7 +126,8 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files, config = config.find_data_files(), _normalize_column_names(config)
+    files = config.find_data_files()
+    config = _normalize_column_names(config)
     path = files["train"]
     frames = {key: _read_dataframe(file, config) for key, file in files.items()}
     inputs, targets, left_out = _select_columns(config, files, frames)
@@ -144,8 +148,12 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     train, test = _split_rows(config, held_out, None if real else targets_N)
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
-    parts, vocab, texts = [], dict[str, list[str]](), dict[str, str]()
-    n_inputs, by_value, warnings = len(inputs), [], []
+    parts = []
+    vocab = dict[str, list[str]]()
+    texts = dict[str, str]()
+    n_inputs = len(inputs)
+    by_value = []
+    warnings = []
     for name in inputs:
         known = config.words.get(name, [])
         if name in spelled:
@@ -201,7 +209,8 @@ def _split_rows(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the indices of the training rows and of the validation rows."""
     if config.test:
-        train, test = np.flatnonzero(~held_out_N), np.flatnonzero(held_out_N)
+        train = np.flatnonzero(~held_out_N)
+        test = np.flatnonzero(held_out_N)
     else:
         share = _TEST_FRACTION if config.test_fraction is None else config.test_fraction
         remedy = "name a file with data.test"
@@ -372,7 +381,8 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     Raises:
         DataError: There are such cells and `drop_empty` is off, or a cell is too long.
     """
-    infinite, empty = data.isin([np.inf, -np.inf]), data.isna()
+    infinite = data.isin([np.inf, -np.inf])
+    empty = data.isna()
     text_columns = data.select_dtypes(exclude=["number", "bool"]).columns
     for name in text_columns:
         lengths = _cell_text_lengths(files["train"], data[name])
@@ -431,7 +441,8 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
     """
     import pandas
 
-    name, numbers = column.name, column
+    name = column.name
+    numbers = column
     is_categorical = name in config.words and name not in config.targets
     if is_categorical or not pandas.api.types.is_numeric_dtype(column):
         texts = categorical.match_categories(column, known)
@@ -459,7 +470,8 @@ def _raise_mixed_type_column(
     config: NamedColumns, files: _Files, texts: Any, is_number: Any, is_word: Any
 ) -> NoReturn:
     """Raise the error for a column that holds neither only numbers nor only words."""
-    name, distinct = texts.name, sorted(texts.unique())
+    name = texts.name
+    distinct = sorted(texts.unique())
     listed = "..."
     if is_few := len(distinct) <= min(_LISTED_CATEGORIES, len(texts) // 2):
         listed = ", ".join(json.dumps(text[:40], ensure_ascii=False) for text in distinct)
@@ -508,7 +520,8 @@ def number_format_hint(odd: str) -> str:
             return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
         return _missing_value_hint(odd)
     marks = re.findall(r"\D", odd.lstrip("-+"))
-    thousands, decimal = f'thousands = "{marks[0]}"', f'decimal = "{marks[-1]}"'
+    thousands = f'thousands = "{marks[0]}"'
+    decimal = f'decimal = "{marks[-1]}"'
     if marks[-1] == "." or marks.count(marks[-1]) > 1:
         options = f"{{ {thousands} }}"
     elif len(marks) > 1:
@@ -610,7 +623,8 @@ def _standardize_columns(
     mean_D, std_D = (np.array(getattr(config, prefix + key)) for key in ("mean", "std"))
     if not len(std_D):
         train_ND = values_ND[train]
-        mean_D, std_D = train_ND.mean(0), train_ND.std(0)
+        mean_D = train_ND.mean(0)
+        std_D = train_ND.std(0)
         std_D[train_ND.min(0) == train_ND.max(0)] = 1.0  # which rounding may have made 1e-17
     if len(mean_D) != values_ND.shape[1]:
         raise ConfigError(

@@ -91,7 +91,8 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     train = _open_text_file(config, paths["train"], tokenizer)
     test = _open_text_file(config, paths["test"], tokenizer) if config.test else None
     parts = _split_tokens(config, train, test)
-    n_tokens, vocabulary = 256, None
+    n_tokens = 256
+    vocabulary = None
     valid = parts["test"]
     file = valid.file
     by_char = config.tokens == "char"
@@ -108,7 +109,8 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     if tokenizer is not None:
         n_tokens = vocabulary_size(tokenizer)
     dtype = np.min_scalar_type(n_tokens - 1)
-    mapped, shapes = {}, {}
+    mapped = {}
+    shapes = {}
     for split, part in parts.items():
         if isinstance(part.file, MappedTokenFile):
             offset = part.file.offset + part.start * np.dtype(part.file.dtype).itemsize
@@ -226,7 +228,8 @@ def _write_tokens_to_arrays(
     """
     for offset, codes in corpus.iter_and_free_chunks():
         for array, part in targets:
-            first, last = max(part.start, offset), min(part.stop, offset + len(codes))
+            first = max(part.start, offset)
+            last = min(part.stop, offset + len(codes))
             if first < last:
                 piece = codes[first - offset : last - offset]
                 tokens = piece if codebook is None else codebook.encode(piece, corpus.path, first)

@@ -146,15 +146,19 @@ def _check_width(path: Path, wanted: np.dtype, vocabulary_size: int) -> None:
     sample = read_spread_blocks(path, _CHECKED_BLOCKS)
     width = _find_width(sample, wanted.itemsize, vocabulary_size)
     if _is_text(sample):
-        found, remedy = "text", 'tokenize it, or set data.tokens = "byte", "char" or "tokenizer"'
+        found = "text"
+        remedy = 'tokenize it, or set data.tokens = "byte", "char" or "tokenizer"'
     elif width == wanted.itemsize:
         return
     elif width == 8:
-        found, remedy = "int64 ids", f'write it with ids.astype("{wanted.name}").tofile(...)'
+        found = "int64 ids"
+        remedy = f'write it with ids.astype("{wanted.name}").tofile(...)'
     elif width == 1:
-        found, remedy = "ids of one byte", 'set data.tokens = "byte" without data.vocabulary_size'
+        found = "ids of one byte"
+        remedy = 'set data.tokens = "byte" without data.vocabulary_size'
     else:
-        found, remedy = f"uint{8 * width} ids", f'set data.tokens = "uint{8 * width}"'
+        found = f"uint{8 * width} ids"
+        remedy = f'set data.tokens = "uint{8 * width}"'
     raise DataError(
         f'{path}: seems to hold {found}, but data.tokens = "{wanted.name}"; {remedy}. If the type '
         f"is right, check the vocabulary of {vocabulary_size:,} tokens, or save the ids with "

@@ -86,7 +86,8 @@ class TokenizedText:
 
 def _iter_text_chunks(path: Path) -> Iterator[str]:
     """Yield a UTF-8 file's text in chunks that end after a newline, or else before a space."""
-    decoder, rest = codecs.getincrementaldecoder("utf-8")(), ""
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    rest = ""
     with DecompressingReader(path) as stream:
         block = strip_bom(path, stream.read(_CHUNK_BYTES))
         while block:
@@ -103,4 +104,5 @@ def _iter_text_chunks(path: Path) -> Iterator[str]:
             if following:
                 end = text.rfind("\n") + 1 or max(text.rfind(" "), 0) or end
             yield text[:end]
-            rest, block = text[end:], following
+            rest = text[end:]
+            block = following

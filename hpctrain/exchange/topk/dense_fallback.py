@@ -26,7 +26,8 @@ from hpctrain.transport.communicator import Communicator
 _SETTLING_STEPS = 2
 _TRIAL_STEPS = 3
 _DECISIVE_RATIO = 2.0
-_SPARSE, _DENSE = 0, 1
+_SPARSE = 0
+_DENSE = 1
 
 
 class DenseAllreduceFallback:
@@ -44,7 +45,9 @@ class DenseAllreduceFallback:
     def __init__(
         self, hysteresis: float, retry_share: float, n_buckets: int, comm: Communicator
     ) -> None:
-        self._hysteresis, self._retry_share, self._comm = hysteresis, retry_share, comm
+        self._hysteresis = hysteresis
+        self._retry_share = retry_share
+        self._comm = comm
         self.is_dense = [False] * n_buckets
         """True for each bucket that is all-reduced densely in the next step."""
         self.is_timing = False
@@ -127,7 +130,8 @@ class DenseAllreduceFallback:
         return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._timings]
 
     def _start_timing_mode(self, mode: int) -> None:
-        self._trial_mode, self.is_timing = mode, True
+        self._trial_mode = mode
+        self.is_timing = True
         self.is_dense = [mode == _DENSE] * len(self.is_dense)
 
     def _choose_sparse_or_dense(self) -> None:
@@ -139,8 +143,10 @@ class DenseAllreduceFallback:
         if self._has_chosen and rounds == 1 and faster != self._choice:
             self._start_timing_mode(_SPARSE)
             return
-        self._choice, self.is_dense = faster, list(faster)
-        self._has_chosen, self.is_timing = True, False
+        self._choice = faster
+        self.is_dense = list(faster)
+        self._has_chosen = True
+        self.is_timing = False
         # A round costs at most one step in each mode; compute time only lowers its share.
         trial_s = rounds * float(sparse.sum() + dense.sum())
         step_s = float(np.minimum(sparse, dense).sum())

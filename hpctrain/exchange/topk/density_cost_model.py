@@ -209,7 +209,8 @@ def best_topk_count(
     best = argmax_gain(counts)
     if highest - lowest < MAX_SAMPLES:
         return int(counts[best])
-    first, last = counts[max(best - 1, 0)], counts[min(best + 1, len(counts) - 1)]
+    first = counts[max(best - 1, 0)]
+    last = counts[min(best + 1, len(counts) - 1)]
     step = max(1.0, (last - first) // MAX_SAMPLES)
     counts = np.arange(first, last + 1.0, step)
     return int(counts[argmax_gain(counts)])

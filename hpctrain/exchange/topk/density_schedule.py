@@ -54,7 +54,8 @@ class DensityTuner:
             sample_magnitudes: All n magnitudes, or an evenly spaced sample of them.
             n: Number of elements in the bucket.
         """
-        low, high = math.ceil(self.lowest * n), math.ceil(self.highest * n)
+        low = math.ceil(self.lowest * n)
+        high = math.ceil(self.highest * n)
         bits = self.index_bits, self.value_bits
         return best_topk_count(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
 
@@ -84,7 +85,8 @@ class DensityWarmup:
 
         It is 1 for a stage that uses a dense all-reduce.
         """
-        densities, density = [], WARMUP_STAGE_RATIO
+        densities = []
+        density = WARMUP_STAGE_RATIO
         while self.steps and density > self.target:
             densities.append(density if self.volume(density) < 1.0 else 1.0)
             density *= WARMUP_STAGE_RATIO

@@ -52,7 +52,8 @@ class DisjointPartitionTopk(SparseCollective):
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
-        part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
+        part = shard_bounds(n, 0, size)[1]
+        k_part = -(-k // size)
         index_bytes = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
         value_bytes = SparseEncoding("none", coding.value).message_nbytes(part, k_part)
         return size * (index_bytes + value_bytes)
@@ -69,7 +70,9 @@ class DisjointPartitionTopk(SparseCollective):
     def set_count(self, k: int) -> None:
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = -(-k // self._size)
-        size, n, k_part = self._size, self._n, self._k
+        size = self._size
+        n = self._n
+        k_part = self._k
         index_bytes = self._index_coding.message_nbytes(n, k_part)
         value_bytes = self._value_coding.message_nbytes(n, k_part)
         self._all_indices = self._inbox[: size * index_bytes]
@@ -92,7 +95,9 @@ class DisjointPartitionTopk(SparseCollective):
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """All-gather each node's top-k indices, then sum all gradients at them. Collective."""
         assert self._rank is not None
-        size, n, k_part = self._size, self._n, self._k
+        size = self._size
+        n = self._n
+        k_part = self._k
         start, stop = self._bounds[(self._rank + step) % size]
         yield from feedback.prefetch_topk(k_part, start, stop)
         finite = feedback.compute_accumulator()

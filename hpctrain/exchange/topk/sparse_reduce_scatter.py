@@ -53,7 +53,8 @@ class SparseReduceScatter(SparseCollective):
         """Indices and previous values of each change to the owner's residual, in this step or since
         `remember`.
         """
-        self._step_log_start, self._has_snapshot = 0, False
+        self._step_log_start = 0
+        self._has_snapshot = False
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
@@ -71,8 +72,11 @@ class SparseReduceScatter(SparseCollective):
 
     def set_count(self, k: int) -> None:
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
-        size, n, coding = self._size, self._n, self._coding
-        self._k, self._k_out = k, -(-k // size)
+        size = self._size
+        n = self._n
+        coding = self._coding
+        self._k = k
+        self._k_out = -(-k // size)
         nbytes = coding.message_nbytes(n, self._k_out)
         self._received = self._inbox[: size * nbytes]
         self._results = split_into_slots(self._received, size, n, self._k_out, coding)
@@ -178,7 +182,8 @@ class SparseReduceScatter(SparseCollective):
 
         Later changes to them are logged, so that `undo` can revert discarded steps. Local.
         """
-        self._undo_log, self._has_snapshot = [], True
+        self._undo_log = []
+        self._has_snapshot = True
 
     def undo(self) -> None:
         """Roll the gradient sums that were received but not yet forwarded back to a saved point.
@@ -287,7 +292,8 @@ class BlockCyclicPartition:
         counts_RP = np.bincount(indices_K >> self._bits, minlength=rounds * self.parts)
         counts_RP = counts_RP.reshape(rounds, self.parts)
         first_RP = np.cumsum(counts_RP).reshape(counts_RP.shape) - counts_RP
-        counts, first = counts_RP.T.ravel(), first_RP.T.ravel()
+        counts = counts_RP.T.ravel()
+        first = first_RP.T.ravel()
         places = np.repeat(first - (np.cumsum(counts) - counts), counts)
         places += np.arange(len(indices_K))
         return np.split(places, np.cumsum(counts_RP.sum(axis=0))[:-1])

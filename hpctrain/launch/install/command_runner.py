@@ -149,13 +149,15 @@ class CommandRunner:
         with self.log.open("ab") as log_file:
             log_file.write(f"\n$ {' '.join(map(str, command))}\n".encode())
             log_file.flush()
-            start, log_fd = log_file.tell(), log_file.fileno()
+            start = log_file.tell()
+            log_fd = log_file.fileno()
             try:
                 env = {**self.env, **(extra or {})}
                 code = self._spawn_and_wait(command, env, log_fd, log_fd, limit_s)
                 outcome = f"failed with code {code}"
             except subprocess.TimeoutExpired:
-                code, outcome = -1, f"was not done after {limit_s:.0f} s"
+                code = -1
+                outcome = f"was not done after {limit_s:.0f} s"
         if code == 0:
             return
         with self.log.open("rb") as source:

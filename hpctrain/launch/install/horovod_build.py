@@ -206,7 +206,8 @@ def build_wheel(
     work.mkdir(parents=True)
     commands = CommandRunner(cache_dir.with_name(cache_dir.name + ".log"), env, locks)
     commands.log.unlink(missing_ok=True)
-    pip, n_jobs = [sys.executable, "-m", "pip"], count_compile_jobs()
+    pip = [sys.executable, "-m", "pip"]
+    n_jobs = count_compile_jobs()
     try:
         tools_dir = work / "tools"
         install = [*pip, "install", "-q", "--target", str(tools_dir)]

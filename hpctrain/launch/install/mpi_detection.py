@@ -57,7 +57,8 @@ def find_system_mpi(venv: Path, search_path: str) -> tuple[SystemMpiInstallation
     Returns that MPI installation or None, and a note for the user if only one of the two was found.
     """
     path = remove_from_path(venv, search_path)
-    mpirun, mpicxx = find_executable(MPI_LAUNCHERS, path), find_executable(MPI_COMPILERS, path)
+    mpirun = find_executable(MPI_LAUNCHERS, path)
+    mpicxx = find_executable(MPI_COMPILERS, path)
     if mpicxx and (launcher := mpirun or find_executable(("srun",), path)):
         return SystemMpiInstallation(Path(launcher), Path(mpicxx)), ""
     if mpirun:

@@ -20,7 +20,8 @@ def sample_checksums(match: Checkpoint, old: Entry) -> dict[str, int]:
     checksums = {}
     largest = sorted(match.files, key=lambda path: (-match.files[path].st_size, path))
     for path in largest[:_MAX_FILES]:
-        name, listed = path.removeprefix(match.path), match.files[path]
+        name = path.removeprefix(match.path)
+        listed = match.files[path]
         if not listed.st_size:
             if name in old.checksums:
                 checksums[name] = 0  # it has lost its content

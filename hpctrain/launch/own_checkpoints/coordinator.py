@@ -132,7 +132,8 @@ class SupervisedAttempt:
         folder.attempt = lease.number
         folder.own_checkpoint = (status and status.own_checkpoint) or ""
         folder.stop_request_file.unlink(missing_ok=True)
-        log_file, size = folder.rank_log_path(0), times.untracked_ranks
+        log_file = folder.rank_log_path(0)
+        size = times.untracked_ranks
         stack.enter_context(log_to_file(log_file, rank=0, size=size, attempt=folder.attempt))
         folder.write_startup_files(None, {"command": sys.argv})
         log.info("the program's own output is in the job's log")
@@ -190,7 +191,8 @@ class SupervisedAttempt:
                 if _may_signal(watcher, quiet_end_s - now_s, due_s - now_s):
                     was_quiet = time.time() - watcher.written_s >= QUIET_S
                     _broadcast(links, STOP)
-                    stopped_s, check_s = time.time(), math.inf
+                    stopped_s = time.time()
+                    check_s = math.inf
                 else:
                     check_s = time.time() + SIGNAL_SPREAD_S
             if now_s > failed_s + _FAILURE_GRACE_S:

@@ -134,7 +134,8 @@ def _count_large_files(save: Save) -> Counter[str]:
 
 def _may_be_empty(path: str, match: Checkpoint, save: Save, record: SaveRecord) -> bool:
     """Return True if a program seems to leave this tensor file empty on purpose."""
-    entry, name = record[match], _name_file(path, match)
+    entry = record[match]
+    name = _name_file(path, match)
     was_emptied = path.removeprefix(match.path) in entry.checksums
     was_emptied |= entry.n_large < entry.outlived_n_large
     if was_emptied or not any(size for _, size in _list_sizes(save)):

@@ -19,7 +19,9 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
 
     `env` has torchrun's variables. Their port is free again before any program starts.
     """
-    port, size, token = int(env["MASTER_PORT"]), int(env["WORLD_SIZE"]), env[RUN_ID].encode()
+    port = int(env["MASTER_PORT"])
+    size = int(env["WORLD_SIZE"])
+    token = env[RUN_ID].encode()
     deadline_s = time.monotonic() + _TIMEOUT_S
     if env["RANK"] == "0":
         peers: list[socket.socket] = []

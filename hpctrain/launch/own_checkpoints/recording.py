@@ -130,7 +130,8 @@ def _record_changes(
     repeated = {record[s[0]].save for s in earlier_saves if _is_repeated(s, record, updates)}
     written = []
     for match in changed:
-        old, entry = record.entries.get(match.path), updates[match.path]
+        old = record.entries.get(match.path)
+        entry = updates[match.path]
         attempt, ranks = writers[match.path]
         if renamed := outlived.get((entry.first_inode, entry.stamp)):
             entry = _describe_files(match, renamed)

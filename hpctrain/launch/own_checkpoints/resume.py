@@ -43,7 +43,8 @@ def prepare_resume(
         if is_restart:
             raise DataError(f"{loss}. Restore one, or submit the job again to start over")
         _warn(folder, loss if choice.newest else f"{loss}, so it starts over")
-    newest, numbered = choice.newest, choice.numbered
+    newest = choice.newest
+    numbered = choice.numbered
     path = newest.match.path if newest else ""
     if path != record.resumed:
         record.suspects = {}  # the training has gone on without them
@@ -57,8 +58,10 @@ def prepare_resume(
 
     kept = record.matches.keys() | record.suspects.keys()
     record.entries = {name: entry for name, entry in record.entries.items() if name in kept}
-    record.attempt, record.ranks = folder.attempt, ranks
-    record.is_open, record.has_failed = True, False
+    record.attempt = folder.attempt
+    record.ranks = ranks
+    record.is_open = True
+    record.has_failed = False
     record.resumed = path
     record.last_numbered = numbered.match.path if numbered and numbered.entry.attempt else ""
     write_record(folder.path, record)
@@ -138,7 +141,8 @@ def _move_aside(save: Save, folder: RunFolder, record: SaveRecord) -> dict[str, 
 
 
 def _return_suspects(record: SaveRecord, folder: RunFolder) -> None:
-    suspects, record.suspects = record.suspects, {}
+    suspects = record.suspects
+    record.suspects = {}
     is_possible = all(map(os.path.exists, suspects.values()))
     if suspects and is_possible and not any(map(os.path.lexists, suspects)):
         for path, target in suspects.items():

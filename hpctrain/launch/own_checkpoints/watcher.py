@@ -38,7 +38,10 @@ class SaveWatcher:
         """When a match was last seen to change."""
         self.has_exited_cleanly = False
         """True if all ranks have answered a signal between two saves with exit code 0."""
-        self._record, self._pattern, self._run, self._clock = record, pattern, run, clock
+        self._record = record
+        self._pattern = pattern
+        self._run = run
+        self._clock = clock
         self._polled_s = clock()
         self._activity = WriteActivity()
         self._lock = threading.RLock()

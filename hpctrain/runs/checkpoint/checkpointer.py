@@ -214,11 +214,14 @@ class Checkpointer:
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
         self._started_s = time.monotonic() if started_s is None else started_s
         snapshot = self._snapshot_memory.take_snapshot(step, parts, version)
-        self._step, self._bytes = step, snapshot.nbytes
+        self._step = step
+        self._bytes = snapshot.nbytes
         self._n_started += 1
         self._overdue = False
         self._last_save_s = self._started_s
-        self._failure, self._diverged, self._diverged_key = "", False, None
+        self._failure = ""
+        self._diverged = False
+        self._diverged_key = None
         self._start_phase("writing", lambda: self._write_snapshot(snapshot))
         self._stall_s = time.monotonic() - self._started_s
         return self._stall_s
@@ -285,7 +288,8 @@ class Checkpointer:
         self._failure_errno = self._tasks.failure_errno(failed)
         if self._failure_errno == NON_FINITE_ERRNO:
             where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
-            self._failure, self._diverged = f"inf or NaN in the state ({where})", True
+            self._failure = f"inf or NaN in the state ({where})"
+            self._diverged = True
         if self._failure:
             self._start_phase("discarding", self._discard_checkpoint if self.rank == 0 else None)
             return None

@@ -94,7 +94,8 @@ def _reduce_pieces(
     own = (StridedRange.contiguous(*shard_bounds(n, comm.rank, comm.size)),)
     dtype = getattr(torch, facts["dtype"])
     shard = torch.empty(flat_vectors.count_elements(own), dtype=dtype, device="cpu")
-    total, is_sum = flat_vectors.PieceSum([(spans, read, 1)]), facts["resize"] == "sum"
+    total = flat_vectors.PieceSum([(spans, read, 1)])
+    is_sum = facts["resize"] == "sum"
     for block in flat_vectors.split_into_blocks(0, n):
         values = shared.sum(total.compute(block, _sum_dtype(dtype)))
         flat_vectors.copy_block_to_piece(

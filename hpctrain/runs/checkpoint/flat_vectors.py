@@ -39,7 +39,8 @@ class PieceSum:
         total = torch.zeros(block.stop - block.start, dtype=dtype, device="cpu")
         for index in np.flatnonzero((self._starts < block.stop) & (self._stops > block.start)):
             span, offset, read, weight = self._terms[index]
-            first, last = span.count_below(block.start), span.count_below(block.stop)
+            first = span.count_below(block.start)
+            last = span.count_below(block.stop)
             if first < last:
                 values = read(slice(offset + first, offset + last)).to(dtype)
                 total[_positions(span, block)] += values if weight == 1 else values * weight
@@ -61,7 +62,8 @@ def copy_block_to_piece(
 ) -> None:
     """Copy the `values` of a slice of the vector into the tensor that holds `spans`. Local."""
     for span, offset in _with_offsets(spans):
-        first, last = span.count_below(block.start), span.count_below(block.stop)
+        first = span.count_below(block.start)
+        last = span.count_below(block.stop)
         if first < last:
             piece[offset + first : offset + last] = values[_positions(span, block)]
 

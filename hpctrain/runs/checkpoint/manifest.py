@@ -312,7 +312,8 @@ def _hash_manifest(body: dict[str, Any]) -> str:
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
         manifest = json.loads(read_with_size_limit(path))
-        kind, version = manifest["format"], manifest["version"]
+        kind = manifest["format"]
+        version = manifest["version"]
     except FileNotFoundError:
         raise DataError(f"{path}: is missing, so the checkpoint is not complete") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

@@ -45,7 +45,8 @@ class NonFiniteCheck:
             part, _, name = key.partition("/")
             if part not in self._parts or not (kind := _classify_non_finite(tensor)):
                 continue
-            initial, is_buffer = self._initial.get(key), name.startswith("buffer.")
+            initial = self._initial.get(key)
+            is_buffer = name.startswith("buffer.")
             if kind == "nan":
                 intended = is_buffer and initial == "nan"
             else:

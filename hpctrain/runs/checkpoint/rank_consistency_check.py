@@ -51,7 +51,10 @@ class RankConsistencyCheck:
         expected: Mapping[str, RankConsistencySpec],
         report: Callable[[str], None],
     ) -> None:
-        self._comm, self._parts, self._expected, self._report = comm, parts, expected, report
+        self._comm = comm
+        self._parts = parts
+        self._expected = expected
+        self._report = report
         self.checksums: dict[str, dict[str, str]] = {}
         for part in expected:
             tensors = {
@@ -111,7 +114,8 @@ class RankConsistencyCheck:
         Collective.
         """
         sums = self._comm.allgather_json(self.checksums[part].get(name))
-        majority, hosts = max(sums, key=sums.count), self._comm.topology.hosts
+        majority = max(sums, key=sums.count)
+        hosts = self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
         suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
         outliers = ", ".join(ranks[:4]) + suffix

@@ -153,7 +153,8 @@ class Resharder:
         self, key: str, first: dict[str, Any], own: _Entries, n_writers: int
     ) -> Tensor:
         """Return the mean over all writers, or the sum over those that map to this rank."""
-        is_mean, dtype = first["resize"] == "mean", dtype_of(first)
+        is_mean = first["resize"] == "mean"
+        dtype = dtype_of(first)
         sources = [
             old
             for old, entry in own.items()
@@ -177,7 +178,8 @@ class Resharder:
 
     def fits_as_saved(self, entry: dict[str, Any], target: Placed) -> bool:
         """Return True if this rank's own saved piece of a flat vector is what it needs. Local."""
-        saved, wanted = parse_flat_vector_layout(entry), target.pieces
+        saved = parse_flat_vector_layout(entry)
+        wanted = target.pieces
         if saved is None or wanted is None:
             return False
         if target.resize == entry["resize"] == "keep":  # the groups hold equal copies
@@ -270,7 +272,8 @@ class Resharder:
 
     def _choose_old_groups(self, first: dict[str, Any], target: Placed) -> tuple[Any, float]:
         """Return the old groups whose vectors this rank's group adds (None: all), and a factor."""
-        wanted, n_old = target.pieces, first["pieces"]["parties"]
+        wanted = target.pieces
+        n_old = first["pieces"]["parties"]
         assert wanted is not None
         if first["resize"] == "spread":
             return None, self.replica_ratio / wanted.parties

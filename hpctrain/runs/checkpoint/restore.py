@@ -97,14 +97,16 @@ def load_checkpoint_states(
             state that is sharded over another number of ranks.
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    index, initial = read_checkpoint_index(folder / STATE_FILE), initial or {}
+    index = read_checkpoint_index(folder / STATE_FILE)
+    initial = initial or {}
     parts = {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
     same_size = size == index["size"]
     if not same_size:
         _check_resizable(folder, parts, index["size"], size)
     _check_same_components(folder, parts, initial)
     old, new = (s.get("replicas", State()).counters for s in (parts, initial))
-    files, shared = CheckpointReader(folder, kept), SharedReads(comm)
+    files = CheckpointReader(folder, kept)
+    shared = SharedReads(comm)
     ratio = _count_replicas(new) / _count_replicas(old)
     from_rank_0 = {part for part, state in initial.items() if FROM_RANK_0 in state.counters}
     resharder = Resharder(files, shared, index["size"], rank, size, ratio, new != old, from_rank_0)
@@ -269,7 +271,8 @@ def load_unsharded_component(folder: Path, part: str) -> State:
     index = read_checkpoint_index(folder / STATE_FILE)
     if part not in index["parts"]:
         raise DataError(f"{folder / STATE_FILE}: has no part {part!r}: {', '.join(index['parts'])}")
-    files, prefix = CheckpointReader(folder), f"{part}/"
+    files = CheckpointReader(folder)
+    prefix = f"{part}/"
     counters = _decode_json_scalars(index["parts"][part])
     saved = _replicated_tensors(index, same_size=index["size"] == 1)
     saved = {key: tensor for key, tensor in saved.items() if key.startswith(prefix)}
@@ -300,7 +303,8 @@ def load_model_from_checkpoint(folder: Path) -> State:
     if len(models) > 1:
         merged = State()
         for part in models:
-            state, number = load_unsharded_component(folder, part), part.removeprefix("model.")
+            state = load_unsharded_component(folder, part)
+            number = part.removeprefix("model.")
             for name, placed in state.tensors.items():
                 kind, _, inner = name.partition(".")
                 if kind != EXTRA:

@@ -42,7 +42,8 @@ class CheckpointSize:
         """
         if self.exact < max(_LARGE_BYTES, _WORTH_COMPACTING * self.compact):
             return ""
-        exact, compact = format_bytes(round(self.exact)), format_bytes(round(self.compact))
+        exact = format_bytes(round(self.exact))
+        compact = format_bytes(round(self.compact))
         return (
             f"a checkpoint takes about {exact}{per}, because it keeps every replica and residual; "
             f"with {setting} it takes {compact}, but a resume is no longer exact"

@@ -113,7 +113,8 @@ class CheckpointHostBuffers:
             for name, placed in state.tensors.items():
                 key = f"{part}/{name}"
                 check_tensor_reshardable(key, placed)
-                tensor, is_replicated = placed.tensor, placed.placement == "replicated"
+                tensor = placed.tensor
+                is_replicated = placed.placement == "replicated"
                 if is_replicated and self.rank not in (0, placed.owner):
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")

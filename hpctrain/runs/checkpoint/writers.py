@@ -32,10 +32,13 @@ def digest(value: object) -> str:
 
 def file_numbers(tensors: Mapping[str, Placed]) -> dict[str, int]:
     """Number consecutive runs of tensors that fill about `FILE_BYTES` each, from 0. Local."""
-    numbers, number, filled = {}, 0, 0
+    numbers = {}
+    number = 0
+    filled = 0
     for name, placed in tensors.items():
         if filled >= FILE_BYTES:
-            number, filled = number + 1, 0
+            number = number + 1
+            filled = 0
         numbers[name] = number
         filled += placed.tensor.nbytes
     return numbers
@@ -62,7 +65,8 @@ def assign_writers(
     groups = dict(_shared_groups(parts))
     claims = {}
     for (part, kind), numbers in groups.items():
-        tensors, known = parts[part].tensors, checksums.get(part, {})
+        tensors = parts[part].tensors
+        known = checksums.get(part, {})
         unknown = [name for name in numbers if name not in known]
         sums = dict(
             zip(unknown, checksum_each_tensor(tensors[n].tensor for n in unknown), strict=True)
@@ -136,7 +140,8 @@ def _with_owners(
     for (part, kind), ranks in holders.items():
         if len(ranks) == 1:
             continue
-        order, tensors = spread_over_nodes(ranks, topology), result[part].tensors
+        order = spread_over_nodes(ranks, topology)
+        tensors = result[part].tensors
         for name, number in groups[part, kind].items():
             tensors[name] = replace(tensors[name], owner=order[number % len(order)])
     return result

@@ -148,7 +148,8 @@ def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
     roots = [os.path.join(code.root, name, "") for name in code.manifest["script_folders"]]
     own = (os.path.join(code.root, ""), *roots)
     libraries = (f"{PACKAGE_FOLDER}/", f"{code.resolve(os.path.dirname(os.__file__))}/")
-    names, installed = set(), set()
+    names = set()
+    installed = set()
     outside: dict[str, str] = {}
     for module_name, module in list(sys.modules.items()):
         try:

@@ -27,7 +27,8 @@ def select_config_files(
     """Return the configuration files of a command line, and the candidates beside code. Local."""
     words = [word for text in program for word in text.split("=", 1)]
     words += re.split(r"[\s=]+", " ".join(program))  # as in bash -c "..."
-    named, outputs = [], set()
+    named = []
+    outputs = set()
     for previous, word in pairwise(words):
         if not word.endswith(CONFIG_SUFFIXES):
             continue

@@ -119,7 +119,8 @@ class _FolderFinder(FileFinder):
 
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
         """Look for a package, an extension, a module and a namespace, in Python's order."""
-        code, name = self._code, fullname.rpartition(".")[2]
+        code = self._code
+        name = fullname.rpartition(".")[2]
         stem = os.path.join(self.path, name)
         present = super().find_spec(fullname, target)
         if present and isinstance(present.loader, machinery.ExtensionFileLoader):

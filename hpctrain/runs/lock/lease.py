@@ -304,7 +304,10 @@ def _wait_for_lock_release(
     stop_file = RunFolder(run).stop_request_file
     had_stop_file = stop_file.exists()
     start_s = time.monotonic()
-    last, changes, silent_s, notified = _read_heartbeat(folder), 0, 0.0, False
+    last = _read_heartbeat(folder)
+    changes = 0
+    silent_s = 0.0
+    notified = False
     while last is not None and owner.is_alive() is not False:
         # The first change may be an old write that became visible on this node late.
         is_alive = owner.is_alive() or (changes >= 2 and silent_s <= 2 * timing.heartbeat_s)
@@ -321,9 +324,11 @@ def _wait_for_lock_release(
         poll_start_s = time.monotonic()
         timing.on_poll()
         time.sleep(timing.poll_s)
-        before, last = last, _read_heartbeat(folder)
+        before = last
+        last = _read_heartbeat(folder)
         if last != before:
-            changes, silent_s = changes + 1, 0.0
+            changes = changes + 1
+            silent_s = 0.0
         else:
             # Time spent blocked on the file system does not count against the owner.
             silent_s += min(time.monotonic() - poll_start_s, 2 * timing.poll_s)
@@ -342,7 +347,8 @@ def _try_create_lock(run: Path, number: int, me: LockOwner) -> bool:
 
     Returns False if another process has created it first.
     """
-    prepared, folder = run / LEASES_DIR / f".{me.token}", _lock_folder_path(run, number)
+    prepared = run / LEASES_DIR / f".{me.token}"
+    folder = _lock_folder_path(run, number)
     try:
         prepared.mkdir()
         (prepared / "owner.json").write_text(me.to_json())

@@ -212,7 +212,8 @@ def _select_and_lock_folder(
 
 def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:
     """Unlock the training output folder; remove it if the launch failed before writing to it."""
-    run, resolved = lease.run, lease.run.resolve()
+    run = lease.run
+    resolved = lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
         if leases.latest_lock_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:

@@ -81,7 +81,8 @@ class JsonlWriter:
     def write_buffered_lines(self) -> None:
         """Write the buffered lines to the file, or keep them if that fails. Local, one thread."""
         with self._lock:
-            lines, self._pending = self._pending, []
+            lines = self._pending
+            self._pending = []
         if not lines:
             return
         block = b"".join(lines)

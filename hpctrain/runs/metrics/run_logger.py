@@ -134,7 +134,8 @@ class RunLogger:
             self.log_message(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
         source = f"{checkpoint.path.name}, written by {checkpoint.size} rank(s)"
         self.log_message(clock, f"continues after step {clock.step} from {source}")
-        self._pending_config, self._changed_settings = config, changed
+        self._pending_config = config
+        self._changed_settings = changed
 
     def log_step(
         self,
@@ -213,7 +214,8 @@ class RunLogger:
         The values come from the newest all-reduced sums. Nothing is written if these are already
         logged.
         """
-        sums, self._unlogged_sums = self._unlogged_sums, None
+        sums = self._unlogged_sums
+        self._unlogged_sums = None
         if self._recorder and sums and sums.samples:
             self._log_record(
                 "step",
@@ -433,7 +435,8 @@ class RunLogger:
 
     def _mean_time_and_bytes(self, sums: SummedStepStats) -> dict[str, float | None]:
         """Return the mean time, bytes sent and throughput per step since the last logged step."""
-        previous, self._logged_sums = self._logged_sums, sums
+        previous = self._logged_sums
+        self._logged_sums = sums
         steps = (sums.steps_timed - previous.steps_timed) / self._size
         if steps == 0:
             return {}

@@ -31,7 +31,8 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
     `samples` is the sample count at `step`, where the totals begin if the file has no steps.
     """
     totals = dict.fromkeys((*SUMMED_FIELDS, GROUP_BYTES_FIELD, *START_FIELDS), 0.0)
-    end, means = step, None
+    end = step
+    means = None
 
     def add(line: Line, n_steps: int) -> None:
         for name in (*SUMMED_FIELDS, GROUP_BYTES_FIELD):
@@ -47,7 +48,8 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
                 add(line, 1)
                 return totals | {name: line.get(name) or 0.0 for name in START_FIELDS}
             add(means or line, end - line["step"])
-            end, means = line["step"], line
+            end = line["step"]
+            means = line
     if means is None:
         return totals | {"after_step": step, "after_samples": samples}
     add(means, end)

@@ -50,7 +50,8 @@ class TensorBoardWriter:
                 f"record.tensorboard = true needs the package tensorboard ({error}); install it "
                 "with `pip install tensorboard`, or set record.tensorboard = false"
             ) from None
-        self._event, self._summary = Event, Summary
+        self._event = Event
+        self._summary = Summary
         name = f"events.out.tfevents.{time.time():010.0f}.{socket.gethostname()}.{os.getpid()}"
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -60,7 +61,8 @@ class TensorBoardWriter:
             self._records.flush()
         except OSError as error:
             raise make_write_error(folder, error) from None
-        self._folder, self._is_disabled = folder, False
+        self._folder = folder
+        self._is_disabled = False
         self._submit = submit
         self._pending: deque[Line] = deque(maxlen=_MAX_PENDING_LINES)
 

@@ -22,7 +22,8 @@ _NEVER_RUNS_COMMENT = "Can Never Run"
 _COMMENT_DELAY_S = 3.0
 """The wait for a new job's comment, which the server sets once the scheduler has examined it."""
 _MAX_ROWS = 40
-_ARRAY_BEGUN, _SUBJOB_FINISHED = "B", "X"
+_ARRAY_BEGUN = "B"
+_SUBJOB_FINISHED = "X"
 """States that only job arrays have. A finished subjob stays in the queue until its array ends."""
 
 

@@ -22,7 +22,9 @@ _EMPTY_POLLS = 50
 """Consecutive empty polls after which a large job's backlog of heartbeats counts as drained. A poll
 advances Open MPI's transport only once, which delivers no more than 16 or 32 messages.
 """
-_ROOT_IS_ALIVE, _RELAY_IS_ALIVE, _GOODBYE = b"", b"relay", b"bye"
+_ROOT_IS_ALIVE = b""
+_RELAY_IS_ALIVE = b"relay"
+_GOODBYE = b"bye"
 _GOODBYE_TIMEOUT_S = 2.0
 
 
@@ -50,8 +52,11 @@ class HeartbeatRoutes:
         heartbeat_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._mailbox, self._rank, self._heartbeat_s = mailbox, rank, heartbeat_s
-        self._size, self._clock = topology.size, clock
+        self._mailbox = mailbox
+        self._rank = rank
+        self._heartbeat_s = heartbeat_s
+        self._size = topology.size
+        self._clock = clock
         self._relay, *others = topology.ranks_on_node(topology.node_of[rank])
         self._members = others if rank == self._relay else []
         self._relays = {r for r, local in enumerate(topology.local_ranks) if r and not local}
@@ -108,9 +113,11 @@ class HeartbeatRoutes:
 
     def _receive(self) -> tuple[set[int], dict[int, RankProgressStatus]]:
         """Record all waiting messages; return their senders, and the statuses in them by rank."""
-        senders, statuses = set(), {}
+        senders = set()
+        statuses = {}
         for source, payload in self._drain_backlog():
-            message, now_s = payload.tobytes(), self._clock()
+            message = payload.tobytes()
+            now_s = self._clock()
             senders.add(source)
             if source == 0 or message == _ROOT_IS_ALIVE:
                 self.root_beat_at_s = now_s

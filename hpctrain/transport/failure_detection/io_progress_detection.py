@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 _MIN_PAGES = 16
-_MIN_CPU_S, _MIN_CPU_SHARE = 0.005, 0.001
-_MIN_SLICES, _MIN_SLICES_PER_S = 5, 1.0
+_MIN_CPU_S = 0.005
+_MIN_CPU_SHARE = 0.001
+_MIN_SLICES = 5
+_MIN_SLICES_PER_S = 1.0
 """Thresholds above which new pages, CPU time, CPU share and scheduler time slices count as
 activity. hpctrain's background threads use at most half of this while the main thread hangs.
 """
@@ -67,16 +69,20 @@ class ProcessActivityMonitor:
     """
 
     def __init__(self) -> None:
-        self._before, self._at_s = _read_own_proc_counters(), time.monotonic()
+        self._before = _read_own_proc_counters()
+        self._at_s = time.monotonic()
 
     def did_io_or_cpu_work(self) -> bool:
         """Return whether the process read or computed since the last call, ignoring this thread.
 
         Returns True if the system provides no counters, so that no live process is taken for hung.
         """
-        now, now_s = _read_own_proc_counters(), time.monotonic()
-        before, since_s = self._before, now_s - self._at_s
-        self._before, self._at_s = now, now_s
+        now = _read_own_proc_counters()
+        now_s = time.monotonic()
+        before = self._before
+        since_s = now_s - self._at_s
+        self._before = now
+        self._at_s = now_s
         if now is None or before is None:
             return True
         return (
@@ -99,7 +105,8 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
 
     Linux counts per thread. Only the main thread is sure to exist as long as the process.
     """
-    folder, caller = Path(f"/proc/{pid}"), str(threading.get_native_id())
+    folder = Path(f"/proc/{pid}")
+    caller = str(threading.get_native_id())
     read = cpu_ns = timeslices = 0
     pages = int((folder / "statm").read_text().split()[1])
     children: list[str] = []

@@ -84,14 +84,16 @@ class LifeMonitor:
                 has_new_call |= not called.f_trace_opcodes
                 called.f_trace_opcodes = True
         signs += [frame.f_lasti for frame in frames]
-        before, self._signs = self._signs, signs
+        before = self._signs
+        self._signs = signs
         return has_new_call or signs != before or self._have_variables_changed(frames)
 
     def _have_variables_changed(self, frames: list[FrameType]) -> bool:
         """Detect a loop that is always seen in the same native call, such as `loss.item()`."""
         if self._lifeless_s < self._stall_s / 4:  # ordinary pauses leave the variables unread
             return False
-        before, self._variables = self._variables, [hash_variables(frame) for frame in frames]
+        before = self._variables
+        self._variables = [hash_variables(frame) for frame in frames]
         return before not in (None, self._variables)
 
 

@@ -173,7 +173,8 @@ def _describe_missing(
 
 def _describe_state(beats: Sequence[LastHeartbeat], silent: bool) -> str:
     """Say where these ranks are, which is the same place for all, and the longest time there."""
-    status, age_s = beats[0].status, max(beat.age_s for beat in beats)
+    status = beats[0].status
+    age_s = max(beat.age_s for beat in beats)
     has, does = ("has", "does") if len(beats) == 1 else ("have", "do")
     if status is None:
         return f"{has} not answered since the start, {age_s:.0f} s ago"

@@ -164,7 +164,8 @@ def _find_comm_call_in_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
     for frame in stack:
         module = module_name(frame)
         if module.startswith(_COMM_MODULES) and module != _DISK_IO_MODULE:
-            waits, callers = True, []
+            waits = True
+            callers = []
         elif not (module.partition(".")[0] in _SKIPPED or module.startswith(_LOOP_WRAPPERS)):
             callers.append(frame)
     if not callers:

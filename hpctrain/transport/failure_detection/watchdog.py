@@ -133,13 +133,22 @@ class Watchdog:
         startup_phase: Callable[[], str] | None = None,
     ) -> None:
         self.note: str | None = None
-        self._comm, self._bucket_names, self._bucket = comm, tuple(bucket_names), bucket
-        self._warn_s, self._abort_s, self._heartbeat_s = warn_s, abort_s, heartbeat_s
-        self._report, self._abort, self._asynchronous = report, abort, asynchronous
+        self._comm = comm
+        self._bucket_names = tuple(bucket_names)
+        self._bucket = bucket
+        self._warn_s = warn_s
+        self._abort_s = abort_s
+        self._heartbeat_s = heartbeat_s
+        self._report = report
+        self._abort = abort
+        self._asynchronous = asynchronous
         self._main_thread = threading.get_ident()
         self._progress_at_s = time.monotonic()
-        self._step, self._phase, self._bucket_index = -1 if startup_phase else 0, "start", -1
-        self._startup_phase, self._activity = startup_phase or str, ProcessActivityMonitor()
+        self._step = -1 if startup_phase else 0
+        self._phase = "start"
+        self._bucket_index = -1
+        self._startup_phase = startup_phase or str
+        self._activity = ProcessActivityMonitor()
         self._limits_only_startup = comm.size == 1 and startup_phase is not None
         """True if `abort_s` ceases to apply at the first step."""
         self._heartbeat_timeout_s = _read_timeout(HEARTBEAT_TIMEOUT_ENV, _HEARTBEAT_TIMEOUT_S)
@@ -197,7 +206,8 @@ class Watchdog:
 
         If `abort_s` is None, a stall never aborts the job, but a rank without heartbeats does.
         """
-        self._warn_s, self._abort_s = warn_s, abort_s
+        self._warn_s = warn_s
+        self._abort_s = abort_s
 
     @property
     def timeouts_s(self) -> dict[str, float | None]:
@@ -218,7 +228,8 @@ class Watchdog:
             bucket: Returns the index of the bucket whose all-reduce is being waited for.
             asynchronous: True if some ranks keep training while another one is stalled.
         """
-        self._bucket_names, self._bucket = tuple(bucket_names), bucket
+        self._bucket_names = tuple(bucket_names)
+        self._bucket = bucket
         self._asynchronous = asynchronous
 
     def mark_progress(self, step: int, phase: str, bucket_index: int = -1) -> None:
@@ -231,7 +242,9 @@ class Watchdog:
             phase: Name of the phase for messages, such as "compute" or "exchange".
             bucket_index: The current gradient bucket, if the loop knows it.
         """
-        self._step, self._phase, self._bucket_index = step, phase, bucket_index
+        self._step = step
+        self._phase = phase
+        self._bucket_index = bucket_index
         self._progress_at_s = time.monotonic()
 
     def mark_step_phase(self, phase: str) -> None:
@@ -270,7 +283,8 @@ class Watchdog:
 
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
-        polled_s, logged_stall_at_s = time.monotonic(), 0.0
+        polled_s = time.monotonic()
+        logged_stall_at_s = 0.0
         while not self._stop.wait(self._heartbeat_s):
             asleep_s = time.monotonic() - polled_s - self._heartbeat_s
             if asleep_s > MAX_MISSED_BEATS * self._heartbeat_s:
@@ -349,7 +363,8 @@ class Watchdog:
         """Return the ranks whose heartbeat has timed out, if any, after a message about them."""
         if self._heartbeat_timeout_s is None:
             return None
-        rank, now_s = self._comm.rank, time.monotonic()
+        rank = self._comm.rank
+        now_s = time.monotonic()
         limit_s = max(self._heartbeat_timeout_s, MAX_MISSED_BEATS * self._heartbeat_s)
         if rank == 0:
             beat_at_s = {
@@ -442,7 +457,8 @@ class Watchdog:
 
     def _main_thread_status(self) -> RankProgressStatus:
         """Return the main thread's step, phase, idle time and line of code for a heartbeat."""
-        step, phase = self._step, self._phase
+        step = self._step
+        phase = self._phase
         waits, at = get_thread_wait_and_line(self._main_thread, uses_ddp=self._uses_ddp)
         waits = waits and self._comm.size > 1
         if step < 0:

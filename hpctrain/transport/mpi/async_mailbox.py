@@ -33,7 +33,8 @@ class MpiMailbox:
     """
 
     def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm) -> None:
-        self._owner, self._channel = owner, _PendingMpiMessages(comm)
+        self._owner = owner
+        self._channel = _PendingMpiMessages(comm)
         register_for_cleanup(comm, [self], self._channel.close)
 
     def post(self, dest: int, payload: np.ndarray) -> None:

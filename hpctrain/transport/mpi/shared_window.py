@@ -44,7 +44,8 @@ class MpiSharedMemoryWindow:
     """
 
     def __init__(self, owner: CommunicatorBase, comm: MPI.Intracomm, nbytes: int) -> None:
-        self._owner, self._comm = owner, comm
+        self._owner = owner
+        self._comm = comm
         _check_shm_free_space(comm, nbytes)
         self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
         # One long passive epoch, in which MPI_Win_sync orders plain loads and stores.

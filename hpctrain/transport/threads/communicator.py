@@ -82,7 +82,10 @@ class _SimulatedRequest:
         message: _PostedSendOrRecv | None = None,
         ledger: TrafficCounter | None = None,
     ) -> None:
-        self._comm, self._ready, self._describe, self._message = comm, ready, describe, message
+        self._comm = comm
+        self._ready = ready
+        self._describe = describe
+        self._message = message
         self._ledger = comm.ledger if ledger is None else ledger
 
     def test(self) -> bool:
@@ -278,7 +281,8 @@ class ThreadCommunicator(CommunicatorBase):
         self, name: str, contribution: Any, compute: _Compute
     ) -> tuple[AsyncOpHandle, _PendingCollective]:
         self.yield_to_other_ranks()
-        number, self._calls = self._calls, self._calls + 1
+        number = self._calls
+        self._calls = self._calls + 1
         calls = self._group.collectives
         call = calls.setdefault(number, _PendingCollective(name))
         if call.name != name:
@@ -378,7 +382,8 @@ class ThreadMailbox:
     """
 
     def __init__(self, comm: ThreadCommunicator, boxes: list[deque[_Message]]) -> None:
-        self._comm, self._boxes = comm, boxes
+        self._comm = comm
+        self._boxes = boxes
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         self._comm.yield_to_other_ranks(polls=True)

@@ -92,7 +92,8 @@ class _PerRankRngStates:
 
     def __init__(self) -> None:
         self._torch = torch.get_rng_state()
-        self._python, self._numpy = random.getstate(), _NumpyRngState()
+        self._python = random.getstate()
+        self._numpy = _NumpyRngState()
 
     def save(self) -> None:
         """Save the torch, Python and numpy RNG states before another simulated rank runs."""
