@@ -128,44 +128,51 @@ class NodeHourBudgetLrSchedule:
         Returns:
             The new segment, or None if the current one still applies.
         """
-        starts = self._window_start is None
-        if not starts and used_s == self._used_s:
+        is_first_update = self._window_start is None
+        if not is_first_update and used_s == self._used_s:
             return None  # no new usage figure since the last call
-        mark_s, mark = self._window_start or (used_s, samples)
+        start_s, start_samples = self._window_start or (used_s, samples)
         if self._eval_started_at is not None and samples > self._eval_started_at:
             self._evaluation_s = used_s - self._used_s
             self._eval_started_at = None
-            mark_s += self._evaluation_s
+            start_s += self._evaluation_s
         self._used_s = used_s
         left_s = self.budget_s * (1.0 - RESERVE_FRACTION) - self._evaluation_s - used_s
         end = self.segment.end
-        decaying = self.segment.end is not None
-        replan = used_s - mark_s >= _REPLAN_FRACTION * left_s
-        replan |= end is not None and samples - mark >= _REPLAN_FRACTION * (end - mark)
+        decaying = end is not None
+        window_s = used_s - start_s
+        window_samples = samples - start_samples
+        replan = window_s >= _REPLAN_FRACTION * left_s
+        if end is not None and window_samples >= _REPLAN_FRACTION * (end - start_samples):
+            replan = True
+
         measures = replan and not self.is_window_distorted
         if replan:
             self.is_window_distorted = False
-        if samples > mark and (measures or not self._sample_s):
-            measured_s = max(used_s - mark_s, 0.0) / (samples - mark)
+        if window_samples > 0 and (measures or not self._sample_s):
+            measured_s = max(window_s, 0.0) / window_samples
             # At most double the estimate, so that a file system stall does not end the run early.
-            self._sample_s = min(measured_s, 2.0 * self._sample_s or math.inf)
-        self._window_start = (used_s, samples) if replan else (mark_s, mark)
+            limit_s = 2.0 * self._sample_s if self._sample_s else math.inf
+            self._sample_s = min(measured_s, limit_s)
+        self._window_start = (used_s, samples) if replan else (start_s, start_samples)
+
         if left_s > self._decay_s:
-            if starts and decaying:  # resumed with a larger budget
+            if is_first_update and decaying:  # resumed with a larger budget
                 self.segment = LrDecaySegment(samples)
                 return self.segment
             return None
-        if not self._sample_s or (decaying and not (replan or starts)):
+        needs_plan = replan or is_first_update or not decaying
+        if not self._sample_s or not needs_plan:
             return None
-        self.segment = self._plan_lr_decay(samples, batch, left_s, starts=starts)
+        self.segment = self._plan_lr_decay(samples, batch, left_s, is_first_update=is_first_update)
         return self.segment
 
     def _plan_lr_decay(
-        self, samples: int, batch: int, left_s: float, *, starts: bool
+        self, samples: int, batch: int, left_s: float, *, is_first_update: bool
     ) -> LrDecaySegment:
         """Plan a linear learning rate decay that ends when `left_s` node-seconds are used up."""
         height = self.segment.lr_factor_at(samples, self.final_fraction)
-        if starts:  # the run may have resumed with a larger budget
+        if is_first_update:  # the run may have resumed with a larger budget
             height = max(height, min(left_s / self._decay_s, 1.0))
         left_s = max(left_s, MIN_DECAY_FRACTION * self.budget_s * (height - self.final_fraction))
         # Subtract half a batch, so that the run stops at the step that ends closest to the target.

@@ -6,6 +6,7 @@ describes the algorithm.
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
@@ -109,7 +110,7 @@ class BatchTable(KindConfig):
             key = "batch_max" if self.adaptive else "batch_global"
             raise ValueError(
                 f"micro_batch = {self.micro_batch} is more than {key} = {self.largest}; a rank "
-                "never has so many samples at once"
+                "never has so many samples at once, so lower or remove micro_batch"
             )
 
     @model_validator(mode="after")
@@ -146,7 +147,7 @@ class BatchTable(KindConfig):
         """Return the micro-batch size limit for this many ranks, or None if unlimited. Local."""
         if self.micro_batch is None and self.adaptive:
             # A grown batch then accumulates gradients, and needs no more memory than the first.
-            return -(-self.batch_global // ranks)  # rounded up
+            return math.ceil(self.batch_global / ranks)
         return self.micro_batch
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
@@ -179,7 +180,7 @@ class BatchTable(KindConfig):
         if self.adaptive and train.steps is not None and schedule_needs_length:
             raise ValueError(
                 f'train.steps with batch.kind = "{kind}" does not say how many samples the run '
-                f'takes, and lr.schedule = "{lr.schedule}" runs over them: give train.samples or '
+                f'takes, which lr.schedule = "{lr.schedule}" must know: give train.samples or '
                 "epochs"
             )
         if lr.kind == "adascale" and self.measure == "off" and not self.replays:
@@ -537,9 +538,9 @@ class Replay(BatchTable):
             raise ValueError(f"must be a path, or a list of {example}")
         for entry in plan:
             if not isinstance(entry, list) or [type(number) for number in entry] != [int, int]:
-                raise ValueError(f"{entry!r} is no pair of integers; list {example}")
+                raise ValueError(f"{entry!r} is not a pair of integers; list {example}")
             if entry[1] < 1:
-                raise ValueError(f"{entry} has no sample in a batch; list {example}")
+                raise ValueError(f"{entry} has a batch size below 1; list {example}")
         if plan[0][0] != 0:
             raise ValueError(f"starts at sample {plan[0][0]}, and must start at 0; list {example}")
         for before, entry in pairwise(plan):
@@ -549,7 +550,10 @@ class Replay(BatchTable):
 
     @model_validator(mode="after")
     def _check_first_listed_size(self) -> Replay:
-        if not isinstance(self.plan, str) and (first := self.plan[0][1]) != self.batch_global:
+        if isinstance(self.plan, str):
+            return self
+        _, first = self.plan[0]
+        if first != self.batch_global:
             raise ValueError(
                 f"plan starts with a batch of {first}, and batch_global = {self.batch_global}; set "
                 f"batch_global = {first}"

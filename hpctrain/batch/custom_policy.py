@@ -23,9 +23,8 @@ def build_custom_batch_policy(config: CustomBatch) -> BatchPolicy:
         ConfigError: the module or function is missing, the arguments do not match, or the function
             does not return a policy.
     """
-    policy = import_user_function("batch", config.kind, config, **config.args)(
-        config, **config.args
-    )
+    create_policy = import_user_function("batch", config.kind, config, **config.args)
+    policy = create_policy(config, **config.args)
     missing = [name for name in ("decide", "state", "load_state") if not hasattr(policy, name)]
     if missing:
         raise ConfigError(

@@ -152,7 +152,12 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         reason = f"{reason} ({interval}, a step's overhead equals {times.b_half:.0f} samples)"
         if target == self.batch_size:
             return self.keep_batch_size(reason, facts)
-        facts["action"] = "trial" if trial else "grow" if target > self.batch_size else "shrink"
+        if trial:
+            facts["action"] = "trial"
+        elif target > self.batch_size:
+            facts["action"] = "grow"
+        else:
+            facts["action"] = "shrink"
         guard.rollback.record_batch_size_change(self.batch_size, target, low, seen.samples)
         return self.change_batch_size(target, reason, facts)
 
@@ -177,7 +182,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         in another metric are forgotten, so that they cannot cause a rollback.
         """
         super().load_state(state)
-        self.batch_size = max([self._sizes[0], *(b for b in self._sizes if b <= self.batch_size)])
+        not_larger = [size for size in self._sizes if size <= self.batch_size]
+        self.batch_size = max(not_larger, default=self._sizes[0])
         self.noise_resolved = bool(state.counters.get("resolved"))
         self.trial_world_size = int(state.counters.get("tried") or 0)
         self.guard.load_state(state.below("guard"))

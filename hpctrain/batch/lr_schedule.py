@@ -149,8 +149,16 @@ class LrConfig(Table):
                 f'kind = "{self.kind}" needs reference_batch, the samples of an '
                 "update for which base was chosen"
             )
-        if (self.kind == "stich") != (self.critical_batch is not None):
-            raise ValueError('kind = "stich" and critical_batch belong together')
+        if self.kind == "stich" and self.critical_batch is None:
+            raise ValueError(
+                'kind = "stich" needs critical_batch, the batch size beyond which a larger batch '
+                "gives no further speedup"
+            )
+        if self.kind != "stich" and self.critical_batch is not None:
+            raise ValueError(
+                f'critical_batch has no effect with kind = "{self.kind}"; drop it or set '
+                'kind = "stich"'
+            )
         if self.warmup_epochs and self.warmup_samples:
             raise ValueError("give warmup_epochs or warmup_samples, not both")
         if self.final_fraction and self.schedule not in ("cosine", "onecycle", "wsd"):
@@ -164,10 +172,15 @@ class LrConfig(Table):
                 f'decay_fraction has no effect with schedule = "{self.schedule}"; it belongs to '
                 '"wsd"'
             )
-        if bool(self.milestones) != (self.schedule == "step"):
+        if self.schedule == "step" and not self.milestones:
             raise ValueError(
-                'milestones (a list of epochs) and schedule = "step" belong together; '
-                f'got milestones = {self.milestones}, schedule = "{self.schedule}"'
+                'schedule = "step" needs milestones, the epochs at which the learning rate falls, '
+                "such as milestones = [30, 60]"
+            )
+        if self.schedule != "step" and self.milestones:
+            raise ValueError(
+                f'milestones = {self.milestones} has no effect with schedule = "{self.schedule}"; '
+                'drop it or set schedule = "step"'
             )
         if self.gamma != LrConfig.model_fields["gamma"].default and self.schedule != "step":
             raise ValueError(
@@ -188,8 +201,8 @@ class LrConfig(Table):
         """
         if train.budget is not None and self.schedule != "wsd":
             raise ValueError(
-                f'lr.schedule = "{self.schedule}" runs over the whole training, and with '
-                'train.budget its end is known only when it is near: set lr.schedule = "wsd". The '
+                f'lr.schedule = "{self.schedule}" cannot be used with train.budget, because the '
+                'length of the run is not known in advance: set lr.schedule = "wsd". The '
                 "learning rate then decays only in the last lr.decay_fraction of the budget"
             )
 
@@ -263,5 +276,10 @@ class LrConfig(Table):
 
     def _warmup_length(self, total_samples: int, samples_per_epoch: int) -> float:
         """Return the number of samples in the warm-up; 0 if there is none."""
-        default = _ONECYCLE_WARMUP * total_samples if self.schedule == "onecycle" else 0.0
-        return self.warmup_samples or self.warmup_epochs * samples_per_epoch or default
+        if self.warmup_samples:
+            return self.warmup_samples
+        if self.warmup_epochs:
+            return self.warmup_epochs * samples_per_epoch
+        if self.schedule == "onecycle":
+            return _ONECYCLE_WARMUP * total_samples
+        return 0.0

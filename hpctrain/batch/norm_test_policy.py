@@ -81,4 +81,5 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
             return noise.s2, max(noise.mu2, 0.0) + noise.s2 / self.batch_size
         if latest is None or latest.groups < 2:
             return None
-        return max(latest.moments()[0], 0.0), latest.mean_sq
+        s2, _ = latest.moments()
+        return max(s2, 0.0), latest.mean_sq

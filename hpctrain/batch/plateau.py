@@ -66,9 +66,10 @@ class PlateauTest:
         window = losses[-WINDOW:]
         if samples < self.until or len(window) < WINDOW:
             return False
-        if window[0][0] <= window[-1][0] - since:
-            return False
         steps, values = zip(*window, strict=True)
+        change_step = steps[-1] - since
+        if steps[0] <= change_step:  # some of the losses are from the previous batch size
+            return False
         line = linear_regression(steps, values)
         residuals = [y - line.intercept - line.slope * x for x, y in window]
         mean_step = fmean(steps)
@@ -93,7 +94,9 @@ class PlateauTest:
 
         It started `since` steps ago, and needs a minimum number of steps and of recorded losses.
         """
-        n_losses = sum(step > losses[-1][0] - since for step, _ in losses)
+        latest_step = losses[-1][0] if losses else 0
+        change_step = latest_step - since
+        n_losses = sum(step > change_step for step, _ in losses)
         return since >= TEST_STEPS and n_losses >= TEST_LOSSES
 
     def finish_half_batch_trial(self, losses: LossHistory) -> bool:

@@ -114,8 +114,8 @@ def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
         for number, text in enumerate(texts, start=1)
     ]
     if not lines or lines[0].samples != 0:
-        start = f"at sample {lines[0].samples}" if lines else "nowhere"
-        raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
+        problem = f"starts at sample {lines[0].samples}" if lines else "is empty"
+        raise ConfigError(f"{path} {problem}; a plan starts at sample 0")
     for number in range(1, len(lines)):
         before = lines[number - 1].samples
         now = lines[number].samples
@@ -146,12 +146,14 @@ class BatchSizeReplayPolicy:
         """
         splits = self._lines[0].splits
         if splits is not None and splits != seen.splits:
+            if splits:
+                raise ConfigError(
+                    "batch.plan comes from a run that split some batches in two passes to measure "
+                    'noise; set batch.measure = "on" to repeat it bit for bit'
+                )
             raise ConfigError(
-                "batch.plan is of a run that split some batches in two passes to measure noise; "
-                'set batch.measure = "on" to repeat it bit for bit'
-                if splits
-                else "batch.plan is of a run that measured nothing on its one rank; drop "
-                'batch.measure = "on" to repeat it bit for bit'
+                "batch.plan comes from a run that did not split its batches to measure noise; "
+                'drop batch.measure = "on" to repeat it bit for bit'
             )
         reached = bisect_right(self._starts, seen.samples)
         line = self._lines[reached - 1]

@@ -69,7 +69,10 @@ class BatchIncreaseRollback:
         That is a sign that the increase did harm. `high` is the upper confidence bound of B_S, the
         noise scale plus 1.
         """
-        return bool(self.growths) and high < NOISE_DROP_RATIO * self.growths[-1][1]
+        if not self.growths:
+            return False
+        _, low_at_increase = self.growths[-1]
+        return high < NOISE_DROP_RATIO * low_at_increase
 
     def loss_increased(self, losses: Sequence[tuple[int, float]], since: int) -> bool:
         """Return True if the training loss has risen significantly after a batch size increase.
@@ -79,8 +82,9 @@ class BatchIncreaseRollback:
             since: Number of steps since the batch size last changed.
         """
         values = [loss for _, loss in losses]
-        latest = losses[-1][0] if losses else 0
-        count = min(RECENT_LOSSES, max(sum(step > latest - since for step, _ in losses), 1))
+        latest_step = losses[-1][0] if losses else 0
+        n_since_change = sum(step > latest_step - since for step, _ in losses)
+        count = min(RECENT_LOSSES, max(n_since_change, 1))
         recent = values[-count:]
         earlier = values[-count - BASELINE_LOSSES : -count]
         if not self.growths or min(len(recent), len(earlier)) < _MIN_LOSSES:

@@ -191,14 +191,18 @@ def select_batch_size(
         reason = f"efficiency is {share} at {batch}, less than {format_percent(floor)}"
         return smaller[-1], relative_goodput_gain(smaller[-1], batch, point, times), reason
     limit = max(max_efficient_batch_size(point, floor), batch)
-    nearby = [r for r in sizes if batch / 2 <= r <= 4 * batch and r <= limit]
+    nearby = [size for size in sizes if batch / 2 <= size <= 4 * batch and size <= limit]
     target = max(nearby, key=lambda size: compute_goodput(size, point, times), default=batch)
     if target == batch:
         return batch, 0.0, "no nearby batch size is better"
-    candidates = [r for r in sizes if batch < r <= target] or [target]
-    gains = {
-        r: relative_goodput_gain(r, batch, low if r > batch else high, times) for r in candidates
-    }
+    # A change must pay off even at the unfavorable end of the confidence interval.
+    if target > batch:
+        candidates = [size for size in sizes if batch < size <= target]
+        unfavorable = low
+    else:
+        candidates = [target]
+        unfavorable = high
+    gains = {size: relative_goodput_gain(size, batch, unfavorable, times) for size in candidates}
     worthwhile = [size for size in candidates if gains[size] > min_gain]
     if worthwhile:
         best = worthwhile[-1]

@@ -115,7 +115,8 @@ class StepTimeEstimator:
         size.timings.append((step_s, compute_s))
         self._sizes[batch_global] = size
         if len(self._sizes) > MAX_BATCH_SIZES:
-            del self._sizes[next(iter(self._sizes))]
+            least_recently_used = next(iter(self._sizes))
+            del self._sizes[least_recently_used]
         return self.step_times
 
     @property
@@ -131,7 +132,7 @@ class StepTimeEstimator:
         if line is None:
             latest, size = next(reversed(timed.items()))
             compute_s = size.median_compute_s
-            line = StepTimes(size.median_step_s - compute_s, compute_s / latest, True)
+            line = StepTimes(size.median_step_s - compute_s, compute_s / latest, from_one_size=True)
         return line if line.fixed_s > 0.0 and line.per_sample_s > 0.0 else None
 
     def state(self) -> State:

@@ -34,7 +34,9 @@ class AbortOnTimeoutTimer:
         self._rank = rank
         self._limit_s = limit_s
         # The other ranks wait longer, so that usually only rank 0 prints the message.
-        self._local_limit_s = limit_s + _NONZERO_RANK_DELAY_S * (rank > 0)
+        self._local_limit_s = limit_s
+        if rank > 0:
+            self._local_limit_s += _NONZERO_RANK_DELAY_S
         self._timer = threading.Timer(self._local_limit_s, self._print_timeout_and_abort)
         self._timer.daemon = True
         self._timer.start()

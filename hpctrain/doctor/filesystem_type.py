@@ -29,11 +29,13 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
         fields = line.split(" ")
         if len(fields) < 3:
             continue
-        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[1])
+        _device, escaped_point, mount_type = fields[:3]
+        # The table writes special characters in octal, such as \040 for a space.
+        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), escaped_point)
         inside = folder == Path(point) or Path(point) in folder.parents
         if inside and len(point) >= best:
             best = len(point)
-            fs_type = fields[2]
+            fs_type = mount_type
     return fs_type
 
 

@@ -62,12 +62,13 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
         device = choose_device("auto", comm)
         if device.type == "cpu":
             return []
-        if choose_allreduce_backend("nccl", comm, device, "native")[0] != "nccl":
+        backend, _ = choose_allreduce_backend("nccl", comm, device, "native")
+        if backend != "nccl":
             return []
     except BackendError:
         return []  # another check reports it
     model = torch.cuda.get_device_name(device)
-    return benchmark_device(comm, device, "nccl", model, 8192, 64 << 20)
+    return benchmark_device(comm, device, "nccl", model, width=8192, n_bytes=64 << 20)
 
 
 def benchmark_device(
@@ -128,7 +129,8 @@ def benchmark_device(
                 group = dist.new_group(ranks)  # all ranks must call this, members or not
                 if comm.rank in ranks:
                     took_s = time_call(partial(dist.all_reduce, vector, group=group))
-                    rates[scope] = 2 * (len(ranks) - 1) / len(ranks) * n_bytes / took_s / 1e9
+                    bytes_per_rank = 2 * (len(ranks) - 1) / len(ranks) * n_bytes
+                    rates[scope] = bytes_per_rank / took_s / 1e9
                 comm.barrier()
     finally:
         dist.destroy_process_group()

@@ -81,7 +81,8 @@ def parse_import_test_output(
         else:
             problems[stage] = problem
     missing = [stage for stage in stages if stage not in results and stage not in problems]
-    for stage in missing[:1]:
+    if missing:
+        stage = missing[0]
         if code is None:
             problems[stage] = f"loading it took more than {_TIMEOUT_S:.0f} s"
         elif code < 0:

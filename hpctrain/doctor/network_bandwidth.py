@@ -24,6 +24,7 @@ _BUDGET_S = 0.1
 _MAX_REPEATS = 50
 _SLOW_LATENCY_S = 2e-3
 _TCP_MB_S = 1250.0
+_SENT_BYTES_COLUMN = 8  # in /proc/net/dev, after the interface's name
 _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all nodes"}
 
 
@@ -203,5 +204,10 @@ def _read_interface_tx_bytes() -> dict[str, int]:
         lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
     except OSError:
         return {}
-    fields = {name.strip(): rest.split() for name, _, rest in (ln.partition(":") for ln in lines)}
-    return {name: int(rest[8]) for name, rest in fields.items() if len(rest) > 8}
+    sent_bytes = {}
+    for line in lines:
+        name, _, counters = line.partition(":")
+        columns = counters.split()
+        if len(columns) > _SENT_BYTES_COLUMN:
+            sent_bytes[name.strip()] = int(columns[_SENT_BYTES_COLUMN])
+    return sent_bytes

@@ -9,7 +9,12 @@ from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTE
 from hpctrain.doctor.system_info import Facts, FilesystemInfo
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.open_files import estimate_open_files
-from hpctrain.transport.topology import Topology, format_int_ranges, format_ranks
+from hpctrain.transport.topology import (
+    Topology,
+    format_count_with_noun,
+    format_int_ranges,
+    format_ranks,
+)
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
 
@@ -70,7 +75,7 @@ def check_cpu_oversubscription(ranks: Sequence[Facts], topology: Topology) -> It
         counts = _format_min_max([len(rank.cores or ()) for rank in known])
         threads = sorted({rank.omp_threads or 0 for rank in known})
         setting = ", ".join(str(number or "not set") for number in threads)
-        n_masks = len({(topology.node_of[r.rank], *(r.cores or ())) for r in known})
+        n_masks = len({(topology.node_of[rank.rank], tuple(rank.cores or ())) for rank in known})
         whose = "each rank" if n_masks == len(known) else "each node, shared by its ranks"
         text = f"{counts} for {whose} (logical processors), OMP_NUM_THREADS {setting}"
         yield Finding("cores", "ok", text, values={"omp_num_threads": threads})
@@ -91,7 +96,8 @@ def _find_cpu_oversubscription(members: Sequence[Facts]) -> Finding | None:
             names = format_ranks([member.rank for member in sharing])
             if threads > len(mask):
                 prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
-                bound = f"bound to core{'s' * (len(mask) > 1)} {format_int_ranges(mask)}"
+                noun = "cores" if len(mask) > 1 else "core"
+                bound = f"bound to {noun} {format_int_ranges(mask)}"
                 text = f"{names} on {host}: {prefix}{bound} with {threads} threads in all"
                 values = {"host": host, "cores": list(mask), "threads": threads}
                 return Finding("cores", "warning", text, _BINDING_HINT, values)
@@ -99,8 +105,8 @@ def _find_cpu_oversubscription(members: Sequence[Facts]) -> Finding | None:
     if threads <= len(cpus):
         return None
     counts = _format_min_max([member.omp_threads or 1 for member in members])
-    text = f"{len(members)} rank{'s' * (len(members) > 1)} x {counts} thread(s) on the {len(cpus)} "
-    text += f"core{'s' * (len(cpus) > 1)} of {host}: they slow each other down"
+    text = f"{format_count_with_noun(len(members), 'rank')} x {counts} thread(s) on the "
+    text += f"{format_count_with_noun(len(cpus), 'core')} of {host}: they slow each other down"
     values = {"host": host, "cores": sorted(cpus), "threads": threads}
     return Finding("cores", "warning", text, _OVERSUBSCRIPTION_HINT, values)
 
@@ -289,7 +295,9 @@ def _format_free_space(spaces: Sequence[FilesystemInfo]) -> str:
     least = min(spaces, key=lambda space: space.free_bytes)
     in_memory = least.type in MEMORY_FILESYSTEMS and least.folder != "/dev/shm"
     at_least = "at least " if len(spaces) > 1 else ""
-    kind = f"{least.type or 'unknown type'}{' (in memory)' * in_memory}"
+    kind = least.type or "unknown type"
+    if in_memory:
+        kind += " (in memory)"
     return f"{least.folder}: {kind}, {at_least}{format_memory(least.free_bytes)} free"
 
 

@@ -116,5 +116,5 @@ def _wrap_text(text: str, head: str, indent: str, width: int) -> list[str]:
 def _format_severity_counts(findings: Sequence[Finding]) -> str:
     counts = {level: sum(finding.level == level for finding in findings) for level in SEVERITIES}
     levels = [level for level in reversed(SEVERITIES[1:]) if counts[level]]
-    parts = [f"{counts[level]} {level}{'s' * (counts[level] > 1)}" for level in levels]
+    parts = [format_count_with_noun(counts[level], level) for level in levels]
     return ", ".join(parts) if parts else "no problems found"

@@ -162,7 +162,10 @@ def run_cluster_diagnostics(
         BackendError: MPI could not be initialized. Rank 0 prints its report instead of raising.
     """
     launch = detect_launcher_from_env()
-    launched = launch.family != "none" if with_launcher is None else with_launcher
+    if with_launcher is None:
+        launched = launch.family != "none"
+    else:
+        launched = with_launcher
     # A launch can initialize MPI only once, so it tries the order that a training would have.
     defers_torch = launched and is_mpi_first()
     deadline = AbortOnTimeoutTimer(launch.rank, limit_s)

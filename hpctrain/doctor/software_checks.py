@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from hpctrain.compress.numba_fallback import INT4, REMEDY
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.system_info import Facts
-from hpctrain.transport.topology import format_ranks
+from hpctrain.transport.topology import format_count_with_noun, format_ranks
 
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")
 _LAUNCH_HINT = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
@@ -48,7 +48,7 @@ def check_launcher_world_size(ranks: Sequence[Facts]) -> Iterator[Finding]:
         fix = "start hpctrain directly under the launcher, not from inside another MPI program"
         yield Finding("launcher", "warning", text, fix, values)
         return
-    text = f"{first.launcher}, {size} rank{'s' * (size > 1)} as MPI sees them"
+    text = f"{first.launcher}, {format_count_with_noun(size, 'rank')} as MPI sees them"
     yield Finding("launcher", "ok", text, values=values)
 
 
@@ -90,7 +90,12 @@ def check_torch_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("torch", "fault", text, "repair the Python environment of that node")
     info = ranks[0].probe.torch if ranks[0].probe else None
     if info and not broken:
-        built = f"CUDA {info['cuda']}" if info["cuda"] else "ROCm" if info["hip"] else "CPU only"
+        if info["cuda"]:
+            built = f"CUDA {info['cuda']}"
+        elif info["hip"]:
+            built = "ROCm"
+        else:
+            built = "CPU only"
         nccl = ", with NCCL" if info["nccl"] else ""
         yield Finding("torch", "ok", f"{info['version']}, {built}{nccl}", values=dict(info))
 
@@ -134,12 +139,14 @@ def check_horovod_build(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 def check_numba_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that numba imports on one rank of every node."""
-    broken = [
-        f"{format_ranks([rank.rank])} on {rank.host}: {problem}"
-        for rank in ranks
-        if rank.probe
-        if (problem := rank.probe.problems.get("numba") or (rank.probe.numba or {}).get("problem"))
-    ]
+    broken = []
+    for rank in ranks:
+        if rank.probe is None:
+            continue
+        reported = rank.probe.numba or {}
+        problem = rank.probe.problems.get("numba") or reported.get("problem")
+        if problem:
+            broken.append(f"{format_ranks([rank.rank])} on {rank.host}: {problem}")
     for text in broken[:3]:
         yield Finding("numba", "warning", f"{text}; without it {INT4.name} {INT4.cost}", REMEDY)
     info = ranks[0].probe.numba if ranks[0].probe else None
@@ -165,9 +172,15 @@ def check_versions_match(ranks: Sequence[Facts]) -> Iterator[Finding]:
         fix += "scheduler for one kind of node if that matters"
         yield Finding("processors", "note", text, fix, {"by_rank": processors})
     if not differing:
-        shown = [row for row in rows if row[0] in _MUST_AGREE or len(ranks) == 1]
-        text = ", ".join(f"{n} {v}" for n, by in shown if (v := next(iter(by.values()), None)))
-        yield Finding("versions", "ok", f"the same on all ranks: {text}" if ranks[1:] else text)
+        shown = []
+        for name, by_rank in rows:
+            version = next(iter(by_rank.values()), None)
+            if version and (name in _MUST_AGREE or len(ranks) == 1):
+                shown.append(f"{name} {version}")
+        text = ", ".join(shown)
+        if len(ranks) > 1:
+            text = f"the same on all ranks: {text}"
+        yield Finding("versions", "ok", text)
 
 
 def _format_import_errors(ranks: Sequence[Facts], library: str) -> list[str]:

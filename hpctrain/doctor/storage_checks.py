@@ -125,7 +125,8 @@ def _write_test_file(out: Path) -> tuple[StorageTestResult, Path | None]:
         info: FilesystemInfo | None = get_filesystem_info(folder)
     except OSError:
         info = None
-    type_, free = (info.type, info.free_bytes) if info else (None, 0)
+    type_ = info.type if info else None
+    free = info.free_bytes if info else 0
     path = folder / f".hpctrain-doctor-{os.getpid()}"
     try:
         small_s = median(_time_durable_write(path, 4096) for _ in range(_SMALL_WRITES))

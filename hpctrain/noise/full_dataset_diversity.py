@@ -169,7 +169,8 @@ def _iter_per_sample_grads(
         rows = indices[start : start + size]
         inputs, targets = read(rows)
         if isinstance(inputs, OpaqueBatch):
-            yield per_sample.gradients_in_turn(map(read, rows[:, None]))
+            batches_of_one = map(read, rows.reshape(-1, 1))
+            yield per_sample.gradients_in_turn(batches_of_one)
         else:
             yield per_sample.gradients(inputs, targets)
 

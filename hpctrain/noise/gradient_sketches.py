@@ -203,7 +203,7 @@ class GradientRandomProjection:
 
 def _count_chunks(n_elements: int) -> int:
     """Return the number of chunks that cover a gradient's first elements, rounded up."""
-    return -(-n_elements // _CHUNK)
+    return (n_elements + _CHUNK - 1) // _CHUNK
 
 
 def _upload(values: Tensor, device: torch.device) -> Tensor:

@@ -50,5 +50,6 @@ def format_sample_efficiency(estimate: NoiseEstimate, batch_global: float) -> st
 
     Local, pure.
     """
-    bound, b_s = ("", estimate.b_s) if estimate.resolved else ("at least ", estimate.low)
+    bound = "" if estimate.resolved else "at least "
+    b_s = estimate.b_s if estimate.resolved else estimate.low
     return f"sample efficiency {bound}{100.0 * sample_efficiency(b_s, batch_global):.0f} %"

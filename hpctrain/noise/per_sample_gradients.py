@@ -121,7 +121,7 @@ class PerSample:
             loss_1: Tensor = functional_call(self._module_with_loss, renamed, batch_of_one)
             return loss_1[0]
 
-        in_dims = (None, *[0] * len(tensors))
+        in_dims = (None,) + (0,) * len(tensors)  # all samples share the parameters
         grad_fn = vmap(grad(sample_loss), in_dims=in_dims, randomness="different")
         try:
             with sdpa_kernel(SDPBackend.MATH):

@@ -23,11 +23,13 @@ def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
         seeded = map(torch.Generator().manual_seed, seeds_N.tolist())
         draws = [int(torch.randint(below, (), generator=g, device="cpu")) for g in seeded]
         return np.array(draws, np.int64)
+    # The generator's twist step, for the first word only.
     word_N = _next_state_word(seeds_N, 1)
     joined_N = (seeds_N & 0x80000000) | (word_N & 0x7FFFFFFF)
     for position in range(2, 398):
         word_N = _next_state_word(word_N, position)
     word_N ^= (joined_N >> 1) ^ ((joined_N & 1) * np.uint32(0x9908B0DF))
+    # Its tempering step.
     word_N ^= word_N >> 11
     word_N ^= (word_N << 7) & 0x9D2C5680
     word_N ^= (word_N << 15) & 0xEFC60000

@@ -36,8 +36,9 @@ class AdamWOptimizer(Optimizer):
         half_life_batch: int | None,
     ) -> None:
         super().__init__(flat, ["exp_avg", "exp_avg_sq"], clip_norm, half_life_batch, shard)
-        (self._b1, self._b2), self._eps = betas, eps
-        self._decays = [weight_decay * (len(shape) >= 2) for shape in flat.shapes]
+        self._b1, self._b2 = betas
+        self._eps = eps
+        self._decays = [weight_decay if len(shape) >= 2 else 0.0 for shape in flat.shapes]
         self._groups: list[_FusedAdamWGroup] = []
         self._grouped_missed: np.ndarray | None = None
         """The parameters' missed updates at the time when the kernel groups were built."""
@@ -151,8 +152,10 @@ def _merge_adjacent_params(flat: FlatModel, keys: list[_GroupKey]) -> list[tuple
     """Merge adjacent parameters with equal keys into one slice of the flat vector each."""
     runs: list[tuple[slice, _GroupKey]] = []
     for region, key in zip(flat.slices, keys, strict=True):
-        if runs and runs[-1][1] == key:
-            runs[-1] = (slice(runs[-1][0].start, region.stop), key)
-        else:
-            runs.append((region, key))
+        if runs:
+            last_region, last_key = runs[-1]
+            if last_key == key:
+                runs[-1] = (slice(last_region.start, region.stop), key)
+                continue
+        runs.append((region, key))
     return runs

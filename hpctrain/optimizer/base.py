@@ -102,7 +102,7 @@ class Optimizer(ABC):
         if self._half_life_batch is None:
             batch = None
         elif batch is None:
-            raise ValueError("half_life_batch needs the batch of every update")
+            raise ValueError("half_life_batch needs the batch of every update: pass step(batch=N)")
         self._found_inf = None if mean_sq is None else (~mean_sq.isfinite()).float().squeeze()
         self._updates += 1
         self._samples += batch or 0
@@ -167,7 +167,8 @@ class Optimizer(ABC):
         for part, values in zip(parts, before, strict=True):
             part.copy_(values)
         if unreached:
-            self._missed[:, list(unreached)] += np.array([[1], [batch or 0]])
+            updates_and_samples = np.array([[1], [batch or 0]])
+            self._missed[:, list(unreached)] += updates_and_samples
 
     @abstractmethod
     def _apply_update(self, lr: float, batch: int | None) -> None:
@@ -235,7 +236,9 @@ class Optimizer(ABC):
             updates, samples = (float(state.counters.get(n) or 0) for n in ("steps", "samples"))
         self._missed[:] = 0 if missed is None else missed.tensor.numpy()
         self._updates = round(updates)
-        self._samples = round(samples or updates * (self._half_life_batch or 0))
+        if not samples and self._half_life_batch:  # it was saved without half_life_batch
+            samples = updates * self._half_life_batch
+        self._samples = round(samples)
 
 
 class NoOpOptimizer:

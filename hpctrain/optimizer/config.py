@@ -216,7 +216,10 @@ class AdamW(OptimizerTable):
     @model_validator(mode="after")
     def _check_no_sharded_groups(self) -> AdamW:
         if self.group and self.sharded:
-            raise ValueError("sharded = true shards one optimizer: drop it, or [[optimizer.group]]")
+            raise ValueError(
+                "sharded = true shards one optimizer, and [[optimizer.group]] adds another: drop "
+                "one of the two"
+            )
         return self
 
     @property
@@ -260,7 +263,9 @@ class CustomOptimizer(OptimizerTable):
     @model_validator(mode="after")
     def _check_not_sharded(self) -> CustomOptimizer:
         if self.sharded:
-            raise ValueError('sharded = true is for kind = "sgd" and "adamw"')
+            raise ValueError(
+                f'sharded = true is for kind = "sgd" and "adamw", not "{self.kind}"; drop sharded'
+            )
         return self
 
     @property

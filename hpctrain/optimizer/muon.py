@@ -67,11 +67,15 @@ class MuonOptimizer(Optimizer):
         buffer = self.vectors["momentum_buffer"]
         params_P = flat.params_P
         grads_P = flat.grads_P
-        self._matrices = [
-            (params_P[part].view(shape), grads_P[part].view(shape), buffer[in_state].view(shape))
-            for part, shape in ((flat.slices[i], flat.shapes[i]) for i in positions)
-            for _, in_state in shard.overlapping_slices(part)
-        ]
+        self._matrices: list[tuple[Tensor, Tensor, Tensor]] = []
+        """The weight, the gradient and the momentum of each matrix."""
+        for position in positions:
+            region = flat.slices[position]
+            shape = flat.shapes[position]
+            for _, in_state in shard.overlapping_slices(region):
+                weight = params_P[region].view(shape)
+                grad = grads_P[region].view(shape)
+                self._matrices.append((weight, grad, buffer[in_state].view(shape)))
         self._owners = [0] * len(positions)
         """The rank within the node that updates each matrix."""
         self._node_comm: Communicator | None = None
@@ -90,8 +94,10 @@ class MuonOptimizer(Optimizer):
         loads = [0] * self._node_comm.size
         sizes = [0] * self._node_comm.size
         starts = [0] * len(weights)
-        for index in sorted(range(len(weights)), key=costs.__getitem__, reverse=True):
-            owner = self._owners[index] = loads.index(min(loads))
+        # The costliest remaining matrix goes to the rank with the least work so far.
+        for index in sorted(range(len(weights)), key=lambda i: costs[i], reverse=True):
+            owner = loads.index(min(loads))
+            self._owners[index] = owner
             starts[index] = sizes[owner]
             loads[owner] += costs[index]
             sizes[owner] += weights[index].numel()
@@ -186,7 +192,8 @@ def _newton_schulz(x: Tensor) -> Tensor:
     x = x / length
     coefficients = _DAMPED_COEFFICIENTS if x.dtype == torch.bfloat16 else _COEFFICIENTS
     for number, (a, b, c) in enumerate(coefficients):
-        gram = x @ x.T if number else gram
+        if number > 0:
+            gram = x @ x.T
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
     return x
 
@@ -226,9 +233,13 @@ def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
     flat.refuse_complex("Muon", "Leave it out of `match` in [[optimizer.group]]", positions)
     embeddings = embedding_weights(flat.module)
     params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
-    if invalid := [name for name, shape, p in params if len(shape) != 2 or p in embeddings]:
+    invalid = [name for name, shape, p in params if len(shape) != 2 or p in embeddings]
+    if invalid:
+        shown = ", ".join(invalid[:3])
+        if len(invalid) > 3:
+            shown += ", ..."
         raise ConfigError(
             f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "
-            f"parameter(s): {', '.join(invalid[:3])}{', ...' * (len(invalid) > 3)}. Let `match` of "
+            f"parameter(s): {shown}. Let `match` of "
             "[[optimizer.group]] name the matrices only, and another optimizer take the rest"
         )

@@ -37,7 +37,8 @@ def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) ->
             params = [flat.parameters[i] for i in positions]
             groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
         else:
-            name = f"{group.kind.rpartition(':')[2]} {number}"
+            class_name = group.kind.rpartition(":")[2]
+            name = f"{class_name} {number}"
             others[name] = group.build(flat, positions)
     clip_norm = None if others else config.clip_norm
     if isinstance(config, AdamW):

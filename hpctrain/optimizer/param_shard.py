@@ -44,7 +44,7 @@ class ParameterShard:
         if self._comm is None:
             return None
         spans = tuple(StridedRange.contiguous(piece.start, piece.stop) for piece in self.slices)
-        return FlatVectorLayout(0, 1, spans)
+        return FlatVectorLayout(party=0, parties=1, spans=spans)
 
     def overlapping_slices(self, region: slice) -> Iterator[tuple[slice, slice]]:
         """Yield the parts of a range of the flat parameter vector that lie in this rank's shard.

@@ -83,7 +83,7 @@ def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
     """
     copies = find_weight_copies(optimizers)
     for copy in copies:
-        copy.tensor.sub_(_weight_beside(copy)).nan_to_num_(0.0, 0.0, 0.0)
+        copy.tensor.sub_(_weight_beside(copy)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     try:
         yield
     finally:
@@ -137,6 +137,7 @@ class _Search:
             return
         is_table = owner is None and _is_table_of_tensors(value)
         for key, entry in _list_entries(value):
+            # A table may be keyed by the parameters themselves, or by their ids.
             index = self._indices.get(key if isinstance(key, int) else id(key))
             if index is not None:
                 self._visit(entry, f"{path}.{index}", name, self.parameters[index])

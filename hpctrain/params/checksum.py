@@ -48,8 +48,11 @@ def _checksum_on_gpu(raw_N: Tensor) -> Tensor:
 
     The large sums wrap around in the words' own type, because a wider one would copy the tensor.
     """
-    raw_N = raw_N.clone() if raw_N.storage_offset() % 4 else raw_N
-    n_aligned = len(raw_N) // (4 * _ROW_WORDS) * 4 * _ROW_WORDS
+    word_bytes = torch.int32.itemsize
+    if raw_N.storage_offset() % word_bytes:  # `view` needs aligned memory
+        raw_N = raw_N.clone()
+    row_bytes = word_bytes * _ROW_WORDS
+    n_aligned = len(raw_N) // row_bytes * row_bytes
     matrix = raw_N[:n_aligned].view(torch.int32).view(-1, _ROW_WORDS)
     parts = (matrix.sum(0, dtype=torch.int32), matrix.sum(1, dtype=torch.int32), raw_N[n_aligned:])
     weights = [torch.arange(len(part), device=part.device) * 2 + 1 for part in parts]

@@ -93,13 +93,17 @@ def shard_for_checkpoint(tensor: Any) -> Placed:
     rank = tensor.device_mesh.get_coordinate()[mesh_dim]
     length = tensor.shape[dim]
     inner = tensor.shape[dim + 1 :].numel()
-    chunk = -(-length // ranks)  # as in torch.chunk
+    chunk = (length + ranks - 1) // ranks  # rounded up, as in torch.chunk
     first = min(rank * chunk, length)
     block = (min(first + chunk, length) - first) * inner
     spans: tuple[StridedRange, ...] = ()
     if local.numel():
-        last = (tensor.shape[:dim].numel() - 1) * length * inner
-        spans = (StridedRange(first * inner, last + first * inner + block, block, length * inner),)
+        # The shard has one block for each index of the dimensions before the sharded one.
+        n_blocks = tensor.shape[:dim].numel()
+        stride = length * inner
+        start = first * inner
+        stop = start + (n_blocks - 1) * stride + block
+        spans = (StridedRange(start, stop, block, stride),)
     return Placed(local.reshape(-1), "pieces", "keep", FlatVectorLayout(0, 1, spans))
 
 

@@ -109,9 +109,12 @@ class FlatModel:
         self.allows_complex = allows_complex
         # A model that is entirely in eval mode, as from transformers, is meant to be trained.
         self.eval_modules = {m for m in module.modules() if module.training and not m.training}
-        ids = None if held is None else set(map(id, held))
         named = [(strip_wrapper_prefixes(name), p) for name, p in module.named_parameters()]
-        named = [(n, p) for n, p in named if (p.requires_grad if ids is None else id(p) in ids)]
+        if held is None:
+            named = [(name, p) for name, p in named if p.requires_grad]
+        else:
+            held_ids = set(map(id, held))
+            named = [(name, p) for name, p in named if id(p) in held_ids]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
         _check_dtype_and_device(named, allows_complex, allows_bfloat16)
@@ -205,7 +208,8 @@ class FlatModel:
         part_N = self._params_P[where]
         if not self._separate_storages:
             return part_N
-        return _view_with_separate_storage(part_N, 2 if where.start in self._complex_starts else 1)
+        entries_per_element = 2 if where.start in self._complex_starts else 1
+        return _view_with_separate_storage(part_N, offset=entries_per_element)
 
     @property
     def params_P(self) -> Tensor:
@@ -590,7 +594,7 @@ def _check_dtype_and_device(
         if allows_bfloat16 and dtype == torch.bfloat16:
             dtype = torch.float32
         if dtype not in (torch.float32, torch.float64):
-            allowed = "bfloat16, " * allows_bfloat16 + "float32 or float64"
+            allowed = "bfloat16, float32 or float64" if allows_bfloat16 else "float32 or float64"
             remedy = _FLOAT32_REMEDY
             if p.is_complex():
                 remedy = "hpctrain.attach and runs from a configuration train complex ones"

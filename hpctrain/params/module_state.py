@@ -57,9 +57,11 @@ class _StateDictContents:
         for key, value in self.entries.items():
             if isinstance(value, Tensor):
                 memory = _memory_identity(value)
+                # Tied tensors share their memory, so the entry's own name is preferred.
                 named = (f"{kind}.{strip_wrapper_prefixes(key)}" for kind in ("param", "buffer"))
                 same = (n for n in named if n in live and _memory_identity(live[n]) == memory)
-                if name := next(same, by_memory.get(memory)):
+                name = next(same, by_memory.get(memory))
+                if name:
                     self.aliases[key] = name
         saved = _persistent_buffer_names(module) if self.is_fsdp1 else set(self.aliases.values())
         self.tensors = {n: t for n, t in live.items() if n.startswith("param.") or n in saved}
@@ -111,8 +113,10 @@ def get_module_state(module: nn.Module) -> State:
         per_rank = kind == "buffer" and is_statistic
         state.tensors[name] = Placed(value, "per_rank", "mean") if per_rank else Placed(value)
     for key, name in contents.aliases.items():
-        if strip_wrapper_prefixes(key) != (first := name.partition(".")[2]):
-            state.counters[f"tied.{strip_wrapper_prefixes(key)}"] = first
+        _, _, first_name = name.partition(".")
+        alias = strip_wrapper_prefixes(key)
+        if alias != first_name:
+            state.counters[f"tied.{alias}"] = first_name
     state.counters[ORDER] = json.dumps([name.partition(".")[2] for name in contents.tensors])
     if contents.is_fsdp1:
         state.counters[FSDP1_KEY] = True
@@ -127,7 +131,8 @@ def saved_order(state: State) -> list[str]:
 
 def describe_reordering(before: State, now: State) -> str:
     """Say which tensors of a model have changed places, or return "" if none has. Local."""
-    old, new = saved_order(before), saved_order(now)
+    old = saved_order(before)
+    new = saved_order(now)
     common = set(old) & set(new)
     old = [name for name in old if name in common]
     new = [name for name in new if name in common]

@@ -53,7 +53,9 @@ def serialize(
     """
     packer = _JsonStateEncoder(objects, skipped)
     text = json.dumps(packer.encode(value, label))
-    return text, packer.tensors if keep_dtensors else [local_shard(t) for t in packer.tensors]
+    if keep_dtensors:
+        return text, packer.tensors
+    return text, [local_shard(tensor) for tensor in packer.tensors]
 
 
 def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
@@ -75,23 +77,29 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         if kind in ("object", "skipped"):
             deferred.append(_SavedObjectPlaceholder(kind, content))
             return deferred[-1]
-        if kind in ("tensor", "spread"):
-            return tensors[content if kind == "tensor" else content[0]]
+        if kind == "tensor":
+            return tensors[content]
+        if kind == "spread":  # a DTensor, as [index, full shape]
+            return tensors[content[0]]
         if kind == "complex":
             return torch.view_as_complex(tensors[content])
         if kind == "array":
             return tensors[content].numpy()
         if kind == "scalar":
-            return np.dtype(content[0]).type(content[1])
-        if kind in ("bytes", "BytesIO"):
-            return bytes.fromhex(content) if kind == "bytes" else io.BytesIO(bytes.fromhex(content))
+            dtype, number = content
+            return np.dtype(dtype).type(number)
+        if kind == "bytes":
+            return bytes.fromhex(content)
+        if kind == "BytesIO":
+            return io.BytesIO(bytes.fromhex(content))
         if kind == "sparse":
             *parts, flag = content
             return torch.sparse_coo_tensor(*parts, is_coalesced=flag, check_invariants=True)
         if kind == "Size":
             return torch.Size(content)
         if kind == "bounded":
-            return deque(*content)
+            entries, maxlen = content
+            return deque(entries, maxlen)
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
     value = json.loads(text, object_hook=decode)
@@ -115,7 +123,8 @@ def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
 
     def collect(packed: dict[str, Any]) -> dict[str, Any]:
         if packed.keys() == {"spread"}:
-            shapes[packed["spread"][0]] = tuple(packed["spread"][1])
+            index, shape = packed["spread"]
+            shapes[index] = tuple(shape)
         return packed
 
     json.loads(text, object_hook=collect)

@@ -25,11 +25,13 @@ _GPU_BLOCK_SIZE = 1 << 30
 
 def norm(vector_N: Tensor) -> Tensor:
     """Return the Euclidean norm of a vector as a float64 scalar tensor."""
-    vector_N, block = vector_N.detach(), _reduction_block_size(vector_N)
+    vector_N = vector_N.detach()
+    block = _reduction_block_size(vector_N)
     n_full = len(vector_N) // block * block
     norms = [torch.linalg.vector_norm(vector_N[n_full:])]
     if n_full:  # one multi-threaded call over all full blocks
-        norms[:0] = torch.linalg.vector_norm(vector_N[:n_full].view(-1, block), dim=1)
+        of_full_blocks = torch.linalg.vector_norm(vector_N[:n_full].view(-1, block), dim=1)
+        norms = [*of_full_blocks, *norms]
     return _combine_block_norms(norms)
 
 
@@ -65,7 +67,8 @@ def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 def squared_distances(vectors: Sequence[Tensor]) -> Tensor:
     """Return the squared distances of the pairs (0, 1), (0, 2), ... in float64, in one pass."""
-    scratch = torch.empty_like(next(iter_blocks(vectors[0]))[0])
+    (first_block,) = next(iter_blocks(vectors[0]))
+    scratch = torch.empty_like(first_block)
     squares = [
         torch.sub(a, b, out=scratch[: len(a)]).square_().sum()
         for blocks in iter_blocks(*vectors)

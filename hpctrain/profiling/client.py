@@ -34,7 +34,9 @@ def parse_ranks(text: str) -> range:
         UsageError: It is something else, or names too many.
     """
     if match := re.fullmatch(r"(\d{1,6})(?:-(\d{1,6}))?", text):
-        ranks = range(int(match[1]), int(match[2] or match[1]) + 1)
+        first = int(match[1])
+        last = int(match[2]) if match[2] else first
+        ranks = range(first, last + 1)
         if 1 <= len(ranks) <= MAX_RANKS:
             return ranks
     raise UsageError(

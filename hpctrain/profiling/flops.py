@@ -77,9 +77,10 @@ def _may_be_costly(event: Event) -> bool:
     if operator is None:
         is_elementwise = event.name.startswith(("triton_poi", "triton_red", "triton_per"))
         return bool(_COSTLY_KERNEL.search(event.name)) and not is_elementwise
-    if operator[1] == "aten":
+    library = operator[1]
+    if library == "aten":
         return bool(_COSTLY_OPERATOR.search(event.name))
-    return operator[1] not in _BOOKKEEPING_LIBRARIES
+    return library not in _BOOKKEEPING_LIBRARIES
 
 
 def _count_operation(event: Event) -> int | None:
@@ -87,10 +88,11 @@ def _count_operation(event: Event) -> int | None:
     shapes = event.args.get("Input Dims", [])
     try:
         if _PRODUCT.fullmatch(event.name):
-            first = int("add" in event.name)  # the summand comes before the factors
+            first = 1 if "add" in event.name else 0  # the summand comes before the factors
             formula = flop_counter.bmm_flop if "bmm" in event.name else flop_counter.mm_flop
             return int(formula(shapes[first], shapes[first + 1]))
         if _FUSED_ATTENTION.match(event.name):
+            # The formula takes query, key and value. In backward, the output's gradient is first.
             if event.name.endswith("_backward"):
                 return 2 * int(flop_counter.sdpa_flop_count(*shapes[1:4]))
             return int(flop_counter.sdpa_flop_count(*shapes[:3]))
@@ -115,6 +117,8 @@ def _count_convolution(shapes: list[list[int]], arguments: list[str]) -> int:
 
 def _count_convolution_backward(shapes: list[list[int]], arguments: list[str]) -> int:
     output, inputs, weight = shapes[:3]
+    # The positions are those in the signature of aten::convolution_backward.
     transposed = ast.literal_eval(arguments[7])
-    n_gradients: int = sum(ast.literal_eval(arguments[10])[:2])  # of the input and the weight
+    output_mask = ast.literal_eval(arguments[10])
+    n_gradients: int = sum(output_mask[:2])  # of the input and the weight, without the bias
     return n_gradients * flop_counter.conv_flop_count(inputs, weight, output, transposed)

@@ -12,7 +12,8 @@ def merge(intervals: Iterable[Interval]) -> list[Interval]:
     merged: list[Interval] = []
     for start, end in sorted(intervals):
         if merged and start <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(merged[-1][1], end)
+            last_start, last_end = merged[-1]
+            merged[-1] = last_start, max(last_end, end)
         elif start < end:
             merged.append((start, end))
     return merged
@@ -20,7 +21,7 @@ def merge(intervals: Iterable[Interval]) -> list[Interval]:
 
 def subtract(intervals: Iterable[Interval], removed: Iterable[Interval]) -> list[Interval]:
     """Return the parts of `intervals` that lie in none of `removed`."""
-    holes = merge(removed)[::-1]
+    holes = merge(removed)[::-1]  # a stack, with the earliest on top
     remaining = []
     for start, end in merge(intervals):
         while holes and holes[-1][0] < end:

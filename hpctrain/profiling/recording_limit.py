@@ -102,4 +102,5 @@ def _can_stop_at(frame: FrameType | None) -> bool:
 
 
 def _resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+    resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
+    return resident_pages * mmap.PAGESIZE

@@ -76,7 +76,8 @@ def _group_kernels(kernels: list[Event]) -> dict[str, list[Interval]]:
     """Return when the GPU computed, by the operator that launched each kernel, or by its name."""
     work = defaultdict(list)
     for kernel in kernels:
-        caller = kernel.parent and kernel.parent.parent
+        launch = kernel.parent
+        caller = launch.parent if launch else None
         named = caller if caller and caller.name.startswith("aten::") else kernel
         work[named.name].append(kernel.interval)
     return work

@@ -68,7 +68,7 @@ class Trace:
         events = [
             Event(e["name"], e["cat"], e["tid"], e["ts"], e["ts"] + e["dur"], e.get("args", {}))
             for e in content["traceEvents"]
-            if e.get("ph") == "X"
+            if e.get("ph") == "X"  # Chrome's "complete" events, which have a duration
         ]
         events.sort(key=lambda event: (event.start_us, -event.end_us))
         self.host = [event for event in events if event.category in _HOST_CATEGORIES]
@@ -76,7 +76,7 @@ class Trace:
         steps = [event for event in self.host if event.name == profile_marks.STEP][: facts["steps"]]
         if not steps:
             raise ValueError("it has no step")
-        self.steps = steps[1:] or steps
+        self.steps = steps[1:] if len(steps) > 1 else steps
         self._link_events()
 
     def is_in_step(self, event: Event) -> bool:

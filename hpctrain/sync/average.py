@@ -53,7 +53,7 @@ from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.tensor_collectives import NcclCollectives
 
-_GRADIENT_NORM_DECAY = 0.9**8
+_GRADIENT_NORM_DECAY = 0.9**8  # GRAWA's smoothing factor, 0.43
 _MAX_PERIOD_FACTOR = 4
 
 
@@ -159,7 +159,8 @@ class LocalSgdRule(ShardedRule):
     def _gather_squares(self, squares_S: Tensor) -> tuple[np.ndarray, float]:
         """Return each replica's sums of these numbers, and the mean learning rate. Collective."""
         own = self.members.sum_over_shards(squares_S.cpu().numpy())
-        stats_MS = self.members.gather([float(self._lr_sums[0] / self._lr_sums[1]), *own])
+        lr_sum, n_steps = self._lr_sums
+        stats_MS = self.members.gather([float(lr_sum / n_steps), *own])
         # The replicas' rates may differ with their samples, but all must take the same step.
         return stats_MS[:, 1:], float(stats_MS[:, 0].max())
 
@@ -183,7 +184,8 @@ class LocalSgdRule(ShardedRule):
         """Return each parameter's mean learning rate in this round, in a script. Collective."""
         if self._lr_sums_T is None:
             return None
-        rates_T = (self._lr_sums_T / self._lr_sums[1]).numpy()
+        n_steps = self._lr_sums[1]
+        rates_T = (self._lr_sums_T / n_steps).numpy()
         self.members.max(rates_T)
         self._lr_sums_T = None
         return list(rates_T.tolist())
@@ -299,8 +301,9 @@ class LocalSgdRule(ShardedRule):
         """
         if self._config.adapt == "diversity" and lr:
             first_diversity, largest_lr = self._reference or (diversity, lr)
-            self._reference = first_diversity, max(largest_lr, lr)
-            factor = first_diversity / diversity * self._reference[1] / lr
+            largest_lr = max(largest_lr, lr)
+            self._reference = first_diversity, largest_lr
+            factor = first_diversity / diversity * largest_lr / lr
             self._period_factor = min(max(factor, 0.0), _MAX_PERIOD_FACTOR)
 
     def _replica_averaging_weight(self) -> float:

@@ -125,8 +125,12 @@ class RuleTable(KindConfig):
 
         A class that overrides `build` does not inherit a False, which was said of another rule.
         """
-        nearest = next(vars(cls) for cls in type(self).__mro__ if {name, "build"} & set(vars(cls)))
-        return name not in nearest or bool(getattr(self, name))
+        for cls in type(self).__mro__:
+            if name in vars(cls):
+                return bool(getattr(self, name))
+            if "build" in vars(cls):
+                break
+        return True
 
     @property
     def has_scheduled_period(self) -> bool:
@@ -241,7 +245,7 @@ class Average(RuleTable):
     @model_validator(mode="after")
     def _check_outer_optimizer(self) -> Average:
         if self.outer is not None and self.pull != 1.0:
-            raise ValueError("[sync.outer] restarts all replicas at one point; drop pull")
+            raise ValueError("[sync.outer] gives all replicas the same parameters; drop pull")
         if self.outer is not None and self.weights != "equal":
             raise ValueError('[sync.outer] requires weights = "equal"')
         is_orthogonal = isinstance(self.outer, Orthogonal)
@@ -317,7 +321,10 @@ class Average(RuleTable):
     @property
     def n_optional_vectors(self) -> int:
         """Number of vectors of an orthogonal outer step, other than its center. Local."""
-        return int(isinstance(self.outer, Orthogonal)) + int(self.is_scheduled)
+        if not isinstance(self.outer, Orthogonal):
+            return 0
+        # The momentum, and under the rule "scheduled" also the previous round's mean change.
+        return 2 if self.is_scheduled else 1
 
     def require_dtype(self, dtype: str) -> None:
         """Raise `ValueError` if int4 communication is requested for a non-float32 model. Local."""
@@ -334,7 +341,7 @@ class Average(RuleTable):
         if self.outer:
             return [(2, n_groups)]
         keeps_start = self.adapt == "diversity" or self.wire_dtype == "int4"
-        return [(int(keeps_start), n_groups)]
+        return [(1 if keeps_start else 0, n_groups)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the local SGD rule that periodically averages the model replicas. Collective."""
@@ -432,7 +439,7 @@ class Leader(RuleTable):
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
         """Return each replica's copy of the last leader, which only `drip` needs. Local."""
-        return [(int(self.drip > 0.0), n_replicas)]
+        return [(1 if self.drip else 0, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous Leader SGD rule. Collective."""
@@ -533,8 +540,8 @@ class Gossip(RuleTable):
         if matrix is not None:
             from hpctrain.sync.gossip_mixing import check_mixing_matrix
 
-            if len({len(row) for row in matrix} | {len(matrix)}) != 1:
-                raise ValueError("a mixing matrix is square: a row per replica")
+            if any(len(row) != len(matrix) for row in matrix):
+                raise ValueError("a mixing matrix must be square, with a row per replica")
             check_mixing_matrix(matrix)
         return matrix
 
@@ -648,7 +655,7 @@ class Qsparse(RuleTable):
 
     def traffic_warning(self, count: int) -> str:
         """Return a warning if 4-bit rounds with the same period would send less. Local."""
-        entry_bytes = 6 if self.value == "float32" else 4
+        entry_bytes = 6 if self.value == "float32" else 4  # the value and a 16-bit offset
         ratio = entry_bytes * self.density * count / (2 * _INT4_BYTES)
         if ratio < 1.1:
             return ""

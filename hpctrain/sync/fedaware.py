@@ -124,7 +124,8 @@ class FedAwareRule(PeriodicRule):
         rows64 = rows_MK.astype(np.float64)
         gram_MM = rows64 @ rows64.T
         members.sum_pieces(gram_MM)
-        active = norms_M[:, 1] > 0.0
+        delta_norms_M, ema_norms_M = norms_M.T
+        active = ema_norms_M > 0.0
         weights_M = np.zeros(members.size)
         if active.any():
             weights_M[active] = min_norm_convex_weights(gram_MM[np.ix_(active, active)])
@@ -134,7 +135,7 @@ class FedAwareRule(PeriodicRule):
             members.mean(delta_P.numpy())
             scale = float(vector_ops.dot(delta_P, unit_P)) / square if square else 0.0
         else:
-            scale = norms_M[:, 0].mean() if self._config.length == "mean" else 1.0
+            scale = delta_norms_M.mean() if self._config.length == "mean" else 1.0
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
         self._start_P.sub_(unit_P, alpha=self._config.lr * scale)

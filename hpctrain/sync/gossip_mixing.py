@@ -38,7 +38,8 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
     if graph == "full":
         return np.full((size, size), 1.0 / size)
     if graph == "one_peer":
-        return _circulant_mixing_matrix(size, [2 ** (step % max(1, math.ceil(math.log2(size))))])
+        n_offsets = max(1, math.ceil(math.log2(size)))
+        return _circulant_mixing_matrix(size, [2 ** (step % n_offsets)])
     if graph == "exponential":
         return _circulant_mixing_matrix(size, [2**k for k in range(math.ceil(math.log2(size)))])
     rows = 1
@@ -63,7 +64,7 @@ def check_mixing_matrix(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
     """
     matrix = np.array(rows)
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
-        raise ValueError(f"a mixing matrix is square; got shape {matrix.shape}")
+        raise ValueError(f"a mixing matrix must be square; got shape {matrix.shape}")
     if (matrix < 0).any():
         i, j = np.argwhere(matrix < 0)[0]
         raise ValueError(f"entry [{i}, {j}] = {matrix[i, j]:g} of the mixing matrix is negative")

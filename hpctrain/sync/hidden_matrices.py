@@ -48,7 +48,8 @@ def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> li
         is_matrix = weight.ndim > 1 and 1 < weight.shape[0] < weight.numel()
         if not is_matrix or weight.is_complex() or weight in excluded:
             continue
-        if any(getattr(placement, "dim", 0) for placement in getattr(weight, "placements", ())):
+        placements = getattr(weight, "placements", ())
+        if any(getattr(placement, "dim", 0) != 0 for placement in placements):
             raise ConfigError(
                 f'an orthogonal outer step needs matrices that are sharded by rows, and "'
                 f'{flat.names[position]}" is not. Leave out shard_placement_fn'

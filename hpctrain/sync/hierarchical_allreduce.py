@@ -30,10 +30,12 @@ class HierarchicalAllreduce:
     def __init__(self, across: Communicator, n: int) -> None:
         self._across = across
         self._n_slices = min(map(len, across.topology.ranks_by_node))
-        self._slot_bytes = 8 * (min(n, _WINDOW_BYTES // 8) // self._n_slices + 1)
+        itemsize = 8  # of float64, the widest dtype that is summed
+        window_elements = min(n, _WINDOW_BYTES // itemsize)
+        self._slot_bytes = itemsize * (window_elements // self._n_slices + 1)
         self._window = across.node().window(self._n_slices * self._slot_bytes)
         if across.topology.n_nodes > 1:
-            across.cross()
+            across.cross()  # creating it is collective, and later only the owners ask for it
 
     def slices(self, n: int) -> list[slice]:
         """Return the slice of a vector of n elements that each owner sums. Local."""

@@ -117,7 +117,8 @@ class MatrixOwners:
         inner = [(matrix.within_replica, part) for matrix, part in parts]
         wholes = _gather(self._shards, inner)
         for index, whole_N in wholes.items():
-            apply(whole_N.view(parts[index][0].rows, -1))
+            matrix, _ = parts[index]
+            apply(whole_N.view(matrix.rows, -1))
         _scatter(self._shards, inner, wholes)
 
 
@@ -145,7 +146,8 @@ def _gather(links: TensorCollectives, pieces: Sequence[tuple[_Route, Tensor]]) -
     receives: list[tuple[int, Tensor]] = []
     for index, (route, piece) in enumerate(pieces):
         if route.root != links.comm.rank:
-            sends += [(route.root, piece)] if len(piece) else []
+            if len(piece):
+                sends.append((route.root, piece))
         elif not route.travels:
             wholes[index] = piece
         else:
@@ -153,7 +155,8 @@ def _gather(links: TensorCollectives, pieces: Sequence[tuple[_Route, Tensor]]) -
             _own_part(route, whole_N, len(piece)).copy_(piece)
             receives += route.locate_foreign(whole_N).items()
     if any(route.travels for route, _ in pieces):
-        _transfer(links, sends, receives, pieces[0][1].device)
+        _, any_piece = pieces[0]
+        _transfer(links, sends, receives, any_piece.device)
     return wholes
 
 
@@ -165,12 +168,14 @@ def _scatter(
     receives: list[tuple[int, Tensor]] = []
     for index, (route, piece) in enumerate(pieces):
         if route.root != links.comm.rank:
-            receives += [(route.root, piece)] if len(piece) else []
+            if len(piece):
+                receives.append((route.root, piece))
         elif wholes[index] is not piece:
             piece.copy_(_own_part(route, wholes[index], len(piece)))
             sends += route.locate_foreign(wholes[index]).items()
     if any(route.travels for route, _ in pieces):
-        _transfer(links, sends, receives, pieces[0][1].device)
+        _, any_piece = pieces[0]
+        _transfer(links, sends, receives, any_piece.device)
 
 
 def _own_part(route: _Route, whole_N: Tensor, length: int) -> Tensor:

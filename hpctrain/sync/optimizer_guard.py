@@ -131,7 +131,8 @@ class OptimizerGuard:
         updated = {p for group in groups for p in group["params"]}
         candidates = [p for p in self._parameters if p in updated and not p.is_complex()]
         candidates = [p for p in candidates if p.ndim > 1] or candidates
-        return candidates[:: len(candidates) // _SAMPLED_PARAMETERS + 1]
+        stride = len(candidates) // _SAMPLED_PARAMETERS + 1
+        return candidates[::stride]
 
     def _check_last_round(self) -> None:
         last = self._round
@@ -143,7 +144,9 @@ class OptimizerGuard:
             return
         left = float((last.next_step_K - last.before_K).norm() / written_K.norm())
         self._checked_rounds += 1
-        self._undone_rounds += left < _SURVIVING_SHARE * (1.0 - 1.0 / last.steps)
+        ordinarily_left = 1.0 - 1.0 / last.steps
+        if left < _SURVIVING_SHARE * ordinarily_left:
+            self._undone_rounds += 1
         if self._undone_rounds >= max(_MIN_UNDONE_ROUNDS, self._checked_rounds / 2):
             names = ", ".join(type(o).__name__ for o in self._list_custom_optimizers())
             raise UsageError(

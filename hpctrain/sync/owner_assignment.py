@@ -36,7 +36,12 @@ def assign_owners(
         shards.append(largest[number % len(largest)])
         replicas.append(_find_middle(by_shard[shards[-1]]))
     if balanced:
-        held = [sum(map(Counter, by_shard), Counter[int]()) for by_shard in matrices]
+        held: list[Counter[int]] = []
+        for by_shard in matrices:
+            elements_by_replica: Counter[int] = Counter()
+            for pieces in by_shard:
+                elements_by_replica += Counter(pieces)
+            held.append(elements_by_replica)
         _balance(replicas, held, n_replicas)
     return list(zip(replicas, shards, strict=True))
 
@@ -45,7 +50,8 @@ def _find_middle(pieces: Pieces) -> int:
     """Return the replica whose piece holds the middle element, or 0 if there are no pieces."""
     remaining = sum(pieces.values()) // 2
     for replica, length in pieces.items():
-        if (remaining := remaining - length) < 0:
+        remaining -= length
+        if remaining < 0:
             return replica
     return 0
 

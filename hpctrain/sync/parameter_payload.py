@@ -112,9 +112,12 @@ class FlatParameterPacker:
         ranges: list[tuple[slice, float]] = []
         slices = [*self._flat.slices, slice(self.n_params, self.size)]
         for where, value in zip(slices, [*values, rest], strict=True):
-            if ranges and ranges[-1][1] == value:
-                ranges[-1] = slice(ranges[-1][0].start, where.stop), value
-            elif where.stop > where.start:
+            if ranges:
+                last_range, last_value = ranges[-1]
+                if last_value == value:
+                    ranges[-1] = slice(last_range.start, where.stop), value
+                    continue
+            if where.stop > where.start:
                 ranges.append((where, value))
         return ranges
 
@@ -152,7 +155,8 @@ class FlatParameterPacker:
         """Return a range of the vector: in `out`, as a view of the model, or as a copy. Local."""
         pieces = [tensor.contiguous().view(-1)[part] for tensor, part in self._locate(where)]
         if out is None:
-            if [(piece.dtype, piece.device) for piece in pieces] == [(self.dtype, self.device)]:
+            is_one_piece = len(pieces) == 1
+            if is_one_piece and pieces[0].dtype == self.dtype and pieces[0].device == self.device:
                 return pieces[0]
             out = vector_ops.empty_vector(where.stop - where.start, self.dtype, self.device)
         offset = 0

@@ -26,6 +26,7 @@ from hpctrain.sync.rule import AsyncSyncRule, RuleContext, TrainingStepInfo
 _MSG_REQUEST = 0
 _MSG_SHARD = 1
 _MSG_UPDATE = 2
+_HEADER_BYTES = 8
 
 
 class ShardedParameterServer:
@@ -43,8 +44,8 @@ class ShardedParameterServer:
         share: Interpolation weight with which buffers and momentum move to a replica's values.
 
     Attributes:
-        piece_K: (K,) the shard that this replica owns, updated in place.
-        arrived_N: (N,) the most recently fetched copy of the center.
+        shard_K: (K,) the shard that this replica owns, updated in place.
+        fetched_N: (N,) the most recently fetched copy of the center.
         version: Number of updates applied to this replica's shard.
     """
 
@@ -139,7 +140,7 @@ class ShardedParameterServer:
         complete = False
         for source, payload in messages:
             kind = int(payload[0])
-            content = payload[8:].view(self.shard_K.numpy().dtype)
+            content = payload[_HEADER_BYTES:].view(self.shard_K.numpy().dtype)
             if kind == _MSG_REQUEST:
                 self._post_message(source, _MSG_SHARD, self.shard_K)
             elif kind == _MSG_UPDATE:
@@ -166,9 +167,9 @@ class ShardedParameterServer:
     def _post_message(self, dest: int, kind: int, content: Tensor | None) -> None:
         """Send an 8-byte header with the message type, followed by the tensor's bytes."""
         body = b"" if content is None else content.contiguous().numpy().tobytes()
-        message = np.empty(8 + len(body), np.uint8)
-        message[:8] = kind
-        message[8:] = np.frombuffer(body, np.uint8)
+        message = np.empty(_HEADER_BYTES + len(body), np.uint8)
+        message[:_HEADER_BYTES] = kind
+        message[_HEADER_BYTES:] = np.frombuffer(body, np.uint8)
         self._mailbox.post(dest, message)
 
 

@@ -57,7 +57,9 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
         if not inner.counts_from_start:
             continue
         for outer, outer_groups in later:
-            if len(set(zip(inner_groups, outer_groups, strict=True))) > len(set(inner_groups)):
+            # An inner group that is split appears in several of these pairs.
+            pairs = set(zip(inner_groups, outer_groups, strict=True))
+            if len(pairs) > len(set(inner_groups)):
                 raise ConfigError(
                     f'the rule "{outer.kind}" with scope = "{outer.scope}" splits the groups of '
                     f'the rule "{inner.kind}" with scope = "{inner.scope}" before it. List the '

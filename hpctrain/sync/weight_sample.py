@@ -83,7 +83,7 @@ class WeightSample:
         A distance is NaN if an element stays non-finite, and inf if it starts or stops being so.
         """
         selection = self._select(positions)
-        values_K = self._read(selection).nan_to_num_(math.inf, math.inf, math.inf)
+        values_K = self._read(selection).nan_to_num_(nan=math.inf, posinf=math.inf, neginf=math.inf)
         previous_K = self._values_S[selection.where]
         squares_K = torch.nn.functional.mse_loss(values_K, previous_K, reduction="none")
         self._values_S[selection.where] = values_K
@@ -150,12 +150,15 @@ class WeightSample:
         self._selections = {k: v for k, v in self._selections.items() if not set(k) < chosen}
         in_order = [i for i in self._order if i in chosen]
         is_chosen_T = np.isin(self._order, positions)
-        offsets = np.cumsum([0, *(self._counts_T * is_chosen_T)])
+        counts_T = np.where(is_chosen_T, self._counts_T, 0)
+        offsets = np.cumsum([0, *counts_T])
+        is_chosen_S = is_chosen_T.repeat(self._counts_T)
+        by_dtype = groupby(in_order, key=lambda position: self._dtypes[position])
         self._selections[positions] = _Selection(
-            [list(same) for _, same in groupby(in_order, self._dtypes.__getitem__)],
-            self._as_index(np.flatnonzero(is_chosen_T.repeat(self._counts_T))),
-            torch.from_numpy(offsets).to(self._device),
-            None if self._vector_P is None else self._locate_in_vector(in_order),
+            positions_by_dtype=[list(same) for _, same in by_dtype],
+            where=self._as_index(np.flatnonzero(is_chosen_S)),
+            offsets=torch.from_numpy(offsets).to(self._device),
+            in_vector_K=None if self._vector_P is None else self._locate_in_vector(in_order),
         )
         return self._selections[positions]
 

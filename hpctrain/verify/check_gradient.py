@@ -112,11 +112,15 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
     parts = [_replayed_gradient(replay, [rank], step.number) for replay, rank in pairs]
     per_rank = [part for part in parts if part]
     uses_rng = any(before != after for piece in step.rng_hashes for before, after in piece)
-    exact = full if not runs.rank_replays or not (uses_rng or first.has_batch_norm) else None
+    # Random masks and batch statistics change when the ranks' batches are concatenated.
+    depends_on_batching = uses_rng or first.has_batch_norm
+    exact = full if in_turn or not depends_on_batching else None
     has_all = len(per_rank) == ranks
     comparable = has_all and not (first.has_sync_batch_norm and uses_rng)
-    if comparable and (finding := _compare_with_mean_gradient(runs, steps, per_rank, full, exact)):
-        return finding
+    if comparable:
+        finding = _compare_with_mean_gradient(runs, steps, per_rank, full, exact)
+        if finding:
+            return finding
     if exact:
         factor = _least_squares_scale(step.gradient, exact)
         if not runs.gradient_mismatches(step.gradient, exact, factor):
@@ -149,6 +153,7 @@ def _compare_with_mean_gradient(
     weights = _rank_loss_weights(runs, steps)
     actual = step.gradient
     mean = _weighted_mean_gradient(per_rank, weights)
+    # The gradient of a summed loss grows by `ranks` with all samples, and that of a mean by 1.
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
     factor = _least_squares_scale(actual, mean) if runs.gradient_mismatches(actual, mean) else 1.0
     if not runs.gradient_mismatches(actual, mean, factor):
@@ -173,7 +178,7 @@ def _compare_with_mean_gradient(
             return Finding("gradient", "note", text, fix)
         return Finding("gradient", "note", f"the mean of the ranks' own gradients{_CAVEAT}")
     unweighted = _weighted_mean_gradient(per_rank, [1.0] * ranks)
-    if len({*weights}) > 1 and not runs.gradient_mismatches(actual, unweighted):
+    if len(set(weights)) > 1 and not runs.gradient_mismatches(actual, unweighted):
         index = runs.gradient_mismatches(actual, mean)[0]
         name = step.names[index]
         norm = l2_norm([actual[index]])
@@ -199,11 +204,12 @@ def _replayed_gradient(
         return None  # matches neither the ranks' total nor one rank's (contrastive losses)
     if not trace.n_replaced_inputs:
         return grads
-    ratios = [
-        once / (several or 1.0)
-        for alone, *steps in zip(trace.steps, *(rank.steps for rank in ranks), strict=False)
-        for once, several in zip(alone.losses, _combine_rank_losses(steps, in_turn), strict=False)
-    ]
+    # With replaced inputs, it is a reference only if its losses are proportional to the ranks'.
+    ratios = []
+    for alone, *steps in zip(trace.steps, *(rank.steps for rank in ranks), strict=False):
+        rank_losses = _combine_rank_losses(steps, in_turn)
+        for replayed, recorded in zip(alone.losses, rank_losses, strict=False):
+            ratios.append(replayed / (recorded or 1.0))
     return grads if max(ratios) - min(ratios) <= 1e-3 * abs(max(ratios)) else None
 
 
@@ -224,10 +230,16 @@ def _rank_loss_weights(runs: VerificationTraces, steps: Steps) -> list[float]:
     It is the number by which the rank divided its loss, or else its count of targets or samples.
     """
     divisors = [part.steps[steps[0].number].divisors for part in runs.rank_replays]
-    counts = [same for same in zip(*divisors, strict=False) if len({*same}) > 1 and min(same) > 0]
+    # A positive divisor that differs between the ranks is taken for a count of targets.
+    by_division = zip(*divisors, strict=False)
+    counts = [by_rank for by_rank in by_division if len(set(by_rank)) > 1 and min(by_rank) > 0]
     if counts and not steps[0].loss_is_sum:
         return [sum(of_rank) for of_rank in zip(*counts, strict=True)]
-    return [1.0 if step.loss_is_sum else step.n_targets or float(step.n_rows) for step in steps]
+    weights = []
+    for step in steps:
+        n_terms = step.n_targets or float(step.n_rows)
+        weights.append(1.0 if step.loss_is_sum else n_terms)
+    return weights
 
 
 def _weighted_mean_gradient(per_rank: Sequence[Gradient], weights: Sequence[float]) -> Gradient:

@@ -22,7 +22,10 @@ def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Fin
     for index, (*epochs, reference) in enumerate(zip(*by_trace, strict=False)):
         if epochs[0].first_step == number:
             finding = _check_shard_coverage(step, epochs, reference)
-            if finding := finding or _check_epoch_reshuffled(step, by_trace[0][:index], epochs[0]):
+            if finding is None:
+                earlier_epochs = by_trace[0][:index]
+                finding = _check_epoch_reshuffled(step, earlier_epochs, epochs[0])
+            if finding:
                 return finding
     finding = _check_rank_inputs_differ(ranks, number)
     stream = next((e for trace in ranks for e in trace.epochs if e.stream_workers), None)
@@ -45,17 +48,20 @@ def _check_shard_coverage(step: StepRecord, epochs: Epochs, alone: EpochRecord) 
     line = epochs[0].line
     parts = [epoch.sample_indices() for epoch in epochs]
     is_known = all(e.batches is not None and e.dataset_hash == data and e.ended for e in epochs)
-    if not data or not is_known or any(len({*part}) < len(part) for part in parts):
+    if not data or not is_known or any(len(set(part)) < len(part) for part in parts):
         return None  # each rank has its own dataset, or samples with replacement
-    union = {*parts[0]}.union(*parts)
+    union = {index for part in parts for index in part}
     batch = sum(len(epoch.batches[0]) for epoch in epochs if epoch.batches)
     doubles = sum(map(len, parts)) - len(union)
     if doubles > batch:
         cause = "undivided" if all(len(part) == len(union) for part in parts) else "doubles"
         return report_mismatch(cause, step, line, samples=len(union), doubles=doubles)
-    missing = {*alone.sample_indices()} - union if alone.dataset_hash == data else {*()}
+    if alone.dataset_hash != data:
+        return None
+    expected = set(alone.sample_indices())
+    missing = expected - union
     if len(missing) > batch:
-        n = len({*alone.sample_indices()})
+        n = len(expected)
         return report_mismatch("gaps", step, line, missing=len(missing), such=min(missing), alone=n)
     return None
 

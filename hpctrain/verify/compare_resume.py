@@ -43,10 +43,16 @@ def report_resume_not_tested(jobs: Sequence[ResumeJobTrace], reason: str = "") -
 
 def _earliest_rank_error(jobs: Sequence[ResumeJobTrace]) -> tuple[str, dict[str, str]]:
     """Return the earliest error message among a job's ranks, and the script's traceback if any."""
-    failed = sorted((job for job in jobs if job.error), key=lambda job: job.raised or [(1e300, "")])
+    failed = [job for job in jobs if job.error]
     if not failed:
         return "", {}
-    return failed[0].error, {"said": failed[0].raised[0][1]} if failed[0].raised else {}
+    # This time sorts after every real one, but before the inf of a rank that left no trace.
+    without_traceback = [(1e300, "")]
+    earliest = min(failed, key=lambda job: job.raised or without_traceback)
+    if not earliest.raised:
+        return earliest.error, {}
+    _, traceback_text = earliest.raised[0]
+    return earliest.error, {"said": traceback_text}
 
 
 def compare_resumed_run(
@@ -67,7 +73,9 @@ def compare_resumed_run(
         _RankResumeComparison(rank, trace, [job[rank] for job in jobs], reorders_sums)
         for rank, trace in enumerate(baseline)
     ]
-    if differences := [finding for rank in ranks if (finding := rank.find_first_difference())]:
+    by_rank = [rank.find_first_difference() for rank in ranks]
+    differences = [finding for finding in by_rank if finding]
+    if differences:
         return [min(differences, key=lambda finding: finding.values["update"])]
     error, values = _earliest_rank_error(jobs[-1])
     done = sum(len(job[0].history) for job in jobs[:-1])
@@ -106,17 +114,20 @@ def _report_resume_matches(ranks: Sequence[_RankResumeComparison]) -> Finding:
     stops = [stop for stop in first.stops if stop < compared or stop == len(updates)]
     if not stops:
         return report_resume_not_tested([], "two runs drift apart by rounding before the stop")
-    points = " and ".join(
-        f"{stop}" + (f" (epoch {math.ceil(epoch)})" if (epoch := updates[stop - 1].epoch) else "")
-        for stop in stops
-    )
+    labels = []
+    for stop in stops:
+        epoch = updates[stop - 1].epoch
+        labels.append(f"{stop} (epoch {math.ceil(epoch)})" if epoch else str(stop))
+    points = " and ".join(labels)
     state = updates[compared - 1].state.values()
     objects = [*dict.fromkeys(leaf.owner for leaf in state if leaf.kind in _STATEFUL_KINDS)]
-    inputs = ["batches"] * any(update.inputs for update in updates)
+    inputs = ["batches"] if any(update.inputs for update in updates) else []
     names = join_truncated([*inputs, "learning rates", "weights", *objects], 9)
     text = f"stopped after update {points}: {names} are as without a stop up to update {compared}"
-    text += ", but for rounding" * any(rank.drift for rank in ranks)
-    text += "; long epochs were shortened" * first.baseline.shortened
+    if any(rank.drift for rank in ranks):
+        text += ", but for rounding"
+    if first.baseline.shortened:
+        text += "; long epochs were shortened"
     values = {"stops": stops, "updates": compared, "objects": objects}
     if 0 < updates[compared - 1].epoch <= 1:
         return Finding(_CHECK_ID, "note", f"{text}. A second epoch was not compared", values=values)
@@ -172,7 +183,7 @@ class _RankResumeComparison:
                 if self.drift > self._max_rounding_error:
                     return None
                 self.n_compared += 1
-            noise = 10 * self._max_rounding_error * bool(self.drift)
+            noise = 10 * self._max_rounding_error if self.drift else 0.0
             for a, b in pairs[-3:]:
                 self.ignored |= {d.path for d in diff_state_snapshots(a.state, b.state, noise)}
         return None
@@ -206,12 +217,12 @@ class _RankResumeComparison:
             paths = {d.path for d in after_update}
             # What the loop assigns before it reads it is not lost. A loop index appears only now.
             lost = [d for d in lost if d.path in paths or d.path not in job.history[0].state]
-            lost += [
-                d._replace(is_index=True)
-                for d in after_update
-                if d.path not in job.at_start and type(d.resumed.value.exact) is int
-                and d.path in before and d.path == d.baseline.owner
-            ]  # fmt: skip
+            for diff in after_update:
+                only_in_loop = diff.path in before and diff.path not in job.at_start
+                is_integer = type(diff.resumed.value.exact) is int
+                is_variable = diff.path == diff.baseline.owner
+                if only_in_loop and is_integer and is_variable:
+                    lost.append(diff._replace(is_index=True))
         self.lost += [d for d in lost if d.path not in self.ignored]
 
     def _iter_step_mismatches(
@@ -280,8 +291,11 @@ class _RankResumeComparison:
                 return "state", str(diff)
             if index == 0 and leaf.is_array and diff.path in lost and leaf.kind != "data":
                 # An EMA of the weights is a result; an epoch's logging sums reset with the next.
-                later = pairs[min(2, len(pairs) - 1) if leaf.value.exact in shapes else -1]
-                diffs = diff_state_snapshots(later[0].state, later[1].state, _EXACT_TOLERANCE)
+                has_weight_shape = leaf.value.exact in shapes
+                last = len(pairs) - 1
+                later = min(2, last) if has_weight_shape else last
+                uninterrupted, resumed = pairs[later]
+                diffs = diff_state_snapshots(uninterrupted.state, resumed.state, _EXACT_TOLERANCE)
                 is_constant = any(d.is_constant for d in self.lost if d.path == diff.path)
                 if any(d.path == diff.path for d in diffs) and not is_constant:
                     self.lost.append(diff)
@@ -307,7 +321,7 @@ class _RankResumeComparison:
         """
         lost = unsaved_state_report.keep_one_value_per_object(self.lost)
         if cause:
-            rank = f" on rank {self.rank}" * bool(self.rank)
+            rank = f" on rank {self.rank}" if self.rank else ""
             place = f"{values['line']}, update {update}{rank}"
             text = f"{place}, after a stop at update {self.stops[-1]}: {text}"
         named = self.lost[-1].baseline.owner if cause == "state" else ""
@@ -318,7 +332,7 @@ class _RankResumeComparison:
         n_entries = sum(d.baseline.owner == named for d in self.lost)
         was_restored = n_entries == 1 and self.lost[-1].baseline.is_tracked
         causes = others if was_restored and others else lost
-        fixes = [unsaved_state_report.suggest_checkpoint_fixes(causes)] * bool(causes)
+        fixes = [unsaved_state_report.suggest_checkpoint_fixes(causes)] if causes else []
         if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
             fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
         fields = {"cause": cause, "update": update, "rank": self.rank}

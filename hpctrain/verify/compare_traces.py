@@ -146,20 +146,34 @@ def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Step
         return Finding(LR_CHECK, "ok", text)
     if _lr_ratios(*history) in ({float(ranks)}, {_round_to_five_digits(ranks**0.5)}):
         text += ": that of one process, scaled with the number of ranks"
-    elif len(_lr_ratios(*history)) > 1 == len(_lr_ratios(history[0], history[1][::ranks])) and (
-        len(history[0]) <= ranks or history[0][1].lr != history[1][1].lr
-    ):
+    elif _is_schedule_shortened(history, ranks):
         text += f": its schedule is {ranks} times as short in updates, as epochs are"
     else:
         return report_mismatch(LR_CHECK, first, ranks=first.lr, alone=reference.lr)
     return Finding(LR_CHECK, "note", text)
 
 
+def _is_schedule_shortened(history: list[Steps], ranks: int) -> bool:
+    """Return True if the ranks follow the schedule of one process, `ranks` times as fast."""
+    distributed, single = history
+    if len(_lr_ratios(distributed, single)) == 1:  # they differ only by a constant factor
+        return False
+    if len(_lr_ratios(distributed, single[::ranks])) > 1:
+        return False
+    return len(distributed) <= ranks or distributed[1].lr != single[1].lr
+
+
 def _lr_ratios(actual: Steps, other: Steps) -> set[float]:
     """Return the distinct ratios of two runs' learning rates; {1.0} if there are none."""
     steps = zip(actual, other, strict=False)
     pairs = [pair for a, b in steps for pair in zip(a.lr, b.lr, strict=True)]
-    return {_round_to_five_digits(a / b) if b else float(a == b) for a, b in pairs} or {1.0}
+    ratios = set()
+    for lr, other_lr in pairs:
+        if other_lr:
+            ratios.add(_round_to_five_digits(lr / other_lr))
+        else:
+            ratios.add(1.0 if lr == 0.0 else 0.0)
+    return ratios or {1.0}
 
 
 def _round_to_five_digits(number: float) -> float:

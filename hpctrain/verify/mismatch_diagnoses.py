@@ -151,5 +151,7 @@ def _format_message_value(value: Any) -> str:
         texts = [_format_message_value(item) for item in value]
         if len(texts) > 5:
             texts[4:] = [f"{len(texts) - 4} more"]
-        return " and ".join([", ".join(texts[:-1]), texts[-1]] if len(texts) > 1 else texts)
+        if len(texts) < 2:
+            return "".join(texts)
+        return f"{', '.join(texts[:-1])} and {texts[-1]}"
     return f"{value:.5g}" if isinstance(value, float) else str(value)

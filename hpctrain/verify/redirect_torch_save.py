@@ -55,7 +55,8 @@ def redirect_saved_files(listener: CheckpointFileListener, folder: Path) -> None
 
     def wrap_load(load: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
         if was_saved(f):
-            listener.on_file_loaded(f := redirect(f))
+            f = redirect(f)
+            listener.on_file_loaded(f)
         return load(f, *args, **kwargs)
 
     def wrap_move(move: Any, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
@@ -63,7 +64,9 @@ def redirect_saved_files(listener: CheckpointFileListener, folder: Path) -> None
             return move(src, dst, *args, **kwargs)
         if os.path.isdir(dst):
             dst = os.path.join(dst, os.path.basename(src))
-        return move(redirect(src), target(dst), *args, **kwargs) and dst
+        result = move(redirect(src), target(dst), *args, **kwargs)
+        # shutil returns the destination, which must be the script's path. os returns None.
+        return dst if result else result
 
     def wrap_path(use: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
         return use(redirect(path) if was_saved(path) else path, *args, **kwargs)

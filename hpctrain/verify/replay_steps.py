@@ -56,7 +56,8 @@ class SingleProcessReplayer(ScriptRecorder):
         self._perturb = perturb
         self._recorded_batches: list[BatchesByEpoch] | None = None
         self._seed_call_index: dict[str, int] = {}
-        self._n_clips = self._n_forwards = 0
+        self._n_clips = 0
+        self._n_forwards = 0
         self._script_settings: list[dict[str, Any]] = []
         """The script's own parameter group settings, while rank 0's replace them for an update."""
 
@@ -71,7 +72,8 @@ class SingleProcessReplayer(ScriptRecorder):
 
     def _should_end_epoch(self, iterator: Any, epoch: Any) -> bool:
         recorded = self._rank_traces[0].batch_rng_states.get(iterator.key) if epoch.trains else None
-        return bool(iterator.n_drawn >= (2 if recorded is None else len(recorded)))
+        n_batches = trace_recorder.MAX_EVAL_BATCHES if recorded is None else len(recorded)
+        return bool(iterator.n_drawn >= n_batches)
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Replace a data loader's next batch with the distributed run's batches, concatenated."""
@@ -88,9 +90,10 @@ class SingleProcessReplayer(ScriptRecorder):
         iterator.n_replayed += 1
         if self._recorded_batches is None:
             self._recorded_batches = self._load_batches()
-        parts = [part[iterator.key][number][1] for part in self._recorded_batches]
-        batch = _concatenate_batches(parts)
-        GLOBAL_RNG_STATE.load_state(recorded[number][1])
+        entries = [of_rank[iterator.key][number] for of_rank in self._recorded_batches]
+        batch = _concatenate_batches([part for _, part in entries])
+        _, rng_state = recorded[number]
+        GLOBAL_RNG_STATE.load_state(rng_state)
         self._current_epoch = epoch
         return batch
 
@@ -100,7 +103,8 @@ class SingleProcessReplayer(ScriptRecorder):
         The single process then draws the same random numbers as the recorded rank.
         """
         recorded = self._rank_traces[0].seeds.get(function, [])
-        number = self._seed_call_index[function] = self._seed_call_index.get(function, -1) + 1
+        number = self._seed_call_index.get(function, -1) + 1
+        self._seed_call_index[function] = number
         return tuple(recorded[number]) if number < len(recorded) else args
 
     @torch.no_grad()
@@ -116,7 +120,7 @@ class SingleProcessReplayer(ScriptRecorder):
                 if starts and name in starts[0]:
                     self._load_recorded_weight(tensor, starts[0][name])
         now = len(self.trace.steps)
-        self._n_forwards = self._n_forwards + 1
+        self._n_forwards += 1
         by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
         if self._n_forwards <= min(map(len, by_rank)):
             forwards = [p[self._n_forwards - 1] for p in by_rank]
@@ -159,10 +163,11 @@ class SingleProcessReplayer(ScriptRecorder):
         Both runs thus clip the same gradients, and their results can be compared.
         """
         number = self._n_clips
-        self._n_clips = self._n_clips + 1
+        self._n_clips += 1
 
         def clip_recorded() -> Any:
-            if number < len(recorded := self._first_rank.gradients_before_clip):
+            recorded = self._first_rank.gradients_before_clip
+            if number < len(recorded):
                 self._load_recorded_gradients(parameters, recorded[number])
             return clip()
 
@@ -207,7 +212,8 @@ class SingleProcessReplayer(ScriptRecorder):
         """
         if self._perturb and tensor.is_floating_point():
             indices = torch.arange(value.numel(), device=value.device).view(value.shape)
-            value = value * (1 + torch.finfo(value.dtype).eps * (indices % 2 * 2 - 1))
+            alternating_signs = indices % 2 * 2 - 1
+            value = value * (1 + torch.finfo(value.dtype).eps * alternating_signs)
         _copy_bypassing_autograd(tensor, value)
 
     @staticmethod

@@ -128,7 +128,8 @@ class ResumeJobRecorder:
         self._loop_start_s = 0.0
         """The monotonic time at which the loop requested its first batch; 0 before that."""
         self._is_in_loop = False
-        self._forward_depth = self._step_depth = 0
+        self._forward_depth = 0
+        self._step_depth = 0
 
     def install_recording_hooks(self) -> None:
         """Monkeypatch torch and `hpctrain.track` so that the script's training steps are recorded.
@@ -175,8 +176,9 @@ class ResumeJobRecorder:
         self._manager = manager
         self._tracked_objects = dict(objects)
         for number, model in enumerate(models):  # a trainer may hold them out of sight
-            self._tracked_objects.setdefault(f"model{number or ''}", model.user_model)
-            self._tracked_objects.setdefault(f"optimizer{number or ''}", model.optimizer)
+            suffix = str(number) if number else ""
+            self._tracked_objects.setdefault(f"model{suffix}", model.user_model)
+            self._tracked_objects.setdefault(f"optimizer{suffix}", model.optimizer)
         create(manager, *args, **kwargs)
 
     def _snapshot_at_start_or_stop(self, original: Any, *args: Any, **kwargs: Any) -> None:
@@ -263,7 +265,8 @@ class ResumeJobRecorder:
         self._update = ResumeStepRecord(loop=update.loop)
         self._record_state(update, [optimizer])
         self.trace.history.append(update)
-        self.last_progress_s, count = time.monotonic(), len(self.trace.history)
+        self.last_progress_s = time.monotonic()
+        count = len(self.trace.history)
         if count == self._plan.stop_after:
             signal.raise_signal(signal.SIGUSR1)
         self._last_update = self._last_update or self._decide_final_step(count, update.epoch)
@@ -277,7 +280,8 @@ class ResumeJobRecorder:
         file, two steps ahead.
         """
         spent_s = time.monotonic() - self._loop_start_s
-        is_long = spent_s > (_MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S) and count >= 4
+        limit_s = _MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S
+        is_long = spent_s > limit_s and count >= 4
         path = self._last_update_file
         if self._rank == 0 and (is_long or epoch >= _MAX_EPOCHS or count + 2 >= _MAX_UPDATES):
             training_trace.save_atomic(count + 2, path)
@@ -294,9 +298,11 @@ def _seed_unseeded_rngs(seed: int) -> None:
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
     seeds = itertools.count(seed << 20)
-    monkeypatch(
-        np.random, "default_rng", lambda f, seed=None: f(next(seeds) if seed is None else seed)
-    )
+
+    def seeded_default_rng(default_rng: Any, seed: Any = None) -> Any:
+        return default_rng(next(seeds) if seed is None else seed)
+
+    monkeypatch(np.random, "default_rng", seeded_default_rng)
 
 
 def main(folder: Path, limit_s: float, argv: list[str]) -> None:

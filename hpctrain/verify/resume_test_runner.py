@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -44,8 +45,13 @@ def run_resume_test(
         missing = ResumeJobTrace(error="it ended early", raised=[(float("inf"), output)])
         return [training_trace.load_pickled(file) if file.exists() else missing for file in files]
 
-    epoch = 32 if update_s < 0.15 else max(8 if update_s < 0.8 else 4, 2 * ranks)
-    plan = ResumeJobSettings(folder / "saved-straight", epoch, passes, seed=1000)
+    if update_s < 0.15:
+        updates_per_epoch = 32
+    elif update_s < 0.8:
+        updates_per_epoch = max(8, 2 * ranks)
+    else:
+        updates_per_epoch = max(4, 2 * ranks)
+    plan = ResumeJobSettings(folder / "saved-straight", updates_per_epoch, passes, seed=1000)
     baseline = run("straight", "straight", plan)
     if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
         plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
@@ -56,7 +62,7 @@ def run_resume_test(
     jobs: list[list[ResumeJobTrace]] = []
     updates = baseline[0].history[:total]
     stops = sorted({*choose_interruption_steps(updates), *_find_loop_ends(updates)})
-    for stop in [*stops, 0]:
+    for stop in [*stops, 0]:  # 0 stands for the last job, which runs to the end
         done = sum(len(job[0].history) for job in jobs)
         if 0 < stop <= done:  # the stop before it had to wait for some updates
             continue
@@ -97,11 +103,24 @@ def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     """
     epochs: dict[int, list[int]] = {}
     for number, update in enumerate(updates[:-1], start=1):
-        epochs.setdefault(-int(-update.epoch // 1), []).append(number)
+        epochs.setdefault(math.ceil(update.epoch), []).append(number)
     if 2 not in epochs:
-        return [min(len(updates) // 2 | 1, len(updates) - 1)]
+        middle = len(updates) // 2
+        if middle % 2 == 0:
+            middle += 1
+        return [min(middle, len(updates) - 1)]
     chosen = [epochs[2]]
-    if (late := max(epochs) - 1) > 2 and late in epochs:
+    late = max(epochs) - 1
+    if late > 2 and late in epochs:
         chosen.append(epochs[late])
     # After a prime number of updates, so that "every n-th batch" is out of step if it restarts.
-    return [numbers[6 if len(numbers) > 8 else 2 if len(numbers) > 3 else 0] for numbers in chosen]
+    stops = []
+    for numbers in chosen:
+        if len(numbers) > 8:
+            n_updates = 7
+        elif len(numbers) > 3:
+            n_updates = 3
+        else:
+            n_updates = 1
+        stops.append(numbers[n_updates - 1])
+    return stops

@@ -17,7 +17,8 @@ from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_st
 from hpctrain.verify.trace_recorder import UnsupportedScriptError
 from hpctrain.verify.training_trace import TrainingTrace, save_atomic, user_code_location
 
-_HARNESS_PATHS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
+_VERIFY_FOLDER = str(Path(__file__).parent)
+_HARNESS_PATHS = (_VERIFY_FOLDER, "<frozen runpy>", runpy.__file__)
 _PEER_TIMEOUT_S = 30.0
 """Seconds that a finished rank waits for the others' traces, since its exit would kill them.
 
@@ -79,7 +80,7 @@ def _record_script_error(error: BaseException, recorder: TrainingRecorder) -> No
         recorder.trace.unfinished = f"{prefix} {text}"
         return
     recorder.trace.error = text
-    if frames[-1].f_code.co_filename.startswith(_HARNESS_PATHS[0]):
+    if frames[-1].f_code.co_filename.startswith(_VERIFY_FOLDER):
         traceback.print_exc()
     else:
         recorder.trace.raised.append((time.monotonic(), _format_user_traceback(error)))
@@ -95,7 +96,7 @@ def write_trace_and_exit(trace: TrainingTrace, folder: Path, rank: int, size: in
     others = [folder / f"rank-{peer}" for peer in range(size)]
     while time.monotonic() < deadline_s and not all(path.exists() for path in others):
         time.sleep(0.02)
-    exit_immediately(bool(trace.error))
+    exit_immediately(1 if trace.error else 0)
 
 
 def _format_user_traceback(error: BaseException) -> str:

@@ -47,18 +47,23 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     raised = sorted(t for trace in recorded for t in trace.raised)
     if raised and all(t.raised for t in recorded if t.error not in ("", _ENDED_EARLY)):
         text = f"the script itself fails on {ranks} ranks"
-        findings = [Finding("followed", "warning", text, values={"said": raised[0][1]})]
+        _, earliest_traceback = raised[0]
+        findings = [Finding("followed", "warning", text, values={"said": earliest_traceback})]
     if not errors:
         parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
         names = parts | {"shaken": [0], "whole": all_ranks}
         *per_rank, perturbed, full = _fork_script_replays(folder, names, limit_s, argv)
-        passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
-        if passes[0] == ranks * passes[1]:
+        if _count_micro_batches(per_rank[0]) == ranks * _count_micro_batches(recorded[0]):
+            # In one process, the script accumulates the batches that the ranks would share.
             per_rank = []
             [full] = _fork_script_replays(folder, {"in turn": all_ranks}, limit_s, argv)
         runs = VerificationTraces(recorded, per_rank, perturbed, full)
         findings = compare_with_single_process(runs, resumed)
     (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
+
+
+def _count_micro_batches(trace: TrainingTrace) -> int:
+    return len(trace.steps[0].losses) if trace.steps else 0
 
 
 def _read_trace(path: Path) -> TrainingTrace:
@@ -75,7 +80,8 @@ def _fork_script_replays(
     """
     children = []
     for name, ranks in names.items():
-        if not (child := os.fork()):
+        child = os.fork()
+        if child == 0:
             _replay_script_and_exit(folder, name, ranks, limit_s, argv)
         children.append(child)
     for child in children:
@@ -93,7 +99,8 @@ def _replay_script_and_exit(
     os.environ[RUN_DIR_VAR] = str(scratch / "run")
 
     def end() -> None:
-        replayer.trace.passes, replayer.trace.batch_rng_states = [], {}
+        replayer.trace.passes = []
+        replayer.trace.batch_rng_states = {}
         training_trace.save_atomic(replayer.trace, folder / name)
         run_user_script.exit_immediately()
 

@@ -136,14 +136,20 @@ def _summarize_tensor(tensor: Tensor) -> ValueSummary:
     if local.numel() and not local.untyped_storage().nbytes():
         raise ValueError("FSDP has freed it")
     flat = (torch.view_as_real(local) if local.is_complex() else local).reshape(-1)
-    sample = flat[:: max(len(flat) // _SAMPLE_SIZE, 1) | 1].cpu()
+    stride = len(flat) // _SAMPLE_SIZE
+    if stride % 2 == 0:
+        stride += 1
+    sample = flat[::stride].cpu()
     if not flat.is_floating_point():
         hashed = flat if len(flat) <= _MAX_HASHED_ELEMENTS else sample
         bits = zlib.crc32(hashed.cpu().numpy().tobytes())
-        text = str(flat[:6].tolist())[1:-1] + ", ..." * (len(flat) > 6)
+        text = ", ".join(map(str, flat[:6].tolist()))
+        if len(flat) > 6:
+            text += ", ..."
         return ValueSummary(f"[{text}]" if shape else text, (shape, bits))
     norm = float(torch.linalg.vector_norm(flat[:_MAX_NORM_ELEMENTS].float()))
-    numbers = np.nan_to_num(np.append(sample.double().numpy(), norm * (len(flat) > _SAMPLE_SIZE)))
+    is_sampled_whole = len(flat) <= _SAMPLE_SIZE
+    numbers = np.nan_to_num(np.append(sample.double().numpy(), 0.0 if is_sampled_whole else norm))
     if len(flat) == 1:
         return ValueSummary(f"{numbers[0]:.7g}", "float", numbers[:1])
     return ValueSummary(f"a tensor of norm {norm:.7g}", shape, numbers)
@@ -174,14 +180,14 @@ def _list_user_modules(imported: int) -> list[tuple[str, ModuleType]]:
     return [
         (name, module)
         for name, module in [*sys.modules.items()]
-        if type(module) is ModuleType and is_user_file(vars(module).get("__file__") or "<")
+        if type(module) is ModuleType and is_user_file(vars(module).get("__file__") or "<built-in>")
     ]
 
 
 def _is_user_class(cls: type) -> bool:
     """Return True if the class is defined in the user's script rather than in a library."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return cls is SimpleNamespace or is_user_file(file or "<")
+    return cls is SimpleNamespace or is_user_file(file or "<built-in>")
 
 
 class ScriptStateCollector:
@@ -212,7 +218,12 @@ class ScriptStateCollector:
                 while name in named and named[name] is not obj:
                     name += "'"
                 named[name] = obj
-        for batch in (named, {name + "'" * (name in named): obj for name, obj in tracked.items()}):
+        # As above, a prime tells apart two values of the same name.
+        named_tracked = {}
+        for name, obj in tracked.items():
+            unique_name = f"{name}'" if name in named else name
+            named_tracked[unique_name] = obj
+        for batch in (named, named_tracked):
             self._queue.extend((n, obj, n, "variable", False, 0) for n, obj in batch.items())
             while self._queue:  # breadth first, so that an object gets its shortest name
                 self._visit_object(*self._queue.popleft())
@@ -227,7 +238,8 @@ class ScriptStateCollector:
         if isinstance(obj, nn.Parameter) and kind != "object":
             return  # its module or its optimizer has it
         is_generator = isinstance(obj, _RNG_TYPES)
-        if is_generator or (value := summarize_value(obj)) is None:
+        value = None if is_generator else summarize_value(obj)
+        if value is None:
             if id(obj) in self._visited or depth > _MAX_DEPTH:
                 return
             self._visited[id(obj)] = obj
@@ -325,7 +337,8 @@ def _iter_container_items(container: Any, kind: OwnerKind) -> Iterator[tuple[str
     pairs = container.items() if isinstance(container, dict) else enumerate(container)
     limit = 16 if kind == "data" else _MAX_CONTAINER_ITEMS
     for number, (key, part) in zip(range(limit), pairs, strict=False):
-        yield f"[{key if isinstance(key, int | str) else number!r}]", part
+        label = key if isinstance(key, int | str) else number
+        yield f"[{label!r}]", part
 
 
 def _iter_closure_variables(function: Any) -> Iterator[tuple[str, Any]]:

@@ -35,7 +35,7 @@ def random_projection(tensor: Tensor) -> Tensor:
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
     if len(flat) <= _SKETCH_SIZE:
         return flat.clone()
-    n_rows = -(-len(flat) // _SKETCH_SIZE)
+    n_rows = (len(flat) + _SKETCH_SIZE - 1) // _SKETCH_SIZE  # rounded up
     padded = torch.zeros(n_rows * _SKETCH_SIZE, dtype=torch.float64, device="cpu")
     padded[: len(flat)] = flat
     return (padded * _random_signs(len(padded))).view(-1, _SKETCH_SIZE).sum(0)

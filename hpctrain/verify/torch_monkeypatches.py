@@ -70,7 +70,9 @@ def _patch_model_sync_api(recorder: ScriptRecorder) -> None:
 
     def call(name: str, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.attached = True
-        recorder.trace.lossy |= getattr(kwargs.get("exchange"), "wire_dtype", "native") != "native"
+        wire_dtype = getattr(kwargs.get("exchange"), "wire_dtype", "native")
+        if wire_dtype != "native":
+            recorder.trace.lossy = True
         return hpctrain.__getattr__(name)(*args, **kwargs)  # imports it only now
 
     for name in ("attach", "reconcile"):

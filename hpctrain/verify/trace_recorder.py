@@ -25,7 +25,7 @@ from hpctrain.verify import tensor_fingerprint, training_trace
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE, random_projection, to_full_tensor
 from hpctrain.verify.training_trace import EpochRecord, StepRecord, user_code_location
 
-_MAX_EVAL_BATCHES = 2
+MAX_EVAL_BATCHES = 2
 """The number of batches after which an epoch that trains nothing is cut off."""
 _ARITHMETIC_GRAD_FNS = ("DivBackward", "MulBackward", "AddBackward", "SubBackward", "NegBackward")
 _MAX_EPOCH_SAMPLES = 5_000_000
@@ -151,7 +151,7 @@ class ScriptRecorder:
         n_updates: int = self._n_updates - iterator.first_update
         if epoch.trains and (n_updates or self._step.losses):
             return n_updates >= self._steps_per_epoch
-        return bool(iterator.n_drawn >= _MAX_EVAL_BATCHES)
+        return bool(iterator.n_drawn >= MAX_EVAL_BATCHES)
 
     def on_next_batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
         """Fetch a data loader's next batch, and keep a copy of it with the current RNG state.
@@ -168,7 +168,8 @@ class ScriptRecorder:
             self.trace.batch_rng_states.setdefault(key, []).append((number, rng_state))
             self._rng_hashes = tensor_fingerprint.hash_rng_states()
             self._current_epoch = iterator.epoch
-            self._pending_batch_sizes.append(len((iterator.epoch.batches or [[]])[-1]))
+            index_batches = iterator.epoch.batches
+            self._pending_batch_sizes.append(len(index_batches[-1]) if index_batches else 0)
         return batch
 
     def on_rng_seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -236,13 +237,16 @@ class ScriptRecorder:
 
     def on_backward(self, loss: Tensor) -> None:
         """Record the loss, and what it was divided by, when the script calls `loss.backward()`."""
-        step, self._current_epoch.had_backward = self._step, True
+        step = self._step
+        self._current_epoch.had_backward = True
         if "clip" in step.lines and self._before_clip:
             step.lines["clip between"] = step.lines["clip"]
             step.early_clipped = [*self._before_clip.values()]
-        step.lines["backward"], self._before_clip = user_code_location(), {}
+        step.lines["backward"] = user_code_location()
+        self._before_clip = {}
         step.losses.append(float(loss.detach().sum()))
-        step.n_loaded += self._pending_batch_sizes.pop(0) if self._pending_batch_sizes else 0
+        if self._pending_batch_sizes:
+            step.n_loaded += self._pending_batch_sizes.pop(0)
         step.loss_is_sum |= is_sum_over_batch(loss)
         step.divisors += _find_loss_divisors(loss.grad_fn)
 
@@ -255,7 +259,8 @@ class ScriptRecorder:
         if options["reduction"] == "none":
             return  # the script does its own reduction
         if target.is_floating_point():
-            self._step.n_targets += input.numel() / input.shape[min(input.ndim - 1, 1)]
+            class_dim = min(input.ndim - 1, 1)  # 0 without a batch dimension
+            self._step.n_targets += input.numel() / input.shape[class_dim]
             return
         counted = target[target != options["ignore_index"]]
         weight = options["weight"]
@@ -266,7 +271,8 @@ class ScriptRecorder:
     @torch.no_grad()
     def on_clip_gradients(self, parameters: list[Tensor], threshold: float, clip: Any) -> Any:
         """Record the unclipped gradients and the threshold, then run the script's clipping."""
-        self._step.lines["clip"], self._step.threshold = user_code_location(), threshold
+        self._step.lines["clip"] = user_code_location()
+        self._step.threshold = threshold
         self._before_clip |= {id(p): _project_gradient(p) for p in parameters}
         gradients = self._gather_full_tensors(p.grad for p in parameters)
         if self._keep_values:
@@ -291,13 +297,15 @@ class ScriptRecorder:
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
             return self._record_pre_step_state(optimizer)
-        first = iter([closure])
+        has_run = False
 
         def run_closure_once() -> Any:
-            if not (compute := next(first, None)):
+            nonlocal has_run
+            if has_run:
                 reason = "its optimizer evaluates the loss several times per update"
                 raise UnsupportedScriptError(reason)
-            loss = compute()
+            has_run = True
+            loss = closure()
             self._record_pre_step_state(optimizer)
             return loss
 
@@ -406,7 +414,8 @@ def _find_loss_divisors(node: Any, depth: int = 0) -> list[float]:
     divisors = [number for child in inputs for number in _find_loss_divisors(child, depth + 1)]
     if name.startswith("Div") and not any(inputs[1:]):
         divisor = torch.as_tensor(torch_compat.saved_divisor(node))
-        divisors += [float(divisor)] if divisor.numel() == 1 else []
+        if divisor.numel() == 1:
+            divisors.append(float(divisor))
     return divisors
 
 

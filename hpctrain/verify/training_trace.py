@@ -21,7 +21,7 @@ _PATHS = sysconfig.get_paths()
 _LIBRARY_PATHS = (
     *{_PATHS[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")},
     *(str(Path(file).parents[1]) for file in (torch.__file__, __file__)),
-    "<",
+    "<",  # code without a file, such as "<frozen runpy>"
 )
 
 

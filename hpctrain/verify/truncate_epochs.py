@@ -6,7 +6,6 @@ so an epoch that merely ended early would resume at another position than a real
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
@@ -45,7 +44,8 @@ def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) 
             attributes = vars(sampler)
         except (TypeError, NotImplementedError):  # endless, or a plain list
             return
-        if length > (batches := updates * passes + length % passes):
+        batches = updates * passes + length % passes
+        if length > batches:
             if type(sampler) not in patched:
                 patched.add(type(sampler))
                 _patch_sampler_class(type(sampler))
@@ -66,7 +66,16 @@ def _patch_sampler_class(cls: type) -> None:
 
     def cut(indices: Iterator[Any], batches: int) -> Iterator[Any]:
         yield from islice(indices, batches)
-        deque(islice(indices, _MAX_DRAINED_BATCHES), maxlen=0)
+        for _ in islice(indices, _MAX_DRAINED_BATCHES):
+            pass
 
-    monkeypatch(cls, "__len__", lambda f, s: min(f(s), limit(s) or f(s)))
-    monkeypatch(cls, "__iter__", lambda f, s: cut(f(s), limit(s)) if limit(s) else f(s))
+    def limited_len(original: Any, sampler: Any) -> Any:
+        length = original(sampler)
+        return min(length, limit(sampler)) if limit(sampler) else length
+
+    def limited_iter(original: Any, sampler: Any) -> Any:
+        indices = original(sampler)
+        return cut(indices, limit(sampler)) if limit(sampler) else indices
+
+    monkeypatch(cls, "__len__", limited_len)
+    monkeypatch(cls, "__iter__", limited_iter)

@@ -32,7 +32,10 @@ class UnrestoredValue(NamedTuple):
 
         `x.__len__()` is shown as `len(x)`.
         """
-        return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
+        if self.path.endswith(".__len__()"):
+            container = self.path.removesuffix(".__len__()")
+            return f"len({container})"
+        return self.path
 
     def __str__(self) -> str:
         resumed = self.resumed.value.text
@@ -44,17 +47,20 @@ def diff_state_snapshots(
     baseline: StateSnapshot, resumed: StateSnapshot, tolerance: float = 0.0
 ) -> list[UnrestoredValue]:
     """Return the values that differ between two snapshots of the script's state. Local."""
-    return [
+    differences = [
         UnrestoredValue(path, leaf, resumed[path])
         for path, leaf in baseline.items()
         if path in resumed
         and relative_difference(leaf.value, resumed[path].value) > tolerance
         and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
-    ] + [  # a variable that starts as None, and holds a container or an object later
-        UnrestoredValue(path, inner._replace(value=inner.value._replace(text="set")), leaf)
-        for path, leaf in resumed.items()
-        if leaf.value.exact is None and (inner := baseline.get(f"{path}.__len__()"))
     ]
+    # A variable may start as None, and hold a container or an object later.
+    for path, leaf in resumed.items():
+        length = baseline.get(f"{path}.__len__()")
+        if leaf.value.exact is None and length is not None:
+            shown_as_set = length._replace(value=length.value._replace(text="set"))
+            differences.append(UnrestoredValue(path, shown_as_set, leaf))
+    return differences
 
 
 def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[UnrestoredValue]:
@@ -65,8 +71,13 @@ def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[Unrestore
 
     def priority(diff: UnrestoredValue) -> tuple[int, bool, bool, bool]:
         leaf = diff.baseline
-        is_secondary = leaf.is_array == (leaf.kind == "object")
-        return _KIND_PRIORITY.index(leaf.kind), diff.is_index, diff.name != diff.path, is_secondary
+        # An object is represented by one of its scalars, and anything else by an array.
+        if leaf.kind == "object":
+            is_secondary = leaf.is_array
+        else:
+            is_secondary = not leaf.is_array
+        is_length = diff.name != diff.path
+        return _KIND_PRIORITY.index(leaf.kind), diff.is_index, is_length, is_secondary
 
     by_owner: dict[str, UnrestoredValue] = {}
     for diff in sorted(lost, key=priority):
@@ -100,7 +111,8 @@ def _checkpoint_advice_template(lost: UnrestoredValue) -> str:
     """
     owner = lost.baseline.owner
     kind = lost.baseline.kind
-    keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
+    identifiers = re.findall(r"[A-Za-z_]\w*", owner)
+    keyword = identifiers[-1] if identifiers else "state"
     if lost.is_constant:
         return "create {names} from a fixed seed and in a fixed order: every launch recreates it"
     if kind == "hook":

@@ -62,7 +62,7 @@ GOOD = {"samples": 0, "batch_global": 128, "lr_gain": 1.0}
 @pytest.mark.parametrize(
     ("lines", "parts"),
     [
-        ([], ["starts nowhere", "sample 0"]),
+        ([], ["is empty", "sample 0"]),
         ([GOOD | {"samples": 5}], ["starts at sample 5"]),
         ([GOOD, GOOD], [":2", "samples = 0 after 0", "must increase"]),
         (

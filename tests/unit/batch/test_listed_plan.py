@@ -40,11 +40,11 @@ def test_the_contract_of_a_policy_holds(check):
     [
         ([], r"batch.plan = \[\]: must be a path, or a list of \[samples, batch size\]"),
         (16, "must be a path, or a list"),
-        ([0, 16], "0 is no pair of integers"),
-        ([[0, 16, 1]], r"\[0, 16, 1\] is no pair of integers"),
-        ([[0, 16], [8e3, 32]], r"\[8000.0, 32\] is no pair of integers"),
-        ([[0, True]], "is no pair of integers"),
-        ([[0, 0]], "has no sample in a batch"),
+        ([0, 16], "0 is not a pair of integers"),
+        ([[0, 16, 1]], r"\[0, 16, 1\] is not a pair of integers"),
+        ([[0, 16], [8e3, 32]], r"\[8000.0, 32\] is not a pair of integers"),
+        ([[0, True]], "is not a pair of integers"),
+        ([[0, 0]], "has a batch size below 1"),
         ([[100, 16]], "starts at sample 100, and must start at 0"),
         (
             [[0, 16], [9, 32], [9, 64]],
