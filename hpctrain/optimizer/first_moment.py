@@ -22,7 +22,8 @@ def find_first_moments(optimizer: torch.optim.Optimizer) -> dict[Tensor, FirstMo
     """Return the first moment of each parameter, or nothing unless the step is Adam's. Local."""
     # A subclass with a step of its own may clip the gradient first, or use the moment differently.
     known = [inspect.unwrap(cls.step) for cls in (torch.optim.Adam, torch.optim.AdamW)]
-    if inspect.unwrap(type(optimizer).step) not in known:
+    step = getattr(type(optimizer), "step", None)  # a wrapper may forward it by `__getattr__`
+    if step is None or inspect.unwrap(step) not in known:
         return {}
     moments = {}
     for group in optimizer.param_groups:
