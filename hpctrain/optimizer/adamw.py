@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -77,12 +78,23 @@ class AdamWOptimizer(Optimizer):
 
     def first_moments(self) -> dict[int, FirstMoment]:
         moments = {}
+        for position, in_state in self._state_slices.items():
+            values = self._flat.view(position, self.vectors["exp_avg"][in_state])
+            moments[position] = FirstMoment(values, self._b1)
+        return moments
+
+    @cached_property
+    def _state_slices(self) -> dict[int, slice]:
+        """The slice of the optimizer state for each parameter that is updated whole, by index.
+
+        It is cached, since top-k asks in every step and the search is quadratic with groups.
+        """
+        slices = {}
         for position, region in enumerate(self._flat.slices):
             for in_flat, in_state in self._local_shard_slices(region):
                 if in_flat == region:
-                    values = self._flat.view(position, self.vectors["exp_avg"][in_state])
-                    moments[position] = FirstMoment(values, self._b1)
-        return moments
+                    slices[position] = in_state
+        return slices
 
     def second_moment(self, position: int) -> SecondMoment | None:
         """Return a parameter's second moment, with the bias correction of its last update. Local.

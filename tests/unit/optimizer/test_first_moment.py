@@ -5,7 +5,8 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from hpctrain.optimizer import CustomOptimizer
+from hpctrain.optimizer import AdamW, CustomOptimizer
+from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
 
 
@@ -21,3 +22,13 @@ def test_a_wrapper_that_forwards_its_step_has_no_first_moments():
     config = CustomOptimizer(kind=f"{__name__}:ForwardingAdam")
     optimizer = config.build(FlatModel(nn.Linear(3, 2)))
     assert optimizer.first_moments() == {}
+
+
+def test_first_moments_follow_the_steps_without_a_second_search_of_the_shard(monkeypatch):
+    flat = FlatModel(nn.Linear(3, 2))
+    optimizer = AdamW().build(flat, ParameterShard([flat.slices[1]], None))
+    assert list(optimizer.first_moments()) == [1]
+    flat.grads_P.fill_(1.0)
+    optimizer.step(0.1)
+    monkeypatch.delattr(ParameterShard, "overlapping_slices")
+    torch.testing.assert_close(optimizer.first_moments()[1].values, torch.full((2,), 0.1))
