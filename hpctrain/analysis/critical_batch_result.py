@@ -80,10 +80,11 @@ class CriticalBatchOptions:
     tolerance: LossTolerance = LossTolerance(0.01)
 
     def __post_init__(self) -> None:
-        if self.max_multiple < 2 or self.max_multiple & (self.max_multiple - 1):
+        is_power_of_two = self.max_multiple.bit_count() == 1
+        if self.max_multiple < 2 or not is_power_of_two:
             raise UsageError(f"--most {self.max_multiple}: give a power of two, 2 or more")
         if self.samples is not None and self.samples < 1:
-            raise UsageError(f"--samples {self.samples}: give the samples of a branch, 1 or more")
+            raise UsageError(f"--samples {self.samples}: give the samples per trial, 1 or more")
 
     @property
     def batch_multiples(self) -> list[int]:
@@ -104,7 +105,7 @@ class CriticalBatchOptions:
             UsageError: The number is below two blocks, or above `left`.
         """
         block = self.max_multiple * batch
-        up_to = f"branches up to {self.max_multiple} x {batch} samples a step"
+        up_to = f"trials with batches of up to {self.max_multiple} x {batch} samples"
         if left < 2 * block:
             raise UsageError(
                 f"the schedule of [lr] ends {left:.0f} samples after this checkpoint, and {up_to} "
@@ -114,7 +115,9 @@ class CriticalBatchOptions:
             blocks = max(math.ceil(samples_per_epoch / 2 / block), 8)
             return int(min(blocks, left // block)) * block
         if not 2 * block <= self.samples <= left:
-            end = f", and at most {left:.0f}: there the schedule of [lr] ends" * (left < math.inf)
+            end = ""
+            if left < math.inf:
+                end = f", and at most {left:.0f}: there the schedule of [lr] ends"
             raise UsageError(f"--samples {self.samples}: {up_to} need at least {2 * block}{end}")
         return self.samples
 

@@ -98,7 +98,8 @@ def find_critical_batch(
             if branch is None:
                 log("stopped on request; nothing is written")
                 return None
-            noise = trainer.ctx.measurement.estimate_noise_scale() if multiple == 1 else noise
+            if multiple == 1:
+                noise = trainer.ctx.measurement.estimate_noise_scale()
             branches.append(branch)
             log(branch.format_table_row(branches[0]))
             if not request.tolerance.accepts_loss(branch.loss, branches[0].loss):
@@ -262,7 +263,7 @@ def _make_batch_trial_config(loaded: LoadedConfig, ranks: int) -> LoadedConfig:
     `model.start` is cleared: the weights come from the checkpoint, and that file may be gone.
     """
     run = loaded.run
-    micro = run.batch.micro_for(ranks) or -(-run.batch.batch_global // ranks)
+    micro = run.batch.micro_for(ranks) or math.ceil(run.batch.batch_global / ranks)
     changed = {
         "batch": run.batch.model_copy(update={"micro_batch": micro}),
         "model": run.model.model_copy(update={"start": ""}),

@@ -300,7 +300,8 @@ def upload_until_run_ends(
         try:
             tracker = make()
             if ended or not tracker.replaces_history:
-                log(f"{upload_run_metrics(run, to, tracker)[0]} steps sent")
+                n_steps, _ = upload_run_metrics(run, to, tracker)
+                log(f"{n_steps} steps sent")
             elif not worked:
                 log(f"{to} is offline: the whole run is written when it is over")
             failed = 0
@@ -326,7 +327,7 @@ def _wrap_tracker_errors(to: TrackerName) -> Iterator[None]:
     except HpctrainError:
         raise
     except ImportError as error:
-        message = f"{error}; the whole client has it: pip install {to}"
+        message = f"{error}; install the full client with pip install {to}"
         raise BackendError(f"--to {to}: {message}") from None
     except Exception as error:
         lines = [line.strip() for line in str(error).splitlines() if line.strip()]

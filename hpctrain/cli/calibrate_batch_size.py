@@ -64,8 +64,8 @@ def calibrate(
     run = find_enclosing_run_folder(checkpoint)
     if run is None:
         raise UsageError(
-            f"{checkpoint}: no run folder; give one that holds config.toml and checkpoints/, or "
-            "one of its checkpoints"
+            f"{checkpoint} is not a run folder; give one that holds config.toml and checkpoints/, "
+            "or one of its checkpoints"
         )
     loaded = load_run_config(run, set_ or [])
     is_alone = (detect_launcher_from_env().size or 1) == 1

@@ -48,7 +48,11 @@ def print_to_stderr(text: str) -> None:
 
 def _escape_non_ascii(character: str) -> str:
     code = ord(character)
-    return character if code < 0x80 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+    if code < 0x80:
+        return character
+    if code <= 0xFFFF:
+        return f"\\u{code:04x}"
+    return f"\\U{code:08x}"
 
 
 def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:

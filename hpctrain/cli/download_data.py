@@ -106,8 +106,9 @@ def _resolve_dataset_name(name: str) -> str | None:
     if path := list_example_configs().get(example_config_name(name)):
         return example_dataset_name(load_config(path).run.data)
     near = get_close_matches(name.casefold(), [*data_sets, *list_example_configs()], n=1)
+    ending = f"; did you mean {near[0]}?" if near else "."
     raise UsageError(
-        f"there is no dataset or example {name}{f'; did you mean {near[0]}?' if near else '.'} "
+        f"there is no dataset or example {name}{ending} "
         f"The datasets are {', '.join(data_sets)}; "
         "`hpctrain config --example all` lists the examples"
     )

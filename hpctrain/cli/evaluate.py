@@ -36,7 +36,10 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
 
     folder = find_enclosing_run_folder(run)
     if folder is None:
-        raise UsageError(f"{run}: no run folder, and no checkpoint in one")
+        raise UsageError(
+            f"{run} is neither a run folder nor a checkpoint in one; give the folder that holds "
+            "config.toml and checkpoints/"
+        )
     loaded = load_run_config(folder, [*(set_ or []), *_EVALUATION_OVERRIDES])
     unmute_stderr_on_all_ranks()
     evaluation = call_on_all_ranks(lambda world: evaluate_checkpoint(loaded, world, run))

@@ -216,8 +216,12 @@ def export(
     elif pretrained and out.suffix != ".safetensors":
         out /= MODEL_FILE
     as_folder = pretrained and out.name == MODEL_FILE
-    if any((folder / manifest.MANIFEST_FILE).exists() for folder in out.parents[: 1 + as_folder]):
-        raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
+    enclosing = [out.parent, out.parent.parent] if as_folder else [out.parent]
+    if any((folder / manifest.MANIFEST_FILE).exists() for folder in enclosing):
+        raise UsageError(
+            f"{out} is inside a checkpoint's folder, which is deleted when newer checkpoints "
+            "replace it. Export to a path outside the checkpoint"
+        )
     try:
         if as_folder:
             copy_hf_files(run_folder, out.parent)
@@ -295,11 +299,11 @@ _COMMANDS_WITH_SUBCOMMANDS = ("site", "container")
 
 def _build_app(commands: Container[str]) -> typer.Typer:
     """Build the typer app with these commands, and import only their modules."""
+    has_global_option = len(sys.argv) > 1 and sys.argv[1] in _GLOBAL_OPTIONS
     program = typer.Typer(
         cls=SectionedHelpGroup,
         # Completion support costs 20 ms, so it is enabled only where it may be used.
-        add_completion=_COMPLETION_ENV_VAR in os.environ
-        or sys.argv[1:2] in [[flag] for flag in _GLOBAL_OPTIONS],
+        add_completion=_COMPLETION_ENV_VAR in os.environ or has_global_option,
         no_args_is_help=False,
         rich_markup_mode=None,
         pretty_exceptions_enable=False,
@@ -344,14 +348,16 @@ def run_command_line(arguments: list[str]) -> int:
         arguments = [*arguments[1:2], "--help"]
         first = arguments[0]
     is_global = _COMPLETION_ENV_VAR in os.environ or first in _GLOBAL_OPTIONS
-    if not is_global and (not first or first.startswith("-") or first.endswith(".toml")):
+    names_no_command = not first or first.startswith("-") or first.endswith(".toml")
+    if names_no_command and not is_global:
         arguments = ["train", *arguments]
     if first == "config" and arguments[-1] == "--example":
         arguments = [*arguments, ""]  # typer has no options whose value is optional
     user_argv: list[str] | None = None
     if first == "submit" and "--" in arguments:
         separator = arguments.index("--")
-        arguments, user_argv = arguments[:separator], arguments[separator + 1 :]
+        user_argv = arguments[separator + 1 :]
+        arguments = arguments[:separator]
     if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
         # One rank per node, since mounts differ by node. Rank 0 warns first, usually for all.
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
@@ -382,7 +388,8 @@ def run_command_line(arguments: list[str]) -> int:
             path = str(error.filename)[:60]
             _report_startup_error(rank, f"{path}...: is too long; the limits are {limits}")
             return EXIT_USAGE
-        if not hasattr(error, "format_message"):
+        is_parser_error = hasattr(error, "format_message")
+        if not is_parser_error:
             if REPORTS_ENV in os.environ and arguments[0] in _JOB_COMMANDS:
                 report_early_failures()
             raise

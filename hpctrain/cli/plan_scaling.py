@@ -136,8 +136,9 @@ def plan(
     _check_job_size(counts[-1], work.ranks_per_node)
     results = list(iter_forecasts(work, links, counts, batches))
     for count in counts:
+        ranks = count * work.ranks_per_node
         for size in batches or [work.batch]:
-            if 0 < size < (ranks := count * work.ranks_per_node):
+            if 0 < size < ranks:
                 print_to_stderr(f"{count} nodes: a batch of {size} is less than {ranks} ranks")
     if json_:
         print_escaped(table.forecasts_to_json(results, work, inputs.origins))
@@ -164,7 +165,8 @@ def _find_network(
     if link and report:
         raise UsageError("give --link or --network, not both")
     origins = inputs.origins
-    origins["link"], origins["uplink"] = "measured" if report else "given", "given"
+    origins["link"] = "measured" if report else "given"
+    origins["uplink"] = "given"
     if site:
         from hpctrain.launch.site_profile import load_site_profile
 
@@ -172,15 +174,20 @@ def _find_network(
         if not link and not report:
             if not profile.link:
                 raise UsageError(f'--site {site}: has no link; add link = "25gbit", or give --link')
-            link, origins["link"] = profile.link, "from the site profile"
+            link = profile.link
+            origins["link"] = "from the site profile"
         if not uplink:
-            uplink, origins["uplink"] = profile.uplink, "from the site profile"
+            uplink = profile.uplink
+            origins["uplink"] = "from the site profile"
     found = network.parse_network_link(link) if link else None
-    found = network.load_measured_link(report) if report else found
+    if report:
+        found = network.load_measured_link(report)
     unmute_stderr_on_all_ranks()
     if detect_launcher_from_env().family != "none":
         measured = _measure_this_job(inputs, measures_link=found is None)
-        found, origins["link"] = (found, origins["link"]) if found else (measured, "measured")
+        if found is None:
+            found = measured
+            origins["link"] = "measured"
     origins["latency"] = "assumed" if link and "," not in link else origins["link"]
     if not uplink:
         return network.Network(found) if found else None
@@ -216,9 +223,11 @@ def _parse_count(text: str) -> int | None:
     """Parse a number of parameters, such as 1.3e9, 7B or 124,000,000."""
     if not text:
         return None
-    match = _COUNT.fullmatch(re.sub(r"[_ ]|,(?=\d{3}\b)", "", text.lower()))
+    without_separators = re.sub(r"[_ ]|,(?=\d{3}\b)", "", text.lower())
+    match = _COUNT.fullmatch(without_separators)
     count = float(match[1]) * _SUFFIXES[match[2]] if match else 0
-    if not 1 <= count <= 1e15 or (count < 1000 and count % 1):
+    lacks_suffix = count < 1000 and count % 1 != 0  # such as 1.3 for 1.3B
+    if lacks_suffix or not 1 <= count <= 1e15:
         raise UsageError(f"--parameters {text}: give their number, as in 1.3e9, 124M or 7B")
     return round(count)
 
@@ -229,7 +238,7 @@ def _parse_step_time(text: str) -> float | None:
         return None
     plain = text.replace(" ", "")
     is_ms = plain.endswith("ms")
-    seconds = parse_duration_option("--step-time", plain[:-2] if is_ms else plain)
+    seconds = parse_duration_option("--step-time", plain.removesuffix("ms"))
     if not seconds:
         raise UsageError(f"--step-time {text}: give more than 0, as in 0.5s or 80ms")
     return seconds / 1000 if is_ms else seconds
@@ -237,10 +246,12 @@ def _parse_step_time(text: str) -> float | None:
 
 def _parse_positive_ints(option: str, text: str) -> list[int]:
     """Parse an option's comma-separated positive integers into a sorted list."""
+    problem = f"{option} {text}: give whole numbers of at least 1, as in 1,2,4"
     try:
         numbers = sorted({int(item) for item in text.split(",") if item.strip()})
     except ValueError:
-        numbers = [0]
-    if any(not 0 < number < 10**12 for number in numbers) or (option == "--nodes" and not numbers):
-        raise UsageError(f"{option} {text}: give whole numbers from 1 on, as in 1,2,4")
+        raise UsageError(problem) from None
+    is_missing = option == "--nodes" and not numbers
+    if is_missing or not all(0 < number < 10**12 for number in numbers):
+        raise UsageError(problem)
     return numbers

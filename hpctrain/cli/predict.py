@@ -70,4 +70,5 @@ def predict(
             print_to_stderr(f"{count:,} samples so far")
 
     count = write_predictions(model, source, out.expanduser(), show_progress, keep or [])
-    print_escaped(f"{out}: predictions for {count:,} sample{'s' * (count > 1)}")
+    noun = "samples" if count > 1 else "sample"
+    print_escaped(f"{out}: predictions for {count:,} {noun}")

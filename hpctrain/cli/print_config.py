@@ -56,7 +56,8 @@ def config(
     rows = list(loaded.iter_values_with_sources())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
     for key, value, origin_name in rows:
-        print_escaped(f"{f'{printed_spelling(key)} = {value}':<{width}}  # {origin_name}")
+        assignment = f"{printed_spelling(key)} = {value}"
+        print_escaped(f"{assignment:<{width}}  # {origin_name}")
 
 
 def _format_example_list(*, lists_all: bool) -> str:
@@ -88,8 +89,12 @@ def _format_example_list(*, lists_all: bool) -> str:
         without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
         data_set = example_dataset_name(data) or without_download
         rows.append((name, data_set, purpose))
-    names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
-    lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
+    name_width = max(len(name) for name, _, _ in rows)
+    data_width = max(len(data_set) for _, data_set, _ in rows)
+    lines = [
+        f"{name:<{name_width}}  {data_set:<{data_width}}  {purpose}".rstrip()
+        for name, data_set, purpose in rows
+    ]
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its dataset"
     return "\n".join([*lines, "", others, f"next: {usage}", ""])
 

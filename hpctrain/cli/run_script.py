@@ -119,7 +119,7 @@ def _meet_ranks(folder: Path) -> dict[str, str]:
 
     if detect_torch_launcher() == "torchrun":
         raise UsageError(
-            "torchrun has started this process, and has set RANK and its like itself: leave out "
+            "torchrun has started this process, and has already set RANK and WORLD_SIZE: leave out "
             "--ddp, or start with mpirun or srun in place of torchrun"
         )
     unmute_stderr_on_all_ranks()

@@ -39,6 +39,7 @@ def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
     declared = [p for p in original.parameters.values() if p.kind is not p.VAR_KEYWORD]
     specs = submit_options.iter_option_specs(SubmitRequest, JobResourceOptions)
     added = {spec.name: _make_typer_parameter(spec) for spec in specs}
+    # The options with a heading come first, in the order of `SUBMIT_SECTIONS`.
     ordered = [added[name] for name in {**_HEADINGS, **added}]
     command.__signature__ = original.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
     return command

@@ -53,7 +53,10 @@ def new(
     from hpctrain.launch.site_wizard import autodetect_site_profile
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
-        raise UsageError(f"{name!r}: letters, digits, '.', '_' and '-', at most 64")
+        raise UsageError(
+            f"{name!r} is not a valid profile name: use at most 64 letters, digits, '.', '_' and "
+            "'-', and begin with a letter or a digit"
+        )
     path = Path.home() / ".config" / "hpctrain" / "sites" / f"{name}.toml"
     if not path.exists():
         text = autodetect_site_profile(name)

@@ -77,8 +77,12 @@ def submit(
     if job.code:
         print_escaped(f"code        {job.code}: the job runs this copy of the project's .py files")
     job_id, cluster = launch.submit_stored_job(job, profile)
-    location = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
-    folder = job.out + ("-seed-N" if job.seeds else "-SETTINGS" if job.grid else "")
+    location = f"{profile.scheduler}, cluster {cluster}" if cluster else profile.scheduler
+    folder = job.out
+    if job.seeds:
+        folder += "-seed-N"
+    elif job.grid:
+        folder += "-SETTINGS"
     print_escaped(f"job         {job_id} ({location}), its log in {job.folder}/")
     print_escaped(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
     for message in filter(None, (duplicate, scheduler.diagnose_stuck_job(job_id, cluster))):

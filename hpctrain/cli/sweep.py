@@ -51,7 +51,9 @@ def sweep(
 
     variants = expand_search_grid(grid or [], parse_seeds(seeds))
     if len(variants) < 2:
-        raise UsageError("sweep: one run; give --grid lr.base=0.05,0.1, or --seeds 1-3")
+        raise UsageError(
+            "a sweep needs more than one run; give --grid lr.base=0.05,0.1, or --seeds 1-3"
+        )
     # Validate all runs first: a mistake in the last must not waste the time of the others.
     runs = [load_config(config, [*(set_ or []), *variant.overrides]) for variant in variants]
     out = out or Path("runs") / runs[-1].run.name
@@ -60,11 +62,11 @@ def sweep(
     if dry_run:
         for variant in variants:
             folder = variant.run_folder(out)
-            print_escaped(
-                f"{folder}: {' '.join(variant.overrides)}{' (complete)' * (folder in complete)}"
-            )
+            note = " (complete)" if folder in complete else ""
+            print_escaped(f"{folder}: {' '.join(variant.overrides)}{note}")
         return
-    config_text = dict_to_toml(merge_config_layers(config)[0])
+    tree, _, _ = merge_config_layers(config)
+    config_text = dict_to_toml(tree)
     # All runs read a snapshot, because the user may edit the file during the sweep.
     snapshot = write_versioned_file(f"{out}.job", "config.toml", lambda _: config_text)
     code, folders = run_sweep(

@@ -72,7 +72,8 @@ def _suggest_option(option: str, argv: Sequence[str], close_matches: Sequence[st
     hints = _COMMON_OPTION_HINTS | (_SCHEDULER_OPTION_HINTS if is_submit else {})
     if hint := hints.get(option):
         return hint
-    value = next(iter(argv[argv.index(option) + 1 :]), "...") if option in argv else "..."
+    has_value = option in argv[:-1]
+    value = argv[argv.index(option) + 1] if has_value else "..."
     if name in LAUNCHER_KEYS or option in ("-n", "-np"):
         return f"the number of ranks before the program: mpirun -n 4 hpctrain {argv[0]}"
     if len(name) > 1 and (key := suggest_config_key((name,), Run, {})):

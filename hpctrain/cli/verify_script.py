@@ -62,7 +62,10 @@ def verify(
         raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")
     limit_s = parse_duration_option("--limit", limit)
     report = run(program or [], ranks, steps, limit_s, shlex.split(again))
-    print_escaped(report.to_json()) if json_ else _print_verification_report(report)
+    if json_:
+        print_escaped(report.to_json())
+    else:
+        _print_verification_report(report)
     raise typer.Exit(report.exit_code)
 
 
@@ -83,4 +86,7 @@ def _print_verification_report(report: VerificationReport) -> None:
         console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)
     verdicts = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
     has_notes = not report.exit_code and any(finding.level == "note" for finding in report.findings)
-    console.print(f"\n{verdicts[report.exit_code]}{', apart from the notes' * has_notes}")
+    verdict = verdicts[report.exit_code]
+    if has_notes:
+        verdict += ", apart from the notes"
+    console.print(f"\n{verdict}")

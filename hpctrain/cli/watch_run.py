@@ -10,6 +10,8 @@ from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.shared_options import MAX_INTERVAL_S
 
+_CLEAR_SCREEN = "\x1b[H\x1b[2J"
+
 
 def watch(
     run: RunArgument,
@@ -29,7 +31,7 @@ def watch(
 
     from hpctrain.launch.job_monitor import render_live_status_screen
 
-    clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
+    clear = _CLEAR_SCREEN if sys.stdout.isatty() and not once else ""
     previous = ""
     while True:
         width = max(10, min(60, shutil.get_terminal_size().columns - 30))

@@ -124,5 +124,6 @@ class _CoreWaitClock:
         """Return the seconds waited so far; 0 if the kernel does not count them."""
         if self._file is not None:
             with contextlib.suppress(OSError):  # the thread may have ended
-                self._total_ns = int(os.pread(self._file, 128, 0).split()[1])
+                _, waiting_ns, *_ = os.pread(self._file, 128, 0).split()
+                self._total_ns = int(waiting_ns)
         return self._total_ns / 1e9

@@ -43,6 +43,7 @@ def find_cpu_affinity(comm: Communicator) -> CpuAffinity:
     """Gather the CPU affinity of the node's ranks and return this rank's share. Collective."""
     local_cores = sorted(os.sched_getaffinity(0))
     users = Counter(core for cores in comm.node().allgather_json(local_cores) for core in cores)
+    # The 1e-6 keeps a sum such as six times 1/6 from being rounded down.
     share = int(sum(1 / users[core] for core in local_cores) + 1e-6)
     return CpuAffinity(max(1, share), len(users), max(len(users), _count_launcher_cores()))
 

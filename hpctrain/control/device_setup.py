@@ -38,11 +38,13 @@ def choose_device(
     node = comm.node()
     visible = gpu_assignment.visible_gpu_ids()
     node_gpus = node.allgather_json((visible, gpu_assignment.gpus_near_own_cpu_cores()))
-    index = gpu_assignment.assign_gpus_to_ranks(*zip(*node_gpus, strict=True))[node.rank]
+    visible_by_rank, nearby_by_rank = zip(*node_gpus, strict=True)
+    index = gpu_assignment.assign_gpus_to_ranks(visible_by_rank, nearby_by_rank)[node.rank]
     if index is None and share and visible:
         index = node.rank % len(visible)
     # The minimum gives two facts: no rank sees a GPU, and the first rank without its own.
-    minima = np.array([not visible, comm.rank if index is None else comm.size], dtype=np.int32)
+    rank_if_lacking = comm.rank if index is None else comm.size
+    minima = np.array([not visible, rank_if_lacking], dtype=np.int32)
     comm.allreduce(minima, "min")
     none_anywhere, without = minima.tolist()
     if setting == "auto" and none_anywhere:
@@ -170,7 +172,9 @@ def _allow_tf32(*, allowed: bool) -> Iterator[None]:
         mkldnn: Any = torch.backends.mkldnn
         operations = [torch.backends.cuda.matmul, mkldnn.matmul, cudnn.conv, cudnn.rnn]
     precisions = [operation.fp32_precision for operation in operations]
-    products, convolutions = "highest", True  # torch's defaults, which `fp32_precision` leaves
+    # These are torch's defaults, which `fp32_precision` leaves unchanged.
+    products = "highest"
+    convolutions = True
     with suppress(RuntimeError):
         products = torch.get_float32_matmul_precision()
     with suppress(RuntimeError):
@@ -225,6 +229,8 @@ def set_thread_count(configured: int | None, comm: Communicator) -> int:
     if configured is None and "OMP_NUM_THREADS" in os.environ:
         return torch.get_num_threads()
     users = Counter(core for cores in cores_of_all for core in cores)
-    threads = configured or max(1, int(sum(1 / users[core] for core in local_cores) + 1e-6))
+    # The 1e-6 keeps a sum such as six times 1/6 from being rounded down.
+    own_cores = int(sum(1 / users[core] for core in local_cores) + 1e-6)
+    threads = configured or max(1, own_cores)
     torch.set_num_threads(threads)
     return threads

@@ -57,7 +57,11 @@ class LossSpikeDetector:
         self._history: deque[tuple[float, float]] = deque(maxlen=HISTORY_STEPS)
         self._n_losses = 0
         self._uses_logarithm = True
-        self._mean = self._center = self._deviation = self._usual_samples = 0.0
+        self._mean = 0.0
+        self._center = 0.0
+        """The mean of the logarithms if `_uses_logarithm`, and else that of the losses."""
+        self._deviation = 0.0
+        self._usual_samples = 0.0
 
     def check_loss(self, step: int, loss: float, samples: float) -> HighLoss | None:
         """Add a step's mean loss over `samples` samples, and return it if it is unusually high.
@@ -79,11 +83,10 @@ class LossSpikeDetector:
         value = math.log(max(loss, _TINY_LOSS)) if self._uses_logarithm else loss
         excess = (value - self._center) * math.sqrt(weight)
         rise = (loss - self._mean) * weight
-        is_high = excess > HIGH_DEVIATIONS * self._deviation
-        is_high &= rise > MIN_RELATIVE_RISE / 2 * abs(self._mean)
-        is_spike = excess > SPIKE_DEVIATIONS * self._deviation and rise > max(
-            RISE_FACTOR * self.largest_rise, MIN_RELATIVE_RISE * abs(self._mean)
-        )
+        min_high_rise = MIN_RELATIVE_RISE / 2 * abs(self._mean)
+        min_spike_rise = max(RISE_FACTOR * self.largest_rise, MIN_RELATIVE_RISE * abs(self._mean))
+        is_high = excess > HIGH_DEVIATIONS * self._deviation and rise > min_high_rise
+        is_spike = excess > SPIKE_DEVIATIONS * self._deviation and rise > min_spike_rise
         if not is_spike:
             self.largest_rise = max(self.largest_rise, rise)
         return HighLoss(step, loss, self._mean, is_spike) if is_high else None
@@ -123,7 +126,8 @@ class LossSpikeReporter:
 
     def record_high_loss(self, rank: int, high: HighLoss) -> None:
         """Store a rank's finding until the other ranks' findings have had time to arrive."""
-        self._pending.setdefault(int(high.step), (self._n_steps, {}))[1][rank] = high
+        _, by_rank = self._pending.setdefault(int(high.step), (self._n_steps, {}))
+        by_rank[rank] = high
 
     def collect_warnings(self, *, final: bool = False) -> list[str]:
         """Return the warnings that are due; call it once per step. With `final`, return all."""
@@ -166,7 +170,9 @@ class LossSpikeReporter:
             hosts = dict.fromkeys(self._topology.hosts[rank] for rank in ranks)
             where = f"{format_ranks(ranks)} ({', '.join(hosts)})"
             advice = "Check this step's samples there; if it recurs only there, check the hardware"
-        earlier = f" ({self._n_unreported} more since the last warning)" * (self._n_unreported > 0)
+        earlier = ""
+        if self._n_unreported:
+            earlier = f" ({self._n_unreported} more since the last warning)"
         return (
             f"loss spike at step {step} on {where}: {worst.loss:.4g}, after a mean of "
             f"{worst.mean:.4g}{earlier}. {advice}"

@@ -257,8 +257,8 @@ class RunManager:
         size = self._comm.size
         cleanup.enter_context(progress)
         if claimed_run is None or not writes:
-            folder_of = claimed_run.folder if claimed_run else None
-            self.logger = RunLogger(progress, size, config.every_steps, folder_of)
+            unchanged_folder = claimed_run.folder if claimed_run else None
+            self.logger = RunLogger(progress, size, config.every_steps, unchanged_folder)
             return
         claimed_run.check_writable()  # loading took long, and files are changed from here on
         folder = claimed_run.folder
@@ -365,8 +365,8 @@ class RunManager:
         if self._is_compact:
             parts = compact_states(self._comm, parts)
         parts, is_shared = writers.assign_writers(self._comm, parts, comparison.checksums)
-        is_new = is_shared or self._is_compact
-        version = manifest.VERSION_SHARED_WRITERS if is_new else manifest.VERSION
+        writes_for_others = is_shared or self._is_compact
+        version = manifest.VERSION_SHARED_WRITERS if writes_for_others else manifest.VERSION
         self.checkpointer.save(position.step, parts, version, started_s)
 
     def _warn_of_rank_mismatch(self, position: TrainingProgress, difference: str) -> None:

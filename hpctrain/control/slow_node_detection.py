@@ -60,7 +60,8 @@ class SpeedWindow:
         self._speeds = []
         if self.n_steps == WINDOW_STEPS or 2 * len(speeds) < WINDOW_STEPS:
             return None
-        return RankSpeed(*map(median, zip(*speeds, strict=True)))
+        own_s, unshared_s, samples = zip(*speeds, strict=True)
+        return RankSpeed(median(own_s), median(unshared_s), median(samples))
 
 
 class SlowNodeDetector:
@@ -75,7 +76,8 @@ class SlowNodeDetector:
 
     def record_speed(self, rank: int, speed: RankSpeed) -> None:
         """Store the medians of a rank's latest window."""
-        self._speeds[rank], self._is_new[rank] = speed, True
+        self._speeds[rank] = speed
+        self._is_new[rank] = True
 
     def find_warning(self) -> str | None:
         """Judge the speeds that were recorded since the last call; return a warning if one is due.
@@ -90,7 +92,8 @@ class SlowNodeDetector:
         is_slow = _is_longer(own_s, expected_s)
         is_slow &= _is_longer(unshared_s, self._expected_s(unshared_s, samples))
         counts = self._slow_windows
-        counts[self._is_new] = ((counts + 1) * is_slow)[self._is_new]
+        counts[self._is_new & is_slow] += 1
+        counts[self._is_new & ~is_slow] = 0
         self._is_new[:] = False
         node_of = self._topology.node_of
         nodes = {node_of[r] for r in np.flatnonzero(counts >= SLOW_WINDOWS)} - self._named_nodes

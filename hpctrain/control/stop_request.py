@@ -86,7 +86,8 @@ def process_start_time_s() -> float:
     system.
     """
     try:
-        ticks = int(Path("/proc/self/stat").read_text().rsplit(")", 1)[1].split()[19])
+        fields_after_name = Path("/proc/self/stat").read_text().rsplit(")", 1)[1].split()
+        ticks = int(fields_after_name[19])  # `starttime` in proc(5)
         uptime_s = float(Path("/proc/uptime").read_text().split()[0])
     except (OSError, ValueError, IndexError):
         return time.time()
@@ -235,7 +236,8 @@ class StopRequestWatcher:
         if math.isfinite(end_s := self.job_end_time_s):
             total_s = max(end_s - self._start_s, 0.0)
             spare_s = end_s - now - walltime_safety_margin_s(save_s, self._poll_s, total_s, late)
-            if end_s == self._slurm_end_s != self._queried_end_s and spare_s <= _QUERY_AHEAD_S:
+            is_unconfirmed = end_s == self._slurm_end_s and end_s != self._queried_end_s
+            if is_unconfirmed and spare_s <= _QUERY_AHEAD_S:
                 self._queried_end_s = end_s
                 threading.Thread(
                     target=self._refresh_slurm_end_time, name="query SLURM", daemon=True
@@ -308,8 +310,10 @@ def _find_displaced_handlers() -> dict[int, Any]:
     displaced: dict[int, Any] = {}
     for number in _SIGNALS:
         handler = signal.getsignal(number)
+        # Watchers may be nested, and each knows the handler that it has replaced.
         while isinstance(watcher := getattr(handler, "__self__", None), StopRequestWatcher):
-            handler = displaced[number] = watcher._old_handlers.get(number, signal.SIG_DFL)
+            handler = watcher._old_handlers.get(number, signal.SIG_DFL)
+            displaced[number] = handler
     return displaced
 
 

@@ -60,4 +60,6 @@ def read_data_description(folder: Path) -> DataDescription | None:
     try:
         return TypeAdapter(DataDescription).validate_python(json.loads(read_with_size_limit(file)))
     except (OSError, ValueError, RecursionError):
-        raise DataError(f"{file}: is damaged; without it, the training data are read") from None
+        raise DataError(
+            f"{file}: is damaged; delete it, and hpctrain reads the training data for their shapes"
+        ) from None

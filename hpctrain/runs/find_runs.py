@@ -69,12 +69,14 @@ def expand_run_folder_patterns(
             readable = [run for run in runs if _is_readable(run / METRICS_FILE)]
             resolved += readable
             skipped += [run for run in runs if run not in readable]
-            skipped += [] if runs or folder.suffix == ".job" or not folder.is_dir() else [folder]
+            if not runs and folder.suffix != ".job" and folder.is_dir():
+                skipped.append(folder)
     if not resolved:
         missing = ", ".join(map(escape_to_single_line, skipped)) or "nothing given"
         hint = suggest_nearby_runs(Path(missing))
         raise UsageError(f"{missing}: no run with a metrics.jsonl; {hint}")
-    return list({path.resolve(): path for path in resolved}.values()), skipped
+    by_real_path = {path.resolve(): path for path in resolved}
+    return list(by_real_path.values()), skipped
 
 
 def _is_readable(file: Path) -> bool:

@@ -152,7 +152,9 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
     config = out / _CONFIG_FILE
     is_replaced = config.is_file() and (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
     if is_replaced and b'"model_type"' not in config.read_bytes():
-        raise UsageError(f"{config} is not a model's and would be overwritten; name another folder")
+        raise UsageError(
+            f"{config} is not a model's configuration and would be overwritten; name another folder"
+        )
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
         if file.is_file() and file.name != _ADAPTER_NAMES_FILE:
             target = out / file.relative_to(run_folder / PRETRAINED_DIR)

@@ -63,12 +63,13 @@ def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[l
         handlers: list[logging.Handler] = [file]
     except OSError as error:
         raise make_write_error(path, error) from None
-    handlers[0].setFormatter(logging.Formatter(_LOG_FORMAT))
+    file.setFormatter(logging.Formatter(_LOG_FORMAT))
     if rank == 0:
-        handlers.append(logging.StreamHandler(sys.stderr))
-        handlers[1].setFormatter(_EscapingFormatter("hpctrain: %(message)s"))
-        handlers[1].setLevel(logging.WARNING)
-        handlers[1].addFilter(_strip_traceback)
+        terminal = logging.StreamHandler(sys.stderr)
+        terminal.setFormatter(_EscapingFormatter("hpctrain: %(message)s"))
+        terminal.setLevel(logging.WARNING)
+        terminal.addFilter(_strip_traceback)
+        handlers.append(terminal)
     old_level = logger.level
     old_propagate = logger.propagate
     logger.setLevel(logging.INFO)
@@ -80,8 +81,8 @@ def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[l
         logger.info("attempt %d: rank %d of %d on %s", attempt, rank, size, process)
         yield logger
     except Exception:
-        for handler in handlers[1:]:  # the caller that exits prints the error
-            logger.removeHandler(handler)
+        if rank == 0:  # the caller that exits prints the error
+            logger.removeHandler(terminal)
         logger.exception("ended by an error")
         raise
     finally:

@@ -37,7 +37,12 @@ def choose_training_folder(
     """
     recorded = _read_lines(root)
     name = _name_subfolder(out)
-    first_name = recorded[0] if recorded else name if first is None else _name_subfolder(first)
+    if recorded:
+        first_name = recorded[0]
+    elif first is None:
+        first_name = name
+    else:
+        first_name = _name_subfolder(first)
     if name == first_name:
         return root
     is_new = not (root / name).exists()
@@ -82,7 +87,8 @@ def _find_skipped_training(root: Path, begun: set[Path]) -> Path | None:
 
 
 def _name_subfolder(out: str) -> str:
-    return "training-" + re.sub(r"[^\w.=+-]+", "_", out.strip("/"))[-200:]
+    safe_name = re.sub(r"[^\w.=+-]+", "_", out.strip("/"))
+    return "training-" + safe_name[-200:]  # a file name has at most 255 bytes
 
 
 def _read_lines(root: Path) -> list[str]:

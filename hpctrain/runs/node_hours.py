@@ -66,7 +66,7 @@ def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
     Launches that overlap within one batch job are counted once. Local, pure.
     """
     total_s = 0.0
-    ended_s = dict[str, float]()
+    ended_s: dict[str, float] = {}
     for usage in sorted(attempts, key=lambda usage: usage.began_s):
         counted_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
         total_s += usage.nodes * max(usage.seen_s - max(usage.began_s, counted_s), 0.0)
@@ -99,8 +99,10 @@ def current_job_node_usage(
     """
     job = get_job_id(environment) or ""
     parts = environment.get(ALLOCATION_ENV, "").split()
-    if job and parts[:1] == [job] and all(part.isdigit() for part in parts[1:]) and len(parts) == 3:
-        return JobNodeUsage(job, int(parts[1]), float(parts[2]), time.time())
+    if len(parts) == 3:
+        allocated_job, allocated_nodes, start_s = parts
+        if allocated_job == job and allocated_nodes.isdigit() and start_s.isdigit():
+            return JobNodeUsage(job, int(allocated_nodes), float(start_s), time.time())
     slurm_nodes = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
     nodes = max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1)
     return JobNodeUsage(job, nodes, began_s, time.time())

@@ -253,12 +253,10 @@ def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     duration_s = summary.duration_s
     if summary.steps and duration_s > 0:
         speed = f"{summary.samples / duration_s:,.0f} samples/s, {summary.steps:,} steps"
-        parts = {
-            "compute": summary.compute_s,
-            "exchange": summary.exchange_s,
-            **({"sync": summary.sync_s} if summary.sync_s >= 1e-3 * duration_s else {}),
-            "input": summary.input_s,
-        }
+        parts = {"compute": summary.compute_s, "exchange": summary.exchange_s}
+        if summary.sync_s >= 1e-3 * duration_s:
+            parts["sync"] = summary.sync_s
+        parts["input"] = summary.input_s
         parts["other"] = max(duration_s - sum(parts.values()), 0.0)
         shares = ", ".join(f"{name} {part / duration_s:.0%}" for name, part in parts.items())
         rows += [("speed", speed), ("time", f"{format_hms(duration_s)}: {shares}")]

@@ -221,7 +221,7 @@ def _caused_lost_process(exit_code: int, status: RunStatus) -> bool:
     It should if the file only says that a process was lost and this rank has a more specific exit
     code, which explains that loss.
     """
-    return status.exit_code == EXIT_PROCESS_LOST != exit_code
+    return status.exit_code == EXIT_PROCESS_LOST and exit_code != EXIT_PROCESS_LOST
 
 
 def relative_to_cwd(path: Path) -> Path:

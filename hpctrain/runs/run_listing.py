@@ -68,18 +68,28 @@ def _build_run_table_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:
     try:
         status = read_status(run)
     except HpctrainError:  # a newer hpctrain wrote it
-        return (run / "status.json").stat().st_mtime, ("newer", *[UNKNOWN] * 5, str(run))
+        return (run / "status.json").stat().st_mtime, _cells_without_metrics(run, "newer")
     if status is None:
         owner = find_lock_owner(run)
-        starting = ("starting", *[UNKNOWN] * 3, (owner.job_id or UNKNOWN) if owner else "", "now")
-        return (time.time(), (*starting, str(run))) if owner else None
+        if owner is None:
+            return None
+        return time.time(), _cells_without_metrics(run, "starting", owner.job_id or UNKNOWN, "now")
     jobs = {job.id: job for job in queue if status.job_id == job.id or job.name == run.name}
     state = _infer_run_state(status, jobs.get(status.job_id or ""))
     pending = [job.id for job in jobs.values() if job.state == "waiting" and state != "running"]
     training, held_out = _read_last_losses(run / "metrics.jsonl")
-    job = f"{pending[0]} waits" if pending else status.job_id or UNKNOWN
+    job = status.job_id or UNKNOWN
+    if pending:
+        job = f"{pending[0]} waits"
     age = f"{format_age(status.updated_s)} ago"
     return status.updated_s, (state, f"{status.step:,}", training, held_out, job, age, str(run))
+
+
+def _cells_without_metrics(
+    run: Path, state: str, job: str = UNKNOWN, updated: str = UNKNOWN
+) -> tuple[str, ...]:
+    """Return the `_COLUMNS` of a run whose step and losses are unknown."""
+    return state, UNKNOWN, UNKNOWN, UNKNOWN, job, updated, str(run)
 
 
 def _infer_run_state(status: RunStatus, job: QueuedJob | None) -> str:
@@ -123,7 +133,7 @@ def _queued_job_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path
         if job.name not in started and (job.state == "waiting" or job.name not in arrays)
     }
     return [
-        (time.time(), (job.state, *[UNKNOWN] * 3, job.id, UNKNOWN, str(root / name)))
+        (time.time(), _cells_without_metrics(root / name, job.state, job.id))
         for name, job in jobs.items()
         if (root / f"{name}.job").is_dir()
     ]

@@ -40,4 +40,8 @@ def _to_ascii_slug(stem: str) -> str:
     except UnicodeEncodeError:  # a name from a TOML file, under an ASCII locale
         encoded = stem.encode("utf-8", "surrogatepass")
     digest = hashlib.sha256(encoded).hexdigest()[:6]
-    return "-".join(filter(None, ["" if slug[:1].isalpha() else "run", slug, digest]))
+    if not slug:
+        return f"run-{digest}"
+    if slug[0].isalpha():
+        return f"{slug}-{digest}"
+    return f"run-{slug}-{digest}"

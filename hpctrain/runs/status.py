@@ -136,7 +136,10 @@ def parse_job_number(job_id: str) -> str:
 def get_process_start_ticks(pid: int) -> int | None:
     """Return a process's start time in clock ticks since boot, or None if it has exited. Local."""
     try:
-        state, *rest = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return None if state in "ZX" else int(rest[18])
+        fields_after_name = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+        state = fields_after_name[0]
+        if state in ("Z", "X"):  # a zombie, or dead
+            return None
+        return int(fields_after_name[19])  # `starttime` in proc(5)
     except (OSError, ValueError, IndexError):
         return None

@@ -104,7 +104,7 @@ def _explain_exit_code(path: Path, exit_code: int, status: RunStatus) -> str:
     if exit_code == errors.EXIT_COMPLETE and is_tracked and is_custom_loop_run(path):
         # The status is written when the training ends, and the script may still fail afterwards.
         return "0 at the end of training; the script's output shows any later error"
-    signal = exit_code - 128
+    signal = exit_code - 128  # a shell reports signal n as 128 + n
     fallback = f"killed by signal {signal}" if signal > 0 else "the program's own; see the log"
     resume_hint = "the same command" if is_custom_loop_run(path) else "--resume auto"
     meaning = _EXIT_CODE_HINTS.get(exit_code, fallback).replace("--resume auto", resume_hint)
@@ -317,7 +317,8 @@ def _format_metrics_rows(metrics_path: Path, step: Line | None) -> list[tuple[st
 def _format_gradient_diversity(line: Line) -> str:
     """Format the gradient diversity of a step line that has one, and the batch size it suggests."""
     text = f"at least {line['bs_low']:,.0f} samples"
-    if is_resolved := line.get("bs_bound") is not None and line.get("bs_high") is not None:
+    is_resolved = line.get("bs_bound") is not None and line.get("bs_high") is not None
+    if is_resolved:
         text = f"{line['bs_bound']:,.0f} samples ({line['bs_low']:,.0f} to {line['bs_high']:,.0f})"
     if suggested := line.get("batch_suggested"):
         bound = "about" if is_resolved else "at least"
@@ -332,11 +333,12 @@ def _format_metrics(line: Line) -> list[str]:
     metrics = {name: (line.get(name), non_finite.get(name)) for name in (*EVAL_METRICS, "lr")}
     for name, value in islice(custom.items(), _MAX_METRICS):
         metrics[str(name)] = value, non_finite.get(f"metrics.{name}")
-    parts = [
-        f"{name} {format_metric(name, value) if isinstance(value, int | float) else other}"
-        for name, (value, other) in metrics.items()
-        if value is not None or other
-    ]
+    parts = []
+    for name, (value, non_finite_text) in metrics.items():
+        if isinstance(value, int | float):
+            parts.append(f"{name} {format_metric(name, value)}")
+        elif value is not None or non_finite_text:
+            parts.append(f"{name} {non_finite_text}")
     if len(custom) > _MAX_METRICS:
         parts.append(f"{len(custom) - _MAX_METRICS:,} more metrics in `hpctrain report`")
     if line.get("step_s"):

@@ -134,8 +134,11 @@ def is_utf8_locale(environment: Mapping[str, str]) -> bool:
     lc_all = environment.get("LC_ALL", "")
     language = environment.get("LANG", "")
     lc_ctype = environment.get("LC_CTYPE", "")
-    locale = lc_all or (language if lc_ctype == "C.UTF-8" else lc_ctype or language)
-    return locale.lower().replace("-", "").partition(".")[2].startswith("utf8")
+    if lc_ctype == "C.UTF-8":
+        lc_ctype = ""
+    locale = lc_all or lc_ctype or language
+    _, _, encoding = locale.partition(".")
+    return encoding.lower().replace("-", "").startswith("utf8")
 
 
 def _iter_parent_processes(proc: Path) -> Iterator[Path]:
@@ -143,7 +146,8 @@ def _iter_parent_processes(proc: Path) -> Iterator[Path]:
     process = proc / "self"
     for _ in range(_MAX_ANCESTORS):
         try:
-            parent = (process / "stat").read_text().rsplit(")", 1)[1].split()[1]
+            fields_after_name = (process / "stat").read_text().rsplit(")", 1)[1].split()
+            parent = fields_after_name[1]  # `ppid` in proc(5)
         except (OSError, IndexError):
             return
         if parent in ("0", "1"):
@@ -168,9 +172,12 @@ def _launcher_prefixes_output(launcher: Path) -> bool:
         arguments = (launcher / "cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:
         return True
-    # Arguments after the program's name belong to the program.
-    options = arguments[: next((i for i, a in enumerate(arguments) if "hpctrain" in a), None)]
-    return any(argument in _TAG_FLAGS for argument in options)
+    for argument in arguments:
+        if "hpctrain" in argument:  # the further arguments belong to the program
+            break
+        if argument in _TAG_FLAGS:
+            return True
+    return False
 
 
 def _get_terminal_size(path: str) -> tuple[int, int]:

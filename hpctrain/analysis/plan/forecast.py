@@ -119,9 +119,10 @@ def iter_forecasts(
     """
     for count in nodes:
         for batch in batches or [work.batch]:
-            if not 0 < batch < count * work.ranks_per_node:
-                applicable = METHODS if count > 1 else METHODS[:1]
-                for method in applicable:
+            if 0 < batch < count * work.ranks_per_node:
+                continue
+            for method in METHODS:
+                if count > 1 or method.name == "dense":
                     yield forecast(work, network, method, count, batch)
 
 
@@ -234,7 +235,7 @@ def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
 
 
 def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
-    """Return the steps of a run over its exchanges between nodes."""
+    """Return the mean number of steps between two exchanges between nodes."""
     if not run.sync:
         return 1.0
     rule = run.sync[0]
@@ -252,7 +253,8 @@ def _extra_bytes(work: Workload, network: Network | None, method: Method, nodes:
         # A requeue can bring any switches, so this is the smallest group that "auto" may form.
         smallest = MIN_GROUP_NODES if nodes >= MERGE_FROM_NODES else 1
         if network and crosses_uplinks(network, nodes):  # the advised groups leave a last one
-            smallest = min(smallest, nodes % network.group_nodes or network.group_nodes)
+            last_group_nodes = nodes % network.group_nodes
+            smallest = min(smallest, last_group_nodes or network.group_nodes)
         led_slices = min(math.ceil(nodes / smallest) + 1, nodes)  # its turns, and its own slice
         node_memory += method.group_memory * led_slices / nodes
     per_parameter = method.rank_memory + node_memory / work.ranks_per_node

@@ -55,10 +55,10 @@ def describe_inputs(
         reserve = f"of which {ACTIVATION_SHARE:.0%} stay free for activations"
         rows["gpu_bytes"] = "memory", f"{format_bytes(work.gpu_bytes)} per GPU, {reserve}"
     if network:
-        rows["link"] = "link", f"{8e-9 * network.link.bytes_per_s:.4g} Gbit/s"
+        rows["link"] = "link", _format_rate(network.link.bytes_per_s)
         rows["latency"] = "latency", f"{network.link.latency_s * 1e6:.3g} us"
     if network and network.uplink:
-        rate = f"{8e-9 * network.uplink.bytes_per_s:.4g} Gbit/s"
+        rate = _format_rate(network.uplink.bytes_per_s)
         rows["uplink"] = "uplink", f"{rate} for each {network.group_nodes} nodes"
     for name, (label, text) in rows.items():
         yield f"{label:<10}{text} ({origins[name]})"
@@ -68,6 +68,11 @@ def describe_inputs(
         yield f"{'samples':<10}grow with the batch, at a diversity of {work.noise:,g} (given)"
     else:
         yield f"{'samples':<10}a larger global batch needs no more of them (assumed)"
+
+
+def _format_rate(bytes_per_s: float) -> str:
+    gigabits_per_byte = 8e-9
+    return f"{gigabits_per_byte * bytes_per_s:.4g} Gbit/s"
 
 
 def format_table(results: Sequence[ScalingForecast]) -> Iterator[str]:
@@ -80,7 +85,11 @@ def format_table(results: Sequence[ScalingForecast]) -> Iterator[str]:
 
 def _format_cells(fc: ScalingForecast) -> tuple[str, ...]:
     node_hours = fc.nodes * fc.time_to_loss_s / 3600
-    memory = format_bytes(fc.held_bytes) + " sharded" * fc.sharded + ", too much" * (not fc.fits)
+    memory = format_bytes(fc.held_bytes)
+    if fc.sharded:
+        memory += " sharded"
+    if not fc.fits:
+        memory += ", too much"
     return (
         str(fc.nodes),
         fc.method,
@@ -117,7 +126,9 @@ def format_advice(
             yield f"{name} is a research method, and is listed only for comparison"
         elif limit:
             yield f"{name} is not advised on more nodes, because {limit}"
-    if any(fc.checkpoint_bytes > max(10**11, 4 * results[0].checkpoint_bytes) for fc in chosen):
+    dense_bytes = results[0].checkpoint_bytes
+    large_bytes = max(10**11, 4 * dense_bytes)
+    if any(fc.checkpoint_bytes > large_bytes for fc in chosen):
         yield "checkpoint.compact = true keeps a checkpoint below twice the size of a dense one"
     yield f"These are estimates; within their error of {MODEL_ERROR:.0%}, the simpler method wins."
     # One recipe serves all node counts of a method, so the largest job decides on the groups.
@@ -138,7 +149,7 @@ def _format_choice(fc: ScalingForecast, work: Workload) -> str:
 
 
 def _format_nodes(nodes: int) -> str:
-    return f"{nodes} node{'s' * (nodes > 1)}"
+    return f"{nodes} nodes" if nodes > 1 else f"{nodes} node"
 
 
 def _explain_lack_of_memory(unfit: Sequence[ScalingForecast], work: Workload) -> Iterator[str]:
@@ -149,7 +160,7 @@ def _explain_lack_of_memory(unfit: Sequence[ScalingForecast], work: Workload) ->
             (fc for fc in unfit if fc.nodes == nodes and fc.relative_steps and not fc.limit),
             key=lambda fc: fc.held_bytes,
         )
-        even = f" even if sharded over {work.ranks_per_node} GPUs" * least.sharded
+        even = f" even if sharded over {work.ranks_per_node} GPUs" if least.sharded else ""
         yield (
             f"on {_format_nodes(nodes)}: the model does not fit a node; it needs "
             f"{format_bytes(least.held_bytes)} per GPU{even}, and {format_bytes(usable)} are usable"
@@ -175,7 +186,7 @@ def _format_recipe(
         settings.append(f"topology.groups=nodes:{network.group_nodes}")
         argument += f', groups="nodes:{network.group_nodes}"'
     if sharded:
-        arguments = ", ".join(filter(None, ("model, optimizer", argument)))
+        arguments = f"model, optimizer, {argument}" if argument else "model, optimizer"
         yield f"\n{method.name} with FSDP2, for a script (a configuration cannot shard its model):"
         yield from (f"  {line}" for line in _SHARD_WITHIN_NODES)
         if needs_attach:

@@ -17,4 +17,5 @@ class Inputs:
         """Take the values that are not None and not known yet."""
         for name, value in values.items():
             if value is not None and name not in self.values:
-                self.values[name], self.origins[name] = value, origin
+                self.values[name] = value
+                self.origins[name] = origin

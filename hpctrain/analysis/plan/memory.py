@@ -15,13 +15,16 @@ _SIZE = re.compile(r"(\d{1,6}(?:\.\d{1,9})?)(g|gb|gib)")
 
 def training_state_bytes(parameters: int, optimizer: str) -> int:
     """Return the size of the float32 weights, gradients and optimizer state. Local, pure."""
-    vectors = 3 if optimizer == "sgd" else 4
+    moments = 1 if optimizer == "sgd" else 2
+    vectors = 2 + moments
     return 4 * vectors * parameters
 
 
 def usable_bytes(gpu_bytes: int) -> float:
     """Return how much a rank may hold on a GPU; no limit if its memory is 0. Local, pure."""
-    return (1 - ACTIVATION_SHARE) * gpu_bytes or math.inf
+    if not gpu_bytes:
+        return math.inf
+    return (1 - ACTIVATION_SHARE) * gpu_bytes
 
 
 def parse_gpu_memory(text: str) -> int | None:
@@ -32,8 +35,11 @@ def parse_gpu_memory(text: str) -> int | None:
     """
     if not text:
         return None
-    match = _SIZE.fullmatch(text.lower().replace(" ", ""))
-    n_bytes = round(float(match[1]) * (2**30 if match[2] == "gib" else 10**9)) if match else 0
+    n_bytes = 0
+    if match := _SIZE.fullmatch(text.lower().replace(" ", "")):
+        number, unit = match.groups()
+        unit_bytes = 2**30 if unit == "gib" else 10**9
+        n_bytes = round(float(number) * unit_bytes)
     if not n_bytes:
         raise UsageError(f"--gpu-memory {text}: give the memory of one GPU, as in 40GB or 94GiB")
     return n_bytes

@@ -14,6 +14,7 @@ overhead.md. The memory is that of docs/guides/gpus.md.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
@@ -84,7 +85,7 @@ class Method:
         if self.pattern in ("ring", "broadcast"):
             return sent
         if self.uses_groups:
-            groups = -(-nodes // group_nodes)
+            groups = math.ceil(nodes / group_nodes)
             return self.node_bytes(groups, groups)
         return group_nodes * sent * (nodes - group_nodes) / (nodes - 1)
 

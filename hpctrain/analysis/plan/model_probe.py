@@ -52,7 +52,7 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
                 return
             with torch.device("meta"):
                 module = run.model.build(data.spec)
-            size = sum(p.numel() * (1 + p.is_complex()) for p in module.parameters())
+            size = sum(2 * p.numel() if p.is_complex() else p.numel() for p in module.parameters())
             inputs.offer("counted", parameters=size)
             if "step_s" not in inputs.values and (has_gpus or size > _MAX_TIMED_PARAMETERS):
                 speed = GPU_FLOPS if has_gpus else CPU_FLOPS
@@ -81,10 +81,12 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
 
 def _count_operations(module: nn.Module, data: DataSets) -> float:
     """Return the floating-point operations of the forward and backward pass, per sample."""
-    inputs, targets = (part.to("meta") for part in data.train.batch(np.zeros(2, np.int64), 0))
+    indices = np.zeros(2, np.int64)
+    inputs, targets = (part.to("meta") for part in data.train.batch(indices, 0))
     with FlopCounterMode(display=False) as counter:
         per_sample_loss(module, data.spec, inputs, targets)
-    return 3 * float(counter.get_total_flops()) / 2
+    # The backward pass takes about twice the operations of the forward pass.
+    return 3 * float(counter.get_total_flops()) / len(indices)
 
 
 def _time_step(loaded: LoadedConfig, comm: Communicator, batch: int) -> float:

@@ -55,8 +55,10 @@ def parse_network_link(text: str, option: str = "--link") -> NetworkLink:
         raise UsageError(
             f"{option} {text}: give a rate, as in 25gbit, or with a latency: 25gbit,2us"
         )
-    latency_s = float(match[3]) * 1e-6 if match[3] else _TCP_LATENCY_S
-    return NetworkLink(latency_s, float(match[1]) * _UNITS[match[2]] / 8)
+    rate, prefix, latency_us = match.groups()
+    latency_s = float(latency_us) * 1e-6 if latency_us else _TCP_LATENCY_S
+    bits_per_s = float(rate) * _UNITS[prefix]
+    return NetworkLink(latency_s, bits_per_s / 8)
 
 
 def load_measured_link(path: Path) -> NetworkLink | None:
@@ -96,4 +98,5 @@ def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
         more_bytes = large
         more_s = seconds[large]
     latency_s = seconds[small] / math.ceil(math.log2(nodes))
-    return NetworkLink(latency_s, 2 * (nodes - 1) / nodes * more_bytes / more_s, nodes)
+    ring_bytes = 2 * (nodes - 1) / nodes * more_bytes  # what each node sends in a ring all-reduce
+    return NetworkLink(latency_s, ring_bytes / more_s, nodes)

@@ -65,7 +65,9 @@ def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> 
     origin = "configured"
     batch = run.batch.batch_global
     length = run.train
-    steps = length.steps or (length.samples and length.samples / batch)
+    steps: float | None = length.steps
+    if not steps and length.samples:
+        steps = length.samples / batch
     inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
     inputs.offer(origin, lr_decay=_sample_lr_decay(run))
     is_in_epochs = not steps and not length.budget
@@ -85,7 +87,8 @@ def _sample_lr_decay(run: Run) -> tuple[float, ...] | None:
         return None
     # The run's length may be unknown, and with it the share of the warm-up.
     lr = run.lr.model_copy(update={"warmup_samples": 0, "warmup_epochs": 0.0})
-    return tuple(round(lr.decay_at(middle, 40, 40), 3) for middle in range(1, 40, 2))
+    length = 40  # 20 parts of two samples, whose middles are the odd numbers
+    return tuple(round(lr.decay_at(middle, length, length), 3) for middle in range(1, length, 2))
 
 
 def _optimizer_family(run: Run) -> str:
@@ -120,7 +123,8 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
     except MALFORMED_JSON_ERRORS as error:
         raise DataError(f"{folder}: its files cannot be read ({error})") from None
     if times:
-        waits = ", with its communication" * (nodes > 1 and lines[0].get("exchange_s") is None)
+        includes_waits = nodes > 1 and lines[0].get("exchange_s") is None
+        waits = ", with its communication" if includes_waits else ""
         step_s = median(times) * (nodes if batch else 1)
         inputs.offer(f"measured in the run{waits}", step_s=step_s)
         inputs.offer(origin, batch=batch)
@@ -145,11 +149,12 @@ def _count_saved_parameters(checkpoint: Path) -> int | None:
 
 def _mean_step(totals: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the mean step of a run that ended before its first line of a step, if it made any."""
-    return [
-        {name: line[name] / line["step"] for name in ("step_s", "exchange_s", "sync_s")}
-        | {"batch_global": round(line["samples"] / line["step"])}
-        for line in totals[:1]
-    ]
+    if not totals:
+        return []
+    newest = totals[0]
+    mean = {name: newest[name] / newest["step"] for name in ("step_s", "exchange_s", "sync_s")}
+    mean["batch_global"] = round(newest["samples"] / newest["step"])
+    return [mean]
 
 
 def _read_last_lines(folder: Path, kind: str) -> list[dict[str, Any]]:

@@ -17,6 +17,7 @@ from hpctrain.errors import DataError, UsageError
 from hpctrain.models.config import CustomModel
 
 _ACCEPTED_KINDS = {"float32": "biuf", "int64": "biu", "complex64": "biufc"}
+"""The NumPy kinds (bool, int, unsigned, float, complex) that convert to each input dtype."""
 
 
 def iter_array_batches(model: TrainedModel, source: str) -> Iterator[np.ndarray]:
@@ -85,5 +86,5 @@ def _check_fit(model: TrainedModel, source: str, array: ChannelArray) -> None:
         raise DataError(
             f"{source} is {array.dtype} of shape {(array.n_rows, *array.shape)}, and the run was "
             f"trained on samples of {spec.input_dtype} {spec.input_shape}; give an array with one "
-            "in each row"
+            "such sample in each row"
         )

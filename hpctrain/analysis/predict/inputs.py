@@ -58,9 +58,9 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
         return _read_array(model, source)
     if not isinstance(config, NamedColumns | ImageFolder):
         raise UsageError(
-            'predict needs a run with data.kind = "table" or "images", or with arrays or a '
-            "dataset function that give pairs of tensors without collate, and this one has "
-            f'"{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
+            'predict needs a run with data.kind = "table" or "images". Arrays and dataset '
+            "functions also work if each sample is a pair of tensors and data.collate is not set. "
+            f'This run has "{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
         )
     path = Path(source).expanduser()
     if not path.exists():
@@ -131,7 +131,8 @@ def _read_table(
             for name in columns
         ]
         for name, part_NK in zip(columns, parts, strict=True):
-            if (is_empty_N := ~np.isfinite(part_NK).all(1)).any() and not config.drop_empty:
+            is_empty_N = ~np.isfinite(part_NK).all(1)
+            if is_empty_N.any() and not config.drop_empty:
                 raise DataError(
                     f"{path}: {name} is empty or infinite in row {frame.index[is_empty_N][0]}. "
                     "With --set data.drop_empty=true, such rows get no prediction"
@@ -184,7 +185,9 @@ def _encode_categories(
     unknown = texts[~texts.isin([*known, ""])]
     if len(unknown) and column.name not in warned:
         warned.add(column.name)
-        listed = ", ".join(known[:_MAX_LISTED]) + " and more" * (len(known) > _MAX_LISTED)
+        listed = ", ".join(known[:_MAX_LISTED])
+        if len(known) > _MAX_LISTED:
+            listed += " and more"
         warn_user(
             f'warning: {path}: {column.name} holds "{unknown.iloc[0][:40]}" in row '
             f"{unknown.index[0]}, but training knew only {listed or 'others'}. Unknown categories "
@@ -203,7 +206,8 @@ def _parse_numbers(path: Path, column: Any) -> np.ndarray:
     if not pandas.api.types.is_numeric_dtype(column):
         texts = column.astype(object).fillna("").astype(str).str.strip()
         column = pandas.to_numeric(texts.replace({"True": "1", "False": "0"}), errors="coerce")
-        if len(odd := texts[column.isna() & (texts != "")]):
+        odd = texts[column.isna() & (texts != "")]
+        if len(odd):
             hint = tabular.number_format_hint(odd.iloc[0]).rstrip("; ")
             raise DataError(
                 f'{path}: {column.name} holds "{odd.iloc[0][:40]}" in row {odd.index[0]}, and the '

@@ -95,7 +95,7 @@ def write_predictions(
         WriteError: The file cannot be written.
     """
     batches = read_inputs(model, source, keep)
-    suffixes = [".csv", *[".npy"] * isinstance(model.run.data, ItemSource)]
+    suffixes = [".csv", ".npy"] if isinstance(model.run.data, ItemSource) else [".csv"]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
     if out.resolve() == Path(source).expanduser().resolve():
@@ -104,14 +104,16 @@ def write_predictions(
 
     def predict_all() -> Iterator[_Result]:
         nonlocal count
-        for result in _predict_batches(model, source, batches):
-            yield result
-            on_progress(count := count + len(result[0].keys))
+        for batch, values, probabilities in _predict_batches(model, source, batches):
+            yield batch, values, probabilities
+            count += len(batch.keys)
+            on_progress(count)
 
+    write = _write_csv if out.suffix.lower() == ".csv" else _write_npy
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
         with open(temporary, "wb") as file:
-            (_write_csv if out.suffix.lower() == ".csv" else _write_npy)(file, model, predict_all())
+            write(file, model, predict_all())
         os.replace(temporary, out)
     except OSError as error:
         raise make_write_error(out, error) from None
@@ -189,7 +191,10 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
     """Return a batch's output rows: the key, the copied columns, and the predictions."""
     batch, values, probabilities = result
     if values.ndim > 2 or values.dtype.kind == "c":
-        raise UsageError(f"a prediction is {values.dtype} {values.shape[1:]}; write a .npy file")
+        raise UsageError(
+            f"each prediction is {values.dtype} of shape {values.shape[1:]}, which does not fit a "
+            "row of a table; write a .npy file"
+        )
     columns: list[list[Any]] = values.reshape(len(values), -1).T.tolist()
     key, *names = _name_columns(model, len(columns))
     if probabilities is not None:
@@ -240,8 +245,11 @@ def _name_columns(model: TrainedModel, width: int) -> list[str]:
     if isinstance(config, ImageFolder):
         return ["file", "class"]
     if isinstance(config, NamedColumns):
-        return ["row", *([config.targets] if isinstance(config.targets, str) else config.targets)]
-    return ["row", *(["prediction"] if width == 1 else (f"prediction_{n}" for n in range(width)))]
+        targets = [config.targets] if isinstance(config.targets, str) else config.targets
+        return ["row", *targets]
+    if width == 1:
+        return ["row", "prediction"]
+    return ["row"] + [f"prediction_{n}" for n in range(width)]
 
 
 def _write_npy(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:

@@ -24,7 +24,9 @@ _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
 """Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
 _SMOOTHING_PARTS = 15
 """The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
-INK, _RULE = "#010101", "#020202"
+# These colors are placeholders, which `_make_inline_svg` replaces with the page's CSS variables.
+INK = "#010101"
+_RULE = "#020202"
 LINE_COLORS = [f"#0303{number:02x}" for number in range(COLORS)]
 _CSS_COLORS = {INK: "var(--soft)", _RULE: "var(--rule)"} | {
     color: f"var(--line-{number})" for number, color in enumerate(LINE_COLORS)
@@ -74,13 +76,15 @@ def downsample_curve(
     starts = np.unique(np.concatenate([[0], np.searchsorted(x, edges)]))
     starts = starts[starts < len(x)]
     sizes = np.diff(np.append(starts, len(x)))
-    parts = [np.add.reduceat(values, starts) / sizes for values in (x, y)]
-    return parts[0], parts[1], np.minimum.reduceat(y, starts), np.maximum.reduceat(y, starts)
+    mean_x = np.add.reduceat(x, starts) / sizes
+    mean_y = np.add.reduceat(y, starts) / sizes
+    return mean_x, mean_y, np.minimum.reduceat(y, starts), np.maximum.reduceat(y, starts)
 
 
 def moving_average(y: np.ndarray) -> np.ndarray:
     """Return the centered moving average of `y` over a fifteenth of its length. Local, pure."""
-    weights = np.ones(2 * (len(y) // (2 * _SMOOTHING_PARTS)) + 1)
+    half_width = len(y) // (2 * _SMOOTHING_PARTS)
+    weights = np.ones(2 * half_width + 1)
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
 
 
@@ -152,7 +156,7 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
     if curve.labels:
         # A mean of labels means nothing: keep each label once per part of the axis.
         part = np.floor((x - x[0]) * MAX_POINTS / (np.ptp(x) or 1.0))
-        rows = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
+        _, rows = np.unique(np.stack([part, y]), axis=1, return_index=True)
         axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=color)
         return
     at, mean, lower, upper = downsample_curve(x, y)
@@ -182,10 +186,12 @@ def _make_inline_svg(svg: str) -> str:
     svg = _remove_between(_remove_between(svg, "<metadata>", "</metadata>"), "<!--", "-->")
     svg = re.sub(r'^<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1">', svg)
     svg = re.sub(r' id="(raw|smooth)"', r' class="\1"', svg)
+    # A page holds many charts: drop the ids that nothing refers to, and prefix the others.
     used = set(re.findall(r'(?:url\(#|href="#)([^)"]+)', svg))
     number = next(_ids)
     svg = re.sub(r' id="([^"]*)"', lambda m: f' id="s{number}-{m[1]}"' if m[1] in used else "", svg)
     svg = re.sub(r'(url\(#|href="#)', rf"\1s{number}-", svg)
+    # Shorten the coordinates of paths to two decimals.
     svg = re.sub(r' d="[^"]*"', lambda path: re.sub(r"(\.\d{2})\d+", r"\1", path[0]), svg)
     for color, variable in _CSS_COLORS.items():
         svg = svg.replace(color, variable)

@@ -85,11 +85,11 @@ def _iter_file_versions(path: Path) -> Iterator[tuple[float, Path, str]]:
 
     Each comes as (number of the last attempt that used it, path, text), oldest first.
     """
-    archived = {
-        int(number): other
-        for other in path.parent.glob(f"{path.stem}.attempt-*{path.suffix}")
-        if (number := other.stem.rpartition("-")[2]).isdecimal()
-    }
+    archived: dict[int, Path] = {}
+    for other in path.parent.glob(f"{path.stem}.attempt-*{path.suffix}"):
+        _, _, number = other.stem.rpartition("-")
+        if number.isdecimal():
+            archived[int(number)] = other
     for last, file in [*sorted(archived.items()), (inf, path)]:
         try:
             yield last, file, read_config_text(file)
@@ -145,9 +145,11 @@ def _parse_script_options(text: str) -> Settings:
             parsed[option] = value if equals else True
             name = "" if equals else option
         elif name:
-            parsed[name], name = arg, ""
+            parsed[name] = arg
+            name = ""
         else:
-            parsed[f"argument {sum(key.startswith('argument') for key in parsed) + 1}"] = arg
+            n_positional = sum(key.startswith("argument") for key in parsed)
+            parsed[f"argument {n_positional + 1}"] = arg
     return {key: _parse_number(value) for key, value in parsed.items() if not _SECRET.search(key)}
 
 

@@ -66,7 +66,8 @@ def read(
     """
     each = parse_row_granularity(each)
     paths = [runs] if isinstance(runs, str | os.PathLike) else runs
-    return build_metric_rows(load_run_histories(expand_run_folder_patterns(paths)[0]), each)
+    folders, _ = expand_run_folder_patterns(paths)
+    return build_metric_rows(load_run_histories(folders), each)
 
 
 def parse_row_granularity(text: str) -> RowUnit:
@@ -126,44 +127,49 @@ def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit)
     """Convert one run's logged metrics to table rows, one per evaluation or per logged step."""
     steps = history.steps
     evaluations = history.evaluations
-    at = np.unique(evaluations["step"])
-    if history.recorded and not len(at):
-        logged = (at[np.isfinite(values)] for at, values in history.recorded.values())
-        at = np.unique(reduce(np.intersect1d, logged))
-    if each == "step" or not len(at):
-        at = np.union1d(at, steps["step"])
-    if not len(at):
+    row_steps = np.unique(evaluations["step"])
+    if history.recorded and not len(row_steps):
+        logged = (when[np.isfinite(values)] for when, values in history.recorded.values())
+        row_steps = np.unique(reduce(np.intersect1d, logged))
+    if each == "step" or not len(row_steps):
+        row_steps = np.union1d(row_steps, steps["step"])
+    if not len(row_steps):
         return []
-    columns: Columns = {"step": at} | {name: np.full(len(at), np.nan) for name in _AXIS_COLUMNS}
+    columns: Columns = {"step": row_steps} | {
+        name: np.full(len(row_steps), np.nan) for name in _AXIS_COLUMNS
+    }
     if len(steps["step"]):
-        last = np.searchsorted(steps["step"], at, side="right").clip(1) - 1
-        columns |= {name: np.interp(at, steps["step"], steps[name]) for name in _AXIS_COLUMNS}
+        # For each row, this is the last logged step up to it, or else the first logged step.
+        last = np.searchsorted(steps["step"], row_steps, side="right").clip(1) - 1
+        columns |= {
+            name: np.interp(row_steps, steps["step"], steps[name]) for name in _AXIS_COLUMNS
+        }
         columns |= {name: steps[name][last] for name in ("lr", "batch_global")}
-        row_of = np.searchsorted(at, np.fmin(steps["step"], steps["loss_to_step"]))
+        row_of = np.searchsorted(row_steps, np.fmin(steps["step"], steps["loss_to_step"]))
         for name in ("loss", "accuracy"):
-            columns[f"training_{name}"] = _mean_per_row(steps[name], row_of, len(at))
+            columns[f"training_{name}"] = _mean_per_row(steps[name], row_of, len(row_steps))
+        attempts = steps["attempt"][last]
     else:
-        last = np.zeros(len(at), int)
-    eval_rows = np.searchsorted(at, evaluations["step"])
+        attempts = np.ones(len(row_steps))
+    eval_rows = np.searchsorted(row_steps, evaluations["step"])
     for name in _AXIS_COLUMNS:
         known = np.isfinite(evaluations[name])
         columns[name][eval_rows[known]] = evaluations[name][known]
     for name in history.metrics:
-        column = np.full(len(at), np.nan)
+        column = np.full(len(row_steps), np.nan)
         column[eval_rows] = evaluations[name]
         columns[f"held_out_{name}" if name in EVAL_METRICS else name] = column
     for name, (recorded_at, values) in history.recorded.items():
         clashes = name in columns or name in ("run", *keys)
-        means = _mean_per_row(values, np.searchsorted(at, recorded_at), len(at))
+        means = _mean_per_row(values, np.searchsorted(row_steps, recorded_at), len(row_steps))
         columns[f"metrics.{name}" if clashes else name] = means
-    attempts = steps["attempt"][last] if len(steps["step"]) else last + 1
     configs = [history.settings.get(int(n) if isfinite(n) else 1, {}) for n in attempts]
     lists = {name: _column_to_list(name, column) for name, column in columns.items()}
     return [
         {"run": history.name}
         | {key: _stringify_containers(configs[row].get(key)) for key in keys}
         | {name: values[row] for name, values in lists.items()}
-        for row in range(len(at))
+        for row in range(len(row_steps))
     ]
 
 

@@ -9,10 +9,10 @@ from html import escape
 def render_table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
     """Return an HTML table with row headers; the cells must already be escaped."""
     head = "".join(f'<th scope="col">{text}</th>' for text in heads)
-    lines = [
-        f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{text}</td>" for text in row[1:])}</tr>'
-        for row in rows
-    ]
+    lines = []
+    for title, *texts in rows:
+        cells = "".join(f"<td>{text}</td>" for text in texts)
+        lines.append(f'<tr><th scope="row">{title}</th>{cells}</tr>')
     return (
         f'<div class="wide" tabindex="0" role="region" aria-label="{caption}"><table>'
         f"<thead><tr>{head}</tr></thead><tbody>{''.join(lines)}</tbody></table></div>"

@@ -75,24 +75,28 @@ def render_html_report(
         *_render_logged_notes(runs),
         *(_render_config(run, text) for run, text in zip(runs, settings, strict=True) if text),
     ]
+    content = "\n".join(body)
     return escape_control_chars(
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
         f"<title>{escape(title)}</title>\n<style>\n{STYLE.read_text('utf-8')}</style>\n</head>\n"
-        f"<body>\n<main>\n{chr(10).join(body)}\n</main>\n</body>\n</html>\n"
+        f"<body>\n<main>\n{content}\n</main>\n</body>\n</html>\n"
     )
 
 
 def _legend_swatch(number: int) -> str:
     """Return the HTML of a legend marker: a short line in the color and style of a run."""
-    line = ("solid", "dashed", "dotted")[min(number // COLORS, 2)]
+    styles = ("solid", "dashed", "dotted")  # the next one is used when the colors run out
+    line = styles[min(number // COLORS, len(styles) - 1)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLORS})"></i>'
 
 
 def _render_comparison_table(runs: Runs, by: str) -> str:
     heads, rows = run_comparison.build_comparison_table(runs, by, settings=False)
-    cells = [[_legend_swatch(n) + escape(r[0]), *map(escape, r[1:])] for n, r in enumerate(rows)]
+    cells = [[escape(text) for text in row] for row in rows]
+    for number, row in enumerate(cells):
+        row[0] = _legend_swatch(number) + row[0]
     return render_table([_wrap_heading(text) for text in heads], cells, "Runs compared")
 
 
@@ -311,8 +315,8 @@ def _should_offer_log_scale(curves: Sequence[ChartCurve]) -> bool:
 def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
     """Yield a chart of the planned batch size, and of the measured gradient diversity."""
     curves = []
-    changes = False
-    noise = False
+    batch_varies = False
+    has_diversity = False
     for number, run in enumerate(runs):
         steps = run.steps
         x = steps["step"]
@@ -320,16 +324,18 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
         known = batch[np.isfinite(batch)]
         if not len(known):  # a loop without a loader
             continue
-        changes = changes or bool(known.max() > known.min())
+        if known.max() > known.min():
+            batch_varies = True
         curves.append(ChartCurve(x, batch, number, marks=run.setting_change_positions("step")))
         if np.isfinite(steps["bs_bound"]).any():
             low, high = steps["bs_low"], steps["bs_high"]
             curves.append(ChartCurve(x, steps["bs_bound"], number, low, high, dashed=True))
-            changes = noise = True
-    if changes:
-        title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
+            has_diversity = True
+    if batch_varies or has_diversity:
+        title = "Batch size, and gradient diversity (dashed)" if has_diversity else "Batch size"
         suggested = runs[0].steps["batch_suggested"]
-        if len(runs) == 1 and len(suggested := suggested[np.isfinite(suggested)]):
+        suggested = suggested[np.isfinite(suggested)]
+        if len(runs) == 1 and len(suggested):
             title += f". At the end, a batch of about {suggested[-1]:,.0f} would train fastest"
         solid = [curve for curve in curves if not curve.dashed]
         numbers = _chart_data_table(runs, solid, "steps")
@@ -355,7 +361,8 @@ def _chart_data_table(runs: Runs, curves: Sequence[ChartCurve], x_label: str) ->
     for curve in curves:
         run = runs[curve.color]
         finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
-        for row in finite[np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))]:
+        evenly_spaced = np.unique(np.linspace(0, len(finite) - 1, _TABLE_ROWS).astype(int))
+        for row in finite[evenly_spaced]:
             rows.append([escape(run.name), *map(format_number, (curve.x[row], curve.y[row]))])
     return render_table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
 

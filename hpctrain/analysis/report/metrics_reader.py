@@ -67,9 +67,9 @@ class ParsedMetrics:
         pairs = (self.sync_metrics, later.sync_metrics), (self.metrics, later.metrics)
         for ours, theirs in pairs:
             for name, (steps, values) in theirs.items():
-                known = ours.setdefault(name, (array("d"), array("d")))
-                known[0].extend(steps)
-                known[1].extend(values)
+                known_steps, known_values = ours.setdefault(name, (array("d"), array("d")))
+                known_steps.extend(steps)
+                known_values.extend(values)
 
 
 def read_metrics_file(path: Path) -> ParsedMetrics:
@@ -119,7 +119,9 @@ def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
     with open(path, "rb") as file:
         file.seek(max(start - 1, 0))
         lines = read_lines(file)
-        offset = start - 1 + len(next(lines, b"")) if start else 0
+        offset = 0
+        if start:  # skip the rest of the line that began in the previous chunk
+            offset = start - 1 + len(next(lines, b""))
         for raw in lines:
             if offset >= stop:
                 break

@@ -49,7 +49,7 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
-            available = format_name_list(names) or "no such numbers"
+            available = format_name_list(names) or "no validation or custom metrics"
             raise UsageError(f"--by {by}: these runs have {available}")
         return by
     has_best = (h.best_checkpoint_metric.removeprefix("-") in h.metrics for h in histories)
@@ -83,7 +83,9 @@ def build_comparison_table(
     if settings:
         parts.append(settings_diff_columns(histories))
     heads = ["run", *(head for part in parts for head in part)]
-    columns = [[history.name for history in histories], *(c for p in parts for c in p.values())]
+    columns = [[history.name for history in histories]]
+    for part in parts:
+        columns.extend(part.values())
     rows = [[escape_to_single_line(cell) for cell in row] for row in zip(*columns, strict=True)]
     return [escape_to_single_line(head) for head in heads], rows
 
@@ -99,14 +101,13 @@ def settings_diff_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """
     configs = [list(history.settings.values()) for history in histories]
     keys = differing_config_keys([cfg for attempts in configs for cfg in attempts])
-    return {
-        key: [
-            " -> ".join(value for value, _ in groupby(format_setting(cfg.get(key)) for cfg in run))
-            or UNKNOWN
-            for run in configs
-        ]
-        for key in keys
-    }
+    columns: TableColumns = {key: [] for key in keys}
+    for key in keys:
+        for attempts in configs:
+            values = [format_setting(config.get(key)) for config in attempts]
+            without_repeats = [value for value, _ in groupby(values)]
+            columns[key].append(" -> ".join(without_repeats) or UNKNOWN)
+    return columns
 
 
 def _run_totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
@@ -164,7 +165,7 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
     """
     width = width or shutil.get_terminal_size().columns
     by_run = _wrap_table_columns([heads, *rows], width)
-    if "" not in by_run:
+    if "" not in by_run:  # an empty line separates blocks, so this table is a single one
         return "\n".join(by_run)
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
     same = {head: cells[0] for head, cells in columns.items() if len(set(cells)) == 1}
@@ -202,7 +203,9 @@ def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[st
         while count < len(others) and _table_width([first, *others[: count + 1]]) <= width:
             count += 1
         shown = ["  ".join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
-        lines += [*([""] if lines else []), *(line for line in shown if line)]
+        if lines:
+            lines.append("")
+        lines += [line for line in shown if line]
         others = others[count:]
     return lines
 

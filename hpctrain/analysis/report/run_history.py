@@ -69,8 +69,10 @@ class RunHistory:
     @property
     def best_checkpoint_metric(self) -> str:
         """The metric that selects the run's best checkpoint (`evaluate.keep_best`); "" if none."""
-        last = list(self.settings.values())[-1:]
-        return str(last[0].get("evaluate.keep_best", "")) if last else ""
+        if not self.settings:
+            return ""
+        latest = list(self.settings.values())[-1]
+        return str(latest.get("evaluate.keep_best", ""))
 
     @property
     def metrics(self) -> list[str]:
@@ -92,7 +94,7 @@ class RunHistory:
 
     def best_metric_value(self, metric: str, *, smallest: bool) -> float:
         """Return a metric's minimum or maximum over the run; NaN if it has no finite value."""
-        values = self._metric_series(metric)[1]
+        _, values = self._metric_series(metric)
         values = values[np.isfinite(values)]
         if not len(values):
             return nan
@@ -149,7 +151,8 @@ class RunHistory:
             planned = sizes[(np.searchsorted(after, steps["step"]) - 1).clip(0)]
             return np.where(steps["step"] > after[0], planned, actual)
         is_fixed = {settings.get("batch.kind") for settings in self.settings.values()} == {"fixed"}
-        may_be_short = is_fixed | (steps["epoch"] % 1 == 0) & (steps["epoch"] > 0)
+        ends_epoch = (steps["epoch"] % 1 == 0) & (steps["epoch"] > 0)
+        may_be_short = is_fixed | ends_epoch
         planned = np.array(actual)
         for row in np.flatnonzero(may_be_short[1:]) + 1:
             planned[row] = np.fmax(actual[row], planned[row - 1])
@@ -250,7 +253,8 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
         before = 0.0
         for line in totals:
             stop = int(np.searchsorted(steps["step"], line["step"], side="right"))
-            if stop > start and isfinite(total := float_or_nan(line.get(name))):
+            total = float_or_nan(line.get(name))
+            if stop > start and isfinite(total):
                 estimate = np.nan_to_num(added[start:stop])
                 if not estimate.any():
                     estimate[-1] = 1.0
@@ -274,7 +278,7 @@ def _compute_run_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float
     """
     totals = {name: last_finite(sums[name]) for name in ("step", "samples", *SUMMED_FIELDS)}
     last = lines[-1] if lines else {}
-    if last and not totals["step"] > last["step"]:
+    if last and not totals["step"] > last["step"]:  # unlike <=, this is true for NaN
         totals = {name: float_or_nan(last.get(name)) for name in totals}
     seconds = totals["step_s"]
     timed = totals["samples"] - (last.get("after_samples") or 0)
@@ -328,4 +332,6 @@ def best_metric_reached_by_all(histories: Sequence[RunHistory], metric: str) -> 
     least = lower_is_better(metric)
     bests = [history.best_metric_value(metric, smallest=least) for history in histories]
     known = [best for best in bests if isfinite(best)]
-    return (max(known) if least else min(known)) if len(known) > 1 else nan
+    if len(known) < 2:
+        return nan
+    return max(known) if least else min(known)

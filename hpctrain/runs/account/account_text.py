@@ -1,4 +1,4 @@
-"""Words a run's account for `hpctrain status`, the summary at the end and the report."""
+"""Formats a run's account for `hpctrain status`, the summary at the end and the report."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 
 from hpctrain.runs.account.attempt_times import AttemptTimes, CheckpointTime
 from hpctrain.runs.account.job_records import LaunchEnd, read_launch_ends
-from hpctrain.runs.checkpoint.manifest import list_checkpoints
+from hpctrain.runs.checkpoint.manifest import find_newest_step
 from hpctrain.runs.lock.lease import find_lock_owner
 from hpctrain.runs.node_hours import JobNodeUsage, read_attempt_files
 
@@ -90,8 +90,7 @@ def read_attempts(run: Path) -> tuple[list[Attempt], list[JobNodeUsage]]:
     # An attempt's steps count up to the earliest step from which any later attempt has resumed.
     kept_step = math.inf
     if attempts and attempts[-1].has_failed:
-        saved = list_checkpoints(run / "checkpoints")
-        kept_step = int(saved[0].name.split("-")[1].partition(".")[0]) if saved else 0
+        kept_step = find_newest_step(run / "checkpoints")
     for record, attempt in zip(reversed(records), reversed(attempts), strict=True):
         if record.times:
             _divide_steps(attempt, record.times, kept_step)
@@ -162,7 +161,10 @@ def _divide_attempt(record: _Record) -> Attempt:
         step_parts=times.step_parts,
     )
     if usage.job and not times.follows_training:
-        attempt.queue_s = times.submitted_s and max(began_s - times.submitted_s, 0.0)
+        if times.submitted_s is None:
+            attempt.queue_s = None
+        else:
+            attempt.queue_s = max(began_s - times.submitted_s, 0.0)
     return attempt
 
 

@@ -16,7 +16,7 @@ from hpctrain.runs.status_text import is_custom_loop_run
 LABELS = PARTS | {"spare_nodes": "idle spare nodes", "unexplained": "unexplained"}
 STEP_PARTS = ("input", "communication", "computing")
 _HOUR_S = 3600
-_MIN_LOSS = 0.05
+_MIN_OVERHEAD = 0.05
 """A smaller share of the node-hours is not worth a change of settings."""
 _ADVICE = {
     "repeated_steps": "save more often, with {every}",
@@ -90,7 +90,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
     step_shares = _find_step_shares(attempts)
     status = read_status(run)
     is_measured = node_hours > 0 and (status is None or status.own_checkpoint is None)
-    largest_loss = _describe_largest_loss(run, node_hours, parts, step_shares)
+    largest_loss = _describe_largest_overhead(run, node_hours, parts, step_shares)
     return RunAccount(
         node_hours=node_hours,
         trained_share=parts["counted_steps"] / node_hours if is_measured else None,
@@ -113,19 +113,19 @@ def _find_step_shares(attempts: Sequence[Attempt]) -> dict[str, float | None]:
     return {name: part_s[name] / total_s[name] if total_s[name] else None for name in STEP_PARTS}
 
 
-def _describe_largest_loss(
+def _describe_largest_overhead(
     run: Path, node_hours: float, parts: dict[str, float], step_shares: dict[str, float | None]
 ) -> str:
-    losses = {name: hours for name, hours in parts.items() if name in _ADVICE}
+    overheads = {name: hours for name, hours in parts.items() if name in _ADVICE}
     labels = LABELS | {"outside_steps": "time outside steps"}
     for name in ("input", "communication"):
-        losses[name] = (step_shares[name] or 0.0) * parts["counted_steps"]
+        overheads[name] = (step_shares[name] or 0.0) * parts["counted_steps"]
         labels[name] = f"waiting for {name}"
-    name = max(losses, key=losses.__getitem__)
-    if node_hours <= 0 or losses[name] <= _MIN_LOSS * node_hours:
+    name = max(overheads, key=overheads.__getitem__)
+    if node_hours <= 0 or overheads[name] <= _MIN_OVERHEAD * node_hours:
         return ""
     settings = _SCRIPT_SETTINGS if is_custom_loop_run(run) else _CONFIGURED_SETTINGS
     advice = _ADVICE[name].format_map(settings)
     if name == "startup" and any(end.hit_time_limit for end in read_launch_ends(run)):
         advice += ", so give a long run a longer --time"
-    return f"The largest overhead is {labels[name]} ({losses[name] / node_hours:.0%}): {advice}."
+    return f"The largest overhead is {labels[name]} ({overheads[name] / node_hours:.0%}): {advice}."

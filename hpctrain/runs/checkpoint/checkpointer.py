@@ -129,13 +129,14 @@ class Checkpointer:
         self._overdue = False
         self._step_trigger = IntervalTrigger(config.every_steps)
         self._step_trigger.should_fire(saved_step or 0)
-        self._every_s = config.every_s or (math.inf if config.every_steps else _DEFAULT_INTERVAL_S)
+        default_interval_s = math.inf if config.every_steps else _DEFAULT_INTERVAL_S
+        self._every_s = config.every_s or default_interval_s
         self._last_save_s = time.monotonic()
         self._requested_save = 0.0
         self._failure = ""
         self._n_final_saves = 0
-        self._failure_errno = 0
         """The number of checkpoints attempted since the run's last step."""
+        self._failure_errno = 0
         self._step = 0
         self._started_s = 0.0
         self._stall_s = 0.0
@@ -157,7 +158,8 @@ class Checkpointer:
         time interval has passed.
         """
         due = self.rank == 0 and time.monotonic() - self._last_save_s >= self._every_s
-        return [*self._tasks.status_for_allreduce(), float(self._n_started + 1) if due else 0.0]
+        requested_save = float(self._n_started + 1) if due else 0.0
+        return [*self._tasks.status_for_allreduce(), requested_save]
 
     def update_save_state(self, reduced: Sequence[float]) -> CheckpointSaveResult | None:
         """Move a background checkpoint to its next phase once all ranks are ready for it. Local.
@@ -257,8 +259,10 @@ class Checkpointer:
             return True
         missing = self._overdue or (self.last_outcome is not None and not self.last_outcome.ok)
         is_needed = (stopped or self.config.at_end or missing) and self.saved_step != step
-        due = is_needed and self._n_final_saves < (2 if self._is_disk_full else 1)
-        self._n_final_saves += due
+        max_tries = 2 if self._is_disk_full else 1
+        due = is_needed and self._n_final_saves < max_tries
+        if due:
+            self._n_final_saves += 1
         return due
 
     def raise_if_last_save_failed(self) -> None:

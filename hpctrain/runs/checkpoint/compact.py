@@ -42,8 +42,8 @@ def compact_states(comm: Communicator, parts: Mapping[str, State]) -> dict[str, 
                 takes_part = tensors[name].owner == comm.rank and not is_left_out
                 tensors[name] = _mean_of_replicas(comm, shared, tensors[name], writer, takes_part)
         vectors = {n: _describe_vector(p) for n, p in tensors.items() if _has_several_groups(p)}
-        for name, facts in shared.merge(vectors).items():
-            tensors[name] = _reduce_pieces(comm, shared, tensors.get(name), facts)
+        for name, description in shared.merge(vectors).items():
+            tensors[name] = _reduce_pieces(comm, shared, tensors.get(name), description)
     return result
 
 
@@ -81,7 +81,7 @@ def _mean_of_replicas(
 
 
 def _reduce_pieces(
-    comm: Communicator, shared: SharedReads, placed: Placed | None, facts: dict[str, Any]
+    comm: Communicator, shared: SharedReads, placed: Placed | None, description: dict[str, Any]
 ) -> Placed:
     """Return this rank's shard of the sum or the mean of a flat vector over all groups."""
     spans = placed.pieces.spans if placed and placed.pieces else ()
@@ -92,13 +92,13 @@ def _reduce_pieces(
 
     n = max(shared.gather(max((span.stop for span in spans), default=0)))
     own = (StridedRange.contiguous(*shard_bounds(n, comm.rank, comm.size)),)
-    dtype = getattr(torch, facts["dtype"])
+    dtype = getattr(torch, description["dtype"])
     shard = torch.empty(flat_vectors.count_elements(own), dtype=dtype, device="cpu")
     total = flat_vectors.PieceSum([(spans, read, 1)])
-    is_sum = facts["resize"] == "sum"
+    is_sum = description["resize"] == "sum"
     for block in flat_vectors.split_into_blocks(0, n):
         values = shared.sum(total.compute(block, _sum_dtype(dtype)))
         flat_vectors.copy_block_to_piece(
-            shard, own, block, values if is_sum else values.div_(facts["parties"])
+            shard, own, block, values if is_sum else values.div_(description["parties"])
         )
     return Placed(shard, "pieces", "spread" if is_sum else "mean", FlatVectorLayout(0, 1, own))

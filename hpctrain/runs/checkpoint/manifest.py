@@ -123,9 +123,12 @@ def list_checkpoints(folder: Path) -> list[Path]:
     """
     with raise_transient_read_errors(folder):
         paths = list(folder.iterdir()) if S_ISDIR(file_mode(folder)) else []
-    matches = [(path, _COMPLETE_RE.fullmatch(path.name)) for path in paths]
-    # Of two of the same step the one without ".old" comes first: it is the newer.
-    order = [(int(match[1]), match[2] is None, path) for path, match in matches if match]
+    order = []
+    for path in paths:
+        if match := _COMPLETE_RE.fullmatch(path.name):
+            step, old_suffix = match.groups()
+            # Of two of the same step the one without ".old" comes first: it is the newer.
+            order.append((int(step), old_suffix is None, path))
     return [path for _, _, path in sorted(order, reverse=True)]
 
 
@@ -255,8 +258,10 @@ def remove_partial_checkpoints(folder: Path) -> None:
     if not folder.is_dir():
         return
     for path in sorted(folder.iterdir()):
-        match = _COMPLETE_RE.fullmatch(path.name)
-        replaced = match and match[2] and (folder / step_folder_name(int(match[1]))).exists()
+        replaced = False
+        if match := _COMPLETE_RE.fullmatch(path.name):
+            step, old_suffix = match.groups()
+            replaced = bool(old_suffix) and (folder / step_folder_name(int(step))).exists()
         if _LEFTOVER_RE.fullmatch(path.name) or replaced:
             shutil.rmtree(path, ignore_errors=True)
 

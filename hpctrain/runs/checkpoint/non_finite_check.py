@@ -43,7 +43,10 @@ class NonFiniteCheck:
         """
         for key, tensor in tensors.items():
             part, _, name = key.partition("/")
-            if part not in self._parts or not (kind := _classify_non_finite(tensor)):
+            if part not in self._parts:
+                continue
+            kind = _classify_non_finite(tensor)
+            if not kind:
                 continue
             initial = self._initial.get(key)
             is_buffer = name.startswith("buffer.")

@@ -99,9 +99,9 @@ class RankConsistencyCheck:
         """
         expected = self._expected[part]
         equal = set(expected.equal)
-        wrong = {rank: [n for n in names if n in equal] for rank, names in differing.items()}
-        if wrong := {rank: names for rank, names in wrong.items() if names}:
-            name = next(iter(wrong.values()))[0]
+        wrong = [name for names in differing.values() for name in names if name in equal]
+        if wrong:
+            name = wrong[0]
             description = self._describe_differing_ranks(part, name)
             self._report(f"{description} ({name.removeprefix('param.')})")
         others = (name for names in differing.values() for name in names if name not in equal)

@@ -86,8 +86,8 @@ class Resharder:
             elif n_other or (is_mean and n_alike < self.old_size):
                 raise DataError(
                     f"{self.files.folder}: {key} differs in shape between the {self.old_size} "
-                    f"ranks that wrote it, so it has no {first['resize']}. Resume at "
-                    f"{self.old_size} ranks"
+                    f"ranks that wrote it, so their {first['resize']} cannot be computed. "
+                    f"Resume at {self.old_size} ranks"
                 )
             else:
                 read = partial(self._sum_or_mean, key, first, own.get(key, {}), n_writers)
@@ -162,11 +162,14 @@ class Resharder:
         ]
         if len(sources) == 1 and not is_mean:
             return self.files.read(sources[0], key, first)
-        wide = torch.float64 if dtype.is_floating_point else torch.int64
+        if dtype.is_complex:
+            wide = torch.complex128
+        elif dtype.is_floating_point:
+            wide = torch.float64
+        else:
+            wide = torch.int64
         # The tensor is all-reduced whole, because MPI's order of additions depends on the length.
-        total = torch.zeros(
-            first["shape"], dtype=torch.complex128 if dtype.is_complex else wide, device="cpu"
-        )
+        total = torch.zeros(first["shape"], dtype=wide, device="cpu")
         for old in sources:
             values = self.files.read(old, key, first).view(-1)
             for block, addend in iter_blocks(total.view(-1), values):
@@ -185,7 +188,8 @@ class Resharder:
         if target.resize == entry["resize"] == "keep":  # the groups hold equal copies
             return saved.spans == wanted.spans
         is_scaled = target.resize == "sum" and self.replica_ratio != 1.0
-        return saved == wanted and not (is_scaled or (self.regrouped and target.resize == "mean"))
+        is_averaged = target.resize == "mean" and self.regrouped
+        return saved == wanted and not is_scaled and not is_averaged
 
     def load_flat_vectors(self, targets: Mapping[str, Placed]) -> dict[str, Placed]:
         """Load this rank's ranges of flat vectors, such as error-feedback residuals.
@@ -246,6 +250,7 @@ class Resharder:
             if groups is None or entry["pieces"]["party"] in groups
         }
         writers = [entry.get("owner", old) for old, entry in sources.items()]
+        # Ranks with equal claims need the same sum, which only one of them reads.
         claim = "all-reduce" if is_over_all else digest((writers, wanted.spans, spans, factor))
         claims = self.shared.gather(claim)
         if "all-reduce" in claims:
@@ -319,4 +324,5 @@ def abridge_entry(entry: dict[str, Any]) -> dict[str, Any]:
 def _count_entries(own: _Entries, first: dict[str, Any]) -> tuple[int, int, int]:
     """Count the entries with the shape and dtype of `first`, the others, and the written ones."""
     alike = sum((e["shape"], e["dtype"]) == (first["shape"], first["dtype"]) for e in own.values())
-    return alike, len(own) - alike, sum(e.get("owner", old) == old for old, e in own.items())
+    written = sum(entry.get("owner", old) == old for old, entry in own.items())
+    return alike, len(own) - alike, written

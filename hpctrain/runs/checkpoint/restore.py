@@ -104,16 +104,19 @@ def load_checkpoint_states(
     if not same_size:
         _check_resizable(folder, parts, index["size"], size)
     _check_same_components(folder, parts, initial)
-    old, new = (s.get("replicas", State()).counters for s in (parts, initial))
+    old_replicas = parts.get("replicas", State()).counters
+    new_replicas = initial.get("replicas", State()).counters
     files = CheckpointReader(folder, kept)
     shared = SharedReads(comm)
-    ratio = _count_replicas(new) / _count_replicas(old)
+    ratio = _count_replicas(new_replicas) / _count_replicas(old_replicas)
     from_rank_0 = {part for part, state in initial.items() if FROM_RANK_0 in state.counters}
-    resharder = Resharder(files, shared, index["size"], rank, size, ratio, new != old, from_rank_0)
+    resharder = Resharder(
+        files, shared, index["size"], rank, size, ratio, new_replicas != old_replicas, from_rank_0
+    )
     own = files.tensor_metadata(rank) if rank < index["size"] else {}
     saved = _replicated_tensors(index, same_size=same_size)
     if same_size:
-        skipped = ("pieces",) if new == old else ("pieces", "replica")
+        skipped = ("pieces",) if new_replicas == old_replicas else ("pieces", "replica")
         for key, entry in own.items():
             if entry["placement"] not in skipped:
                 saved[key] = _SavedTensor(key, entry, entry.get("owner", rank))
@@ -121,7 +124,8 @@ def load_checkpoint_states(
     for part, state in initial.items():
         for name, placed in state.tensors.items():
             key = f"{part}/{name}"
-            if resharder.fits_as_saved(entry := own.get(key, {}), placed):
+            entry = own.get(key, {})
+            if resharder.fits_as_saved(entry, placed):
                 saved[key] = _SavedTensor(key, entry, entry.get("owner", rank), placed.pieces)
             elif placed.pieces is not None:
                 targets[key] = placed
@@ -130,7 +134,7 @@ def load_checkpoint_states(
     # A rank with a layout of its own may use other tensors of that component than the rest.
     uneven = shared.merge(dict.fromkeys(layouts))
     resharder = replace(resharder, lazy=set(lazy) - uneven.keys())
-    if not same_size or new != old:
+    if not same_size or new_replicas != old_replicas:
         tensors |= resharder.load_tensors(only="replica" if same_size else "")
     tensors |= resharder.load_flat_vectors(targets)
     for key, placed in tensors.items():
@@ -143,8 +147,8 @@ def _check_same_components(folder: Path, saved: Collection[str], now: Collection
     """Raise `ConfigError` if the checkpoint has other components than the run, where it has any."""
     if missing := sorted(set(now) - set(saved)):
         raise ConfigError(
-            f"{folder}: holds no state of {', '.join(missing)}: the run had none then, or an "
-            "earlier hpctrain wrote it. Continue with what it was written with, or start "
+            f"{folder}: holds no state of {', '.join(missing)}, which this run needs. Resume with "
+            "the configuration and the hpctrain release that wrote the checkpoint, or start "
             "a new run"
         )
     if now and (unknown := sorted(set(saved) - set(now))):
@@ -199,7 +203,8 @@ def _apply_rank_overrides(
             text = files.read(stored.writer, stored.key, stored.entry).numpy().tobytes().decode()
             old_content = {"counters": {CONTENT: text}, "tensors": []}
             content: Any = json.loads(text) if layout else old_content
-            state.counters, layouts[part] = content["counters"], text
+            state.counters = content["counters"]
+            layouts[part] = text
             kept = {f"{part}/{name}" for name in content["tensors"]}
             for key in [k for k in saved if k.startswith(f"{part}/") and k not in kept]:
                 if saved[key].entry["placement"] == "replicated":
@@ -219,9 +224,10 @@ def _load_as_saved(
     wanted: dict[str, list[object]] = {}
     for key, tensor in saved.items():
         if label := tensor.sharing_label:
-            wanted.setdefault(label, [layouts.get(key.partition("/")[0])]).append(
-                (key, tensor.writer)
-            )
+            if label not in wanted:
+                part = key.partition("/")[0]
+                wanted[label] = [layouts.get(part)]
+            wanted[label].append((key, tensor.writer))
     sharers = shared.ranks_that_agree({label: digest(keys) for label, keys in wanted.items()})
     reads = {}
     for key, tensor in saved.items():
@@ -232,12 +238,14 @@ def _load_as_saved(
             reads[key] = partial(shared.read_once, key, reads[key], like, among, tensor.writer or 0)
     # Sorted, because ranks must read in the same order whatever else each of them has.
     values = {key: reads[key]() for key in sorted(saved) if key.partition("/")[0] not in lazy}
-    return {
-        key: Placed(values[key], t.entry["placement"], t.entry["resize"], t.pieces)
-        if key in values
-        else LazyCheckpointTensor(reads[key], t.entry, t.pieces)
-        for key, t in saved.items()
-    }
+    loaded: dict[str, Placed] = {}
+    for key, tensor in saved.items():
+        entry = tensor.entry
+        if key in values:
+            loaded[key] = Placed(values[key], entry["placement"], entry["resize"], tensor.pieces)
+        else:
+            loaded[key] = LazyCheckpointTensor(reads[key], entry, tensor.pieces)
+    return loaded
 
 
 def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
@@ -270,7 +278,9 @@ def load_unsharded_component(folder: Path, part: str) -> State:
     """
     index = read_checkpoint_index(folder / STATE_FILE)
     if part not in index["parts"]:
-        raise DataError(f"{folder / STATE_FILE}: has no part {part!r}: {', '.join(index['parts'])}")
+        raise DataError(
+            f"{folder / STATE_FILE}: has no part {part!r}; it has only {', '.join(index['parts'])}"
+        )
     files = CheckpointReader(folder)
     prefix = f"{part}/"
     counters = _decode_json_scalars(index["parts"][part])
@@ -324,12 +334,12 @@ def _strip_wrappers(state: State) -> State:
     The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
     """
     packed = (CONTENT, EXTRA)
-    counters = {
-        strip_wrapper_prefixes(name): strip_wrapper_prefixes(v)
-        if type(v) is str and name not in packed
-        else v
-        for name, v in state.counters.items()
-    }
+    counters: dict[str, Counter] = {}
+    for name, value in state.counters.items():
+        if type(value) is str and name not in packed:
+            counters[strip_wrapper_prefixes(name)] = strip_wrapper_prefixes(value)
+        else:
+            counters[strip_wrapper_prefixes(name)] = value
     tensors = {strip_wrapper_prefixes(name): placed for name, placed in state.tensors.items()}
     return State(tensors, counters)
 

@@ -28,7 +28,8 @@ class SharedReads:
     def __init__(self, comm: Communicator | None) -> None:
         self._comm = comm if comm is not None and comm.size > 1 else None
         self.is_collective = self._comm is not None
-        self._rank, self._size = (self._comm.rank, self._comm.size) if self._comm else (0, 1)
+        self._rank = self._comm.rank if self._comm else 0
+        self._size = self._comm.size if self._comm else 1
 
     def own_writers(self, old_size: int) -> range:
         """Return the old ranks whose files belong to this rank. Local."""
@@ -59,6 +60,7 @@ class SharedReads:
         """Raise unless all ranks are restoring `key`, since a sum would mix unrelated tensors."""
         if self._comm:
             name = crc32(key.encode())
+            # One all-reduce gives the maximum and the negated minimum.
             extremes = np.array([name, -name], np.int64)
             self._comm.allreduce(extremes, "max")
             if extremes[0] != -extremes[1]:
@@ -95,7 +97,9 @@ class SharedReads:
         """
         if self._comm is None or len(among) == 1:
             return read()
-        reader = writer % self._size if writer % self._size in among else among[writer % len(among)]
+        reader = writer % self._size  # the rank that has verified the writer's files
+        if reader not in among:
+            reader = among[writer % len(among)]
         name = crc32(key.encode())
         header = np.array([name], np.int64)
         if self._rank == reader:
@@ -106,7 +110,8 @@ class SharedReads:
                 self._comm.broadcast(header, reader, among=among)
                 raise
         else:
-            tensor = torch.empty(tuple(like[0]), dtype=like[1], device="cpu")
+            shape, dtype = like
+            tensor = torch.empty(tuple(shape), dtype=dtype, device="cpu")
         self._comm.broadcast(header, reader, among=among)
         if header[0] in (_READ_FAILED, _FILE_SYSTEM_FAILED):
             kind = DataError if header[0] == _READ_FAILED else TransientIOError

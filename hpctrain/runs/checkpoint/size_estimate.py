@@ -31,7 +31,8 @@ class CheckpointSize:
     def describe(self, *, is_compact: bool) -> str:
         """Return the size of the kind of checkpoint that the run writes, as a phrase."""
         size = format_bytes(round(self.compact if is_compact else self.exact))
-        return f"about {size} per {'compact ' * is_compact}checkpoint"
+        kind = "compact checkpoint" if is_compact else "checkpoint"
+        return f"about {size} per {kind}"
 
     def advice(self, setting: str = "checkpoint.compact = true", per: str = "") -> str:
         """Suggest a compact checkpoint if the exact one is large and much larger; else "".
@@ -69,5 +70,6 @@ def extrapolate_size(parts: Mapping[str, State], size: int) -> CheckpointSize:
                 groups = n_replicas
             total = placed.tensor.nbytes * copies
             exact += total / groups if placed.is_common else total
-            compact += 0 if is_dropped_when_compact(part, placed) else total / groups
+            if not is_dropped_when_compact(part, placed):
+                compact += total / groups
     return CheckpointSize(exact, compact)

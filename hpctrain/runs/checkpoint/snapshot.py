@@ -155,7 +155,10 @@ def check_tensor_reshardable(key: str, placed: Placed) -> None:
     """
     tensor = placed.tensor
     if placed.placement in ("replicated", "shard") and placed.resize not in ("keep", "reset"):
-        raise ValueError(f"{key}: {placed.placement} takes keep or reset; got {placed.resize}")
+        raise ValueError(
+            f"{key}: the resize rule of a {placed.placement} tensor takes keep or reset; "
+            f"got {placed.resize}"
+        )
     if placed.placement == "shard" and tensor.dim() != 1:
         raise ValueError(f"{key}: a shard is a 1-D piece of a flat vector; got {tensor.dim()}-D")
     if placed.resize == "sum" and tensor.dtype not in _SUMMABLE:
@@ -209,7 +212,8 @@ def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
     names = {name for counters in snapshot.counters.values() for name in counters}
     is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
     version = manifest.VERSION_CHANNELS_LAST if is_channels_last else VERSION
-    version = manifest.VERSION_EXTENDED if names & {EXTRA, PER_RANK} else version
+    if EXTRA in names or PER_RANK in names:
+        version = manifest.VERSION_EXTENDED
     if any(e.pieces and key.startswith(("sync/", "sync.")) for key, e in snapshot.entries.items()):
         version = manifest.VERSION_SHARDED_RULES
     version = max(version, snapshot.version)
@@ -228,8 +232,8 @@ def scalar_to_json(key: str, value: Counter) -> Any:
         ValueError: The value is not an int, float, str, bool or None.
     """
     if type(value) not in (int, float, str, bool, type(None)):
-        allowed = "int, float, str, bool, None"
-        raise ValueError(f"counter {key}: got a {type(value).__name__}; {allowed}")
+        allowed = "a checkpoint can store only int, float, str, bool and None"
+        raise ValueError(f"counter {key}: got a {type(value).__name__}, but {allowed}")
     if isinstance(value, float) and not math.isfinite(value):
         return {"float": str(value)}
     return value

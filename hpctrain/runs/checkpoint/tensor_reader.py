@@ -41,6 +41,7 @@ class LazyCheckpointTensor(Placed):
         self, read: Callable[[], Tensor], entry: dict[str, Any], pieces: FlatVectorLayout | None
     ) -> None:
         fields = {name: entry[name] for name in ("placement", "resize")}
+        # `Placed` is a frozen dataclass, which refuses ordinary assignments.
         vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
 
     @property
@@ -94,24 +95,24 @@ class CheckpointReader:
             name = f"{manifest.rank_file_stem(writer)}.safetensors"
         file = self._open(name)
         if name not in self._headers:
+            # A safetensors file begins with the length of its JSON header, in 8 bytes.
             length = int.from_bytes(file.read(8), "little")
             self._headers[name] = 8 + length, json.loads(file.read(length))
         data_start, header = self._headers[name]
-        (start, end), shape, dtype = (
-            header[key]["data_offsets"],
-            header[key]["shape"],
-            dtype_of(entry),
-        )
+        start, end = header[key]["data_offsets"]
+        shape = header[key]["shape"]
+        dtype = dtype_of(entry)
         is_intact = end - start == math.prod(shape) * dtype.itemsize
         kept = self._kept.pop((self.folder / name, key), None)
         if kept is not None and is_intact and not where:
-            adopter = kept.new_empty(0, dtype=dtype)
-            adopter.set_(kept.untyped_storage(), 0, shape)  # type: ignore[call-overload]
-            return adopter
-        tensor = torch.empty(
-            where.stop - where.start if where else shape, dtype=dtype, device="cpu"
-        )
-        file.seek(data_start + start + (where.start * dtype.itemsize if where else 0))
+            shares_memory = kept.new_empty(0, dtype=dtype)
+            shares_memory.set_(kept.untyped_storage(), 0, shape)  # type: ignore[call-overload]
+            return shares_memory
+        if where:
+            shape = [where.stop - where.start]
+            start += where.start * dtype.itemsize
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        file.seek(data_start + start)
         if not is_intact or file.readinto(as_bytes(tensor).data) != tensor.nbytes:
             raise DataError(f"{self.folder / name}: {key} is truncated or has another type")
         return tensor
@@ -119,7 +120,8 @@ class CheckpointReader:
     def _open(self, name: str) -> BufferedReader:
         if name not in self._open_files:
             if len(self._open_files) == _MAX_OPEN_FILES:
-                self._open_files.pop(next(iter(self._open_files))).close()
+                oldest = next(iter(self._open_files))
+                self._open_files.pop(oldest).close()
             self._open_files[name] = open(self.folder / name, "rb")  # noqa: SIM115 (for later reads)
         return self._open_files[name]
 

@@ -56,7 +56,8 @@ def _encode(tensors: dict[str, Tensor], metadata: dict[str, str] | None) -> Iter
         header[name] = {"dtype": spec.dtype, "shape": spec.shape, "data_offsets": [start, end]}
         start = end
     text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text += b" " * (-len(text) % 8)
+    padding = -len(text) % 8  # the tensors begin at a multiple of 8 bytes
+    text += b" " * padding
     yield memoryview(len(text).to_bytes(8, "little") + text)
     for name in names:
         yield from as_chunks(tensors[name].detach().cpu().contiguous())

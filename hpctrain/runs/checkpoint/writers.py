@@ -37,7 +37,7 @@ def file_numbers(tensors: Mapping[str, Placed]) -> dict[str, int]:
     filled = 0
     for name, placed in tensors.items():
         if filled >= FILE_BYTES:
-            number = number + 1
+            number += 1
             filled = 0
         numbers[name] = number
         filled += placed.tensor.nbytes
@@ -68,10 +68,12 @@ def assign_writers(
         tensors = parts[part].tensors
         known = checksums.get(part, {})
         unknown = [name for name in numbers if name not in known]
-        sums = dict(
-            zip(unknown, checksum_each_tensor(tensors[n].tensor for n in unknown), strict=True)
-        )
-        rows = [(n, at, sums.get(n) or known[n], _spans(tensors[n])) for n, at in numbers.items()]
+        computed = checksum_each_tensor(tensors[name].tensor for name in unknown)
+        sums = dict(known)
+        sums.update(zip(unknown, computed, strict=True))
+        rows = [
+            (name, number, sums[name], _spans(tensors[name])) for name, number in numbers.items()
+        ]
         claims[f"{part}/{kind}"] = digest(rows)
     by_rank = comm.allgather_json(claims)
     holders = {}
@@ -80,10 +82,13 @@ def assign_writers(
         equal = [rank for rank, other in enumerate(by_rank) if other.get(label) == claims[label]]
         if kind == "common":
             holders[part, kind] = equal
-        elif set(equal).issuperset(expected := _ranks_with_copies(comm, parts, kind)):
-            holders[part, kind] = expected
-    pairs = [pair for other in by_rank for pair in other.items()]
-    return _with_owners(parts, groups, holders, comm.topology), len(set(pairs)) < len(pairs)
+        else:
+            expected = _ranks_with_copies(comm, parts, kind)
+            if set(equal).issuperset(expected):
+                holders[part, kind] = expected
+    all_claims = [claim for other in by_rank for claim in other.items()]
+    is_any_shared = len(set(all_claims)) < len(all_claims)
+    return _with_owners(parts, groups, holders, comm.topology), is_any_shared
 
 
 def predict_own_tensors(comm: Communicator, parts: Mapping[str, State]) -> dict[str, State]:
@@ -113,12 +118,14 @@ def _shared_groups(parts: Mapping[str, State]) -> Iterator[tuple[_Group, dict[st
                 and not (placed.is_common or name.startswith(_MAY_DIFFER) or placed.tensor.is_meta)
                 and (kind == "replica" or placed.owner is None)
             }
-            if later := {name: at for name, at in file_numbers(tensors).items() if at}:
+            # The tensors of file 0 stay with their first holder.
+            later = {name: number for name, number in file_numbers(tensors).items() if number > 0}
+            if later:
                 yield (part, kind), later
 
 
 def _spans(placed: Placed) -> object:
-    return placed.pieces and placed.pieces.spans
+    return placed.pieces.spans if placed.pieces else None
 
 
 def _ranks_with_copies(comm: Communicator, parts: Mapping[str, State], kind: str) -> list[int]:

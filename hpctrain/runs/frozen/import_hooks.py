@@ -170,9 +170,9 @@ class _AddedModuleFinder:
         search_path = sys.path if path is None else path
         for entry in search_path:
             finder = sys.path_importer_cache.get(entry or os.getcwd())
-            if isinstance(finder, _FolderFinder) and (
-                spec := FileFinder.find_spec(finder, fullname, target)
-            ):
+            if not isinstance(finder, _FolderFinder):
+                continue
+            if spec := FileFinder.find_spec(finder, fullname, target):
                 return spec
         return None
 

@@ -193,7 +193,8 @@ def acquire_folder_lock(
         OSError: The folder cannot be read or written.
     """
     me = LockOwner.for_current_process(environment, str(run.resolve()))
-    for poll in range(max(round(timing.expiry_s / timing.poll_s), 2)):
+    n_polls = max(round(timing.expiry_s / timing.poll_s), 2)
+    for poll in range(n_polls):
         (run / LEASES_DIR).mkdir(parents=True, exist_ok=True)
         number = latest_lock_number(run)
         # This node's view of the folder can be seconds old. The server rejects a number that is
@@ -217,7 +218,8 @@ def latest_lock_number(run: Path) -> int:
     Each job that locks the folder takes the next number, from 1. Returns 0 if it was never locked.
     """
     try:
-        return max(map(int, filter(str.isdigit, os.listdir(run / LEASES_DIR))), default=0)
+        numbers = [int(name) for name in os.listdir(run / LEASES_DIR) if name.isdigit()]
+        return max(numbers, default=0)
     except OSError as error:
         if error.errno in FILE_GONE_ERRNOS:
             return 0
@@ -327,7 +329,7 @@ def _wait_for_lock_release(
         before = last
         last = _read_heartbeat(folder)
         if last != before:
-            changes = changes + 1
+            changes += 1
             silent_s = 0.0
         else:
             # Time spent blocked on the file system does not count against the owner.

@@ -153,7 +153,8 @@ def _broadcast_checkpoint_info(
     """Broadcast rank 0's checkpoint description (path, step, world size), or None. Collective."""
     pairs = [(entry.name, entry.reason) for entry in local.rejected] if local else []
     if comm.rank == 0:
-        payload = comm.broadcast_json(local and (str(local.path), local.step, local.size, pairs))
+        description = (str(local.path), local.step, local.size, pairs) if local else None
+        payload = comm.broadcast_json(description)
     else:
         payload = verify_until_answer(comm)
     if payload is None:
@@ -168,6 +169,7 @@ def find_enclosing_run_folder(path: Path) -> Path | None:
 
     Such a folder is recognized by its config.toml.
     """
+    # A checkpoint lies two levels below its run: RUN/checkpoints/step-N.
     for folder in (path, *path.resolve().parents[:2]):
         if RunFolder(folder).config.is_file():
             return folder

@@ -67,7 +67,8 @@ def select_run_folder(
         return SelectedRunFolder(RunFolder(new), False, f"new run {new}{hint}")
     try:
         mode = file_mode(out)
-        occupied = mode and (not S_ISDIR(mode) or any(map(_is_user_file, os.listdir(out))))
+        exists = mode != 0
+        occupied = any(map(_is_user_file, os.listdir(out))) if S_ISDIR(mode) else exists
     except OSError as error:
         raise make_write_error(out, error) from None
     if occupied and not _is_run_folder(out):
@@ -186,7 +187,7 @@ def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Pa
 
 def _create_numbered_folder(name: str, base: Path) -> Path:
     existing = _list_numbered_runs(name, base)
-    number = existing[0][0] + 1 if existing else 1
+    number = max((taken for taken, _ in existing), default=0) + 1
     while True:
         path = base / f"{name}-{number:03d}"
         try:

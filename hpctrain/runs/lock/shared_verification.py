@@ -35,10 +35,12 @@ def verify_on_all_ranks(
 
 def verify_until_answer(comm: Communicator, keeper: TensorKeeper | None = None) -> Any:
     """Verify the checkpoints that rank 0 asks for, and return what it broadcasts next."""
-    while isinstance(message := comm.broadcast_json(None), dict) and "verify" in message:
+    while True:
+        message = comm.broadcast_json(None)
+        if not isinstance(message, dict) or "verify" not in message:
+            return message
         with warn_if_slow(f"checking {message['verify']}"):
             _verify_own_files(comm, Path(message["verify"]), message["files"], keeper)
-    return message
 
 
 def _verify_own_files(
@@ -63,6 +65,7 @@ def _check_own_files(
     if keeper:
         keeper.kept.clear()  # these belong to a newer checkpoint, which was rejected
         # At another world size, a rank may verify more than it has memory for.
-        if max(map(manifest.writer_of, files)) + 1 == comm.size:
+        saved_size = max(map(manifest.writer_of, files)) + 1
+        if saved_size == comm.size:
             hasher = keeper.hash_file
     manifest.check_files(folder, own, hasher)

@@ -111,7 +111,9 @@ class BackgroundFileWriter:
                 self._condition.wait_for(lambda: self._queue or self._closing)
                 if not self._queue:
                     return
-                tasks, self._queue, n_submitted = self._queue, {}, self._n_submitted
+                tasks = self._queue
+                self._queue = {}
+                n_submitted = self._n_submitted
             for task in tasks:
                 self._run_task(task)
             with self._condition:

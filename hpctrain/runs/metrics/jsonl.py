@@ -5,6 +5,7 @@ JSON has no inf or NaN, so such a value is written as null, with its text under 
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import math
@@ -93,7 +94,7 @@ class JsonlWriter:
             if written < len(block):
                 # A full disk causes a partial write. Roll it back, so that no half line remains.
                 os.ftruncate(self._file, before)
-                raise OSError(28, os.strerror(28), str(self.path))
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
         except OSError as error:
             self._buffer_lines(lines)
             if not self._warned:
@@ -146,7 +147,8 @@ class JsonlWriter:
             pending = self._pending
             pending[:0] = first
             pending += last
-            if excess := max(len(pending) - _MAX_PENDING_LINES, 0):
+            excess = len(pending) - _MAX_PENDING_LINES
+            if excess > 0:
                 del pending[:excess]
                 self._n_dropped += excess
 

@@ -222,7 +222,7 @@ def _has_valid_type(name: str, value: object) -> bool:
         return isinstance(value, _FIELD_TYPES[name])
     if isinstance(value, bool) or not isinstance(value, int | float):
         return False
-    return -1e300 < value < 1e300
+    return -1e300 < value < 1e300  # excludes inf, NaN and integers too large for a float
 
 
 class MetricsWriter(JsonlWriter):

@@ -217,13 +217,14 @@ class RunLogger:
         sums = self._unlogged_sums
         self._unlogged_sums = None
         if self._recorder and sums and sums.samples:
+            from_step, to_step = covered or (None, None)
             self._log_record(
                 "step",
                 clock,
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
-                loss_from_step=covered and covered[0],
-                loss_to_step=covered and covered[1],
+                loss_from_step=from_step,
+                loss_to_step=to_step,
                 **self._step_fields,
                 **noise(),
                 **self._mean_time_and_bytes(sums),
@@ -251,7 +252,7 @@ class RunLogger:
     ) -> None:
         """Log an evaluation's results, with user-defined metrics and the best value so far."""
         fields = {"eval_s": eval_s, "metrics": metrics or None}
-        self._log_record("eval", clock, **results, **fields, **best or {})
+        self._log_record("eval", clock, **results, **fields, **(best or {}))
 
     def save_best_model(self, tensors: Mapping[str, Tensor]) -> None:
         """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
@@ -452,7 +453,8 @@ class RunLogger:
     def _log_record(self, kind: LineKind, clock: TrainingProgress, **values: object) -> None:
         if self._recorder is None:
             return
-        samples = clock.samples if clock.samples or not clock.step else None  # without a loader
+        has_no_loader = clock.step > 0 and clock.samples == 0
+        samples = None if has_no_loader else clock.samples
         line = self._recorder.write(kind, clock.step, samples=samples, epoch=clock.epoch, **values)
         self._progress.show_metrics(line)
         if self._tensorboard:

@@ -32,7 +32,7 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
     """
     totals = dict.fromkeys((*SUMMED_FIELDS, GROUP_BYTES_FIELD, *START_FIELDS), 0.0)
     end = step
-    means = None
+    means = None  # the step line at `end`, whose means cover the steps since the line before it
 
     def add(line: Line, n_steps: int) -> None:
         for name in (*SUMMED_FIELDS, GROUP_BYTES_FIELD):

@@ -85,7 +85,9 @@ class TensorBoardWriter:
 
     def _write_scalars(self, line: Line) -> None:
         line = dict(line)
-        first, last = (line.pop(name, None) for name in ("loss_from_step", "loss_to_step"))
+        first = line.pop("loss_from_step", None)
+        last = line.pop("loss_to_step", None)
+        # A loss that replicas report late belongs in the middle of the steps that it covers.
         if first is not None:
             late = {name: line.pop(name) for name in ("loss", "accuracy")}
             self._write_scalars({"kind": line["kind"], "step": (first + last) // 2, **late})

@@ -35,7 +35,9 @@ class PendingJob:
         """
         try:
             lines = (self.folder / self.script).read_text(errors="replace").splitlines()
-            folders = [shlex.split(line, comments=True) for line in lines if line[:4] == "out="]
+            folders = [
+                shlex.split(line, comments=True) for line in lines if line.startswith("out=")
+            ]
         except (OSError, ValueError):
             return False
         out_paths = [self.folder / argv[0].removeprefix("out=") for argv in folders]

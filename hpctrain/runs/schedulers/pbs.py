@@ -58,15 +58,20 @@ class PbsScheduler:
 
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         jobs = [job_id] if job_id else try_query_scheduler("qselect", *_qselect_args_for_name(name))
-        lines = jobs and try_query_scheduler("qstat", jobs[-1])
+        if jobs is None:
+            return None
+        lines = try_query_scheduler("qstat", jobs[-1]) if jobs else []
         if lines is None:
             return None
-        line = "".join(lines[-1:])  # id, name, user, time, state, queue
-        return "" if line.split()[-2:-1] == [_SUBJOB_FINISHED] else line
+        line = lines[-1] if lines else ""
+        columns = line.split()  # id, name, user, time, state, queue
+        state = columns[-2] if len(columns) >= 2 else ""
+        return "" if state == _SUBJOB_FINISHED else line
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
         if not check_output("qselect", *_qselect_args_for_name(name)).strip():
             return None
+        # R and E stand for running and exiting.
         running = check_output("qselect", *_qselect_args_for_name(name), "-s", f"RE{_ARRAY_BEGUN}")
         return "running" if running.strip() else "waiting"
 
@@ -85,6 +90,7 @@ class PbsScheduler:
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         pending = []
+        # H, Q and W stand for held, queued and waiting.
         job_ids = try_query_scheduler("qselect", *_qselect_args_for_name(name), "-s", "HQW")
         for job_id in job_ids or ():
             for job in _query_job_attributes(job_id).values():
@@ -127,7 +133,8 @@ class PbsScheduler:
         self, environment: Mapping[str, str]
     ) -> tuple[dict[str, object], Iterator[str]]:
         width = _max_job_array_size()
-        return {"at_once": width} if width else {}, _describe_queues()
+        keys: dict[str, object] = {"at_once": width} if width else {}
+        return keys, _describe_queues()
 
 
 def _qselect_args_for_name(name: str) -> tuple[str, ...]:
@@ -155,7 +162,8 @@ def _max_job_array_size() -> int:
     A larger job array never leaves the routing queue.
     """
     try:
-        listing = json.loads(run_command("qstat", "-Q", "-f", "-F", "json")[1])
+        _, stdout, _ = run_command("qstat", "-Q", "-f", "-F", "json")
+        listing = json.loads(stdout)
         queues = {str(name): dict(queue) for name, queue in listing["Queue"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return 0  # a PBS without JSON

@@ -14,4 +14,7 @@ SCHEDULERS: dict[str, Scheduler] = {"slurm": SlurmScheduler(), "pbs": PbsSchedul
 
 def detect_scheduler() -> Scheduler | None:
     """Return the batch scheduler whose commands are on PATH, or None. Local."""
-    return next((s for s in SCHEDULERS.values() if any(map(shutil.which, s.commands))), None)
+    for scheduler in SCHEDULERS.values():
+        if any(shutil.which(command) for command in scheduler.commands):
+            return scheduler
+    return None

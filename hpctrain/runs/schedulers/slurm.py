@@ -82,7 +82,10 @@ class SlurmScheduler:
         lines = _query_squeue("--me", "--format=%A %T %j") or []
         rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
         active = ("RUNNING", "COMPLETING")
-        return [QueuedJob(i, name, "running" if s in active else "waiting") for i, s, name in rows]
+        return [
+            QueuedJob(job_id, name, "running" if state in active else "waiting")
+            for job_id, state, name in rows
+        ]
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
         filters = ["--me", f"--name={name}", "--states=PENDING", *_cluster_args(cluster)]
@@ -108,7 +111,8 @@ class SlurmScheduler:
         return ["scancel", *_cluster_args(cluster), job_id]
 
     def parse_cluster_name(self, script: str) -> str:
-        return "".join(re.findall(r"(?:^|\s)(?:--clusters?[= ]|-M ?)(\S+)", script)[-1:])
+        names: list[str] = re.findall(r"(?:^|\s)(?:--clusters?[= ]|-M ?)(\S+)", script)
+        return names[-1] if names else ""
 
     def detect_mpi_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
@@ -190,7 +194,10 @@ def _list_partitions(environment: Mapping[str, str]) -> list[str]:
     try:
         return check_output("sinfo", "-h", "-o", _SINFO_FORMAT).splitlines()
     except BackendError as error:
-        if "SLURM_CLUSTERS" in environment or len(names := _list_clusters()) < 2:
+        if "SLURM_CLUSTERS" in environment:
+            raise
+        names = _list_clusters()
+        if len(names) < 2:
             raise
         raise BackendError(
             f"{error}. There are several clusters ({', '.join(names)}): name the one that the "
@@ -231,12 +238,15 @@ def _describe_cluster(rows: list[str], environment: Mapping[str, str]) -> Iterat
     gpus = {f"{kind}:{count}" for kind, count in re.findall(_GPU_GRES_RE, "\n".join(rows)) if kind}
     if len(gpus) > 1:
         yield f"GPUs by their kinds: --gpus-per-node {' or '.join(sorted(gpus))}"
-    if len(names := _list_clusters()) > 1 and "SLURM_CLUSTERS" not in environment:
+    names = _list_clusters()
+    if len(names) > 1 and "SLURM_CLUSTERS" not in environment:
         yield f"Clusters (--directive=--clusters=NAME): {', '.join(names)}"
     associations = _query_sacctmgr("assoc", f"user={getpass.getuser()}", "format=account,qos")
+    table = [row.split("|") for row in associations]
     for title, column in (("Accounts (--account)", 0), ("Qualities of service (--qos)", 1)):
-        columns = ("".join(row.split("|")[column : column + 1]) for row in associations)
-        if names := sorted({name for text in columns for name in text.split(",") if name}):
+        cells = [row[column] for row in table if column < len(row)]
+        names = sorted({name for cell in cells for name in cell.split(",") if name})
+        if names:
             yield f"{title}: {', '.join(names)}"
 
 

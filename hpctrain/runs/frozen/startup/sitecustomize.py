@@ -13,6 +13,8 @@ from functools import lru_cache
 from types import ModuleType
 
 _FOLDER = os.path.dirname(__file__)
+_EXIT_INTERNAL = 70
+_EXIT_RETRY = 71
 _OLDEST_PYTHON = (3, 10)
 """An older interpreter belongs to a tool of the system, and is left alone."""
 
@@ -43,7 +45,8 @@ def _use_frozen_code(path: str) -> None:
     except Exception as error:
         sys.stderr.write("hpctrain: " + str(error) + "\n")
         sys.stderr.flush()
-        os._exit(getattr(error, "exit_code", 71 if isinstance(error, OSError) else 70))
+        default_code = _EXIT_RETRY if isinstance(error, OSError) else _EXIT_INTERNAL
+        os._exit(getattr(error, "exit_code", default_code))
 
 
 def _observe_program() -> None:
