@@ -8,7 +8,8 @@ from typing import Annotated, Literal
 import typer
 
 from hpctrain.cli.arguments import Checkpoint, SetOption
-from hpctrain.cli.console_output import load_run_config, print_escaped, unmute_stderr_on_all_ranks
+from hpctrain.cli.console_output import print_escaped, unmute_stderr_on_all_ranks
+from hpctrain.cli.saved_config import load_run_config
 from hpctrain.launch.submit_options import MAX_COUNT
 
 

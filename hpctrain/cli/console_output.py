@@ -10,12 +10,7 @@ from hpctrain.errors import escape_control_chars
 from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
     from rich.console import Console
-
-    from hpctrain.config.loader import LoadedConfig
 
 
 def print_escaped(
@@ -53,24 +48,6 @@ def _escape_non_ascii(character: str) -> str:
     if code <= 0xFFFF:
         return f"\\u{code:04x}"
     return f"\\U{code:08x}"
-
-
-def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
-    """Load the configuration of a run folder. Local.
-
-    It first lists the user-defined functions outside the project that the configuration imports,
-    because the folder may come from somebody else.
-
-    Raises:
-        ConfigError: The configuration is invalid.
-    """
-    from hpctrain.config.loader import load_config, merge_config_layers
-    from hpctrain.config_base import find_external_functions
-
-    tree, _, _ = merge_config_layers(run / "config.toml", overrides)
-    for function in find_external_functions(tree, run.parent):
-        print_to_stderr(f"the run's configuration calls {function}")
-    return load_config(run / "config.toml", overrides)
 
 
 def make_rich_console() -> Console:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import typer
 
 from hpctrain.cli.arguments import Checkpoint, Json, SetOption
-from hpctrain.cli.console_output import load_run_config, print_escaped, unmute_stderr_on_all_ranks
+from hpctrain.cli.console_output import print_escaped, unmute_stderr_on_all_ranks
+from hpctrain.cli.saved_config import load_run_config
 
 _EVALUATION_OVERRIDES = (
     "record.progress=none",

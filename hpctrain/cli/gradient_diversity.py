@@ -9,6 +9,7 @@ import typer
 
 from hpctrain.cli import console_output
 from hpctrain.cli.arguments import SetOption
+from hpctrain.cli.saved_config import load_run_config
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
@@ -68,7 +69,7 @@ def diversity(
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")
     run = None if checkpoint is None else find_enclosing_run_folder(checkpoint)
     if run and not config:
-        loaded = console_output.load_run_config(run, set_ or [])
+        loaded = load_run_config(run, set_ or [])
     else:
         loaded = load_config(config, set_ or [])
 

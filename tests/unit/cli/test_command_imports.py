@@ -35,7 +35,7 @@ def test_run_starts_the_script_without_importing_another_command():
     report = json.loads(subprocess.check_output(argv, text=True))
     assert report["argv"] == ["program", "--lr", "0.1"]
     imported = set(report["modules"]) & set(MODULE_OF.values())
-    assert imported == {"hpctrain.cli.main", MODULE_OF["run"]}
+    assert imported == {MODULE_OF["run"]}
 
 
 @pytest.mark.cold

@@ -23,7 +23,7 @@ RELEASED = Path(__file__).resolve().parents[2] / "released" / "0.1.0/topk"
 
 def refusal(monkeypatch, *argv):
     errors = io.StringIO()
-    monkeypatch.setattr(main, "_original_streams", (sys.stdout, errors))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, errors))
     assert main.run_command_line([*map(str, argv)]) in (2, 65, 78)
     return errors.getvalue()
 
