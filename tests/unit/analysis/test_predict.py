@@ -370,7 +370,7 @@ def test_released_runs(tmp_path):
     assert hpctrain.load(run)(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
     with pytest.raises(UsageError, match="has no best model"):
         hpctrain.load(run, weights="best")
-    with pytest.raises(UsageError, match='this one has "digits"'):
+    with pytest.raises(UsageError, match='This run has "digits"'):
         predict(run, "new.csv")
     with pytest.raises(UsageError, match="trained by a script"):
         hpctrain.load(ROOT / "tests/released/0.3.0/exchange-topk")
