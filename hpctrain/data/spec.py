@@ -108,7 +108,7 @@ class Closable(Protocol):
 
 
 SAME_SPLIT_HINT = "the validation set is the training set"
-"""The `DataSets.question` hint for a validation set that is the training set."""
+"""The `DataSets.hint` for a validation set that is the training set."""
 
 
 @accept_released_field_orders
@@ -129,7 +129,7 @@ class DataSets:
     """Values of [data] keys that were not configured but inferred from the data."""
     classes: Sequence[str] = ()
     """The class names, if the data has them."""
-    doubt: str = ""
+    class_error: str = ""
     """A message, with a remedy, if the classes look like a mistake, such as folders named train and
     test. It may not matter to a model with its own loss.
     """
@@ -141,7 +141,7 @@ class DataSets:
     """Messages, each with a remedy, on data that are probably not read as the user means them."""
     columns: str = ""
     """A summary of the target and feature columns of tabular data."""
-    question: str = ""
+    hint: str = ""
     """A hint that the data may be misinterpreted, with the config key that would correct it."""
     unreadable: Collection[str] = ()
     """Files that this rank has failed to read so far, and replaced with others."""

@@ -125,8 +125,8 @@ def check_class_labels(module: nn.Module, data: DataSets) -> None:
     """
     if data.spec.task != "classification" or hasattr(module, "per_sample_loss"):
         return
-    if data.doubt:
-        raise DataError(data.doubt)
+    if data.class_error:
+        raise DataError(data.class_error)
     if data.spec.n_outputs == 1:
         raise DataError(
             "all samples are of one class (data.n_outputs = 1), so there is nothing to tell apart; "

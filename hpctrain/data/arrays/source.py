@@ -132,7 +132,7 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
             "input": preprocessing.plan_inputs(config, inputs, rows),
             "target": preprocessing.plan_targets(config, targets, rows + config.lead),
         }
-        spec, question = _infer_spec(config, train, targets)
+        spec, hint = _infer_spec(config, train, targets)
     for trained, held_out in ((inputs[0], inputs[-1]), (targets[0], targets[-1])):
         if len(trained.steps.mean) not in (0, 1, held_out.n_channels):
             raise DataError(
@@ -140,7 +140,7 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
                 f"and training samples {trained.shape}. Give both the same channels"
             )
     steps = {"inputs": asdict(inputs[0].steps), "targets": asdict(targets[0].steps)}
-    notes = [question, *_describe_gaps(measured, len(rows))]
+    notes = [hint, *_describe_gaps(measured, len(rows))]
     became_floats = inputs[0].steps.fill and not inputs[0].steps.keeps_integers
     if became_floats and preprocessing.may_be_ids(config, inputs):
         notes.append("gaps make the inputs floats: padded ids? then data.decode = false")
@@ -150,7 +150,7 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
     return {
         "reading": arguments[-1] | steps,
         "spec": asdict(spec),
-        "question": "; ".join(filter(None, notes)),
+        "hint": "; ".join(filter(None, notes)),
         "warnings": [*filter(None, [_warn_of_interruptions(splits), _warn_of_slow_reads(train)])],
     }
 
@@ -161,7 +161,7 @@ def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) ->
     train, test = factory(*arguments)
     rows = split_rows(config, train, test, holds_out_last=config.lead > 0)
     spec = TypeAdapter(Spec).validate_python(inspection["spec"])
-    data = wrap_datasets(config, train, test, rows, spec, inspection["question"], seed)
+    data = wrap_datasets(config, train, test, rows, spec, inspection["hint"], seed)
     data.windows = [*data.windows, train.files]
     data.warnings = inspection["warnings"]
     statistics = {
@@ -182,7 +182,7 @@ def _infer_spec(
     # An ignored label changes the model for two classes, so a mere declaration is not enough.
     if are_labels and any(map(preprocessing.may_have_unlabeled_samples, targets)):
         config = config.model_copy(update={"ignore_index": steps.gap_label})
-    spec, question = infer_spec(config, train)
+    spec, hint = infer_spec(config, train)
     sides = {"inputs": train.input_array, "targets": train.target_array}
     spec = replace(
         spec,
@@ -191,7 +191,7 @@ def _infer_spec(
         has_gaps=not are_labels and any(array.declares_gaps for array in targets),
         channels_last=tuple(key for key, array in sides.items() if array.steps.channels_last),
     )
-    return spec, question
+    return spec, hint
 
 
 def _describe_gaps(measured: Mapping[str, Statistics | None], n_rows: int) -> Iterator[str]:

@@ -59,8 +59,8 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     factory, arguments = config.get_dataset_factory()
     with temporary_seed(_FACTORY_SEED):
         train, test = factory(*arguments)
-        spec, question = infer_spec(config, train)
-    return wrap_datasets(config, train, test, split_rows(config, train, test), spec, question, seed)
+        spec, hint = infer_spec(config, train)
+    return wrap_datasets(config, train, test, split_rows(config, train, test), spec, hint, seed)
 
 
 def wrap_datasets(
@@ -69,12 +69,12 @@ def wrap_datasets(
     test: Any,
     rows: tuple[Rows, Rows],
     spec: Spec,
-    question: str,
+    hint: str,
     seed: int,
 ) -> DataSets:
     """Make map-style datasets readable in batches, and start the data-loading processes. Local.
 
-    `rows` comes from `split_rows`, and `spec` and `question` come from `infer_spec`.
+    `rows` comes from `split_rows`, and `spec` and `hint` come from `infer_spec`.
     """
     is_opaque = spec.form == OPAQUE_FORM
     reader = _make_batch_collator(config.kind, config.collate, is_opaque)
@@ -96,7 +96,7 @@ def wrap_datasets(
         chosen = f"{fields['targets']} from {fields['inputs']}"
     names = getattr(unwrap_subset(train), "classes", ())
     named = len(names) == spec.n_outputs and all(isinstance(name, str) for name in names)
-    hints = (chosen, question, SAME_SPLIT_HINT if test is train else "")
+    hints = (chosen, hint, SAME_SPLIT_HINT if test is train else "")
     return DataSets(
         splits[0],
         splits[1],
@@ -105,7 +105,7 @@ def wrap_datasets(
         processes=config.workers,
         found=fields,
         classes=list(names) if named else (),
-        question="; ".join(filter(None, hints)),
+        hint="; ".join(filter(None, hints)),
     )
 
 
@@ -113,7 +113,7 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
     """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
-        The `Spec`, and a hint for `DataSets.question`.
+        The `Spec`, and the `DataSets.hint`.
     """
     if len(dataset) == 0:
         raise DataError(f'data.kind = "{config.kind}": the training set is empty')
@@ -142,17 +142,17 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
     task, targets, n_outputs = _infer_task(config, inputs, targets)
     if config.is_for_built_in_model and dtype == "int64" and task != "language":
         dtype = "float32"  # only a language model or a user's embedding takes integers as ids
-    question = ""
+    hint = ""
     if task == "regression":
         if all_targets is not None and not config.collate:
-            question = label_type_detection.diagnose_regression_targets(all_targets)
+            hint = label_type_detection.diagnose_regression_targets(all_targets)
         if n_outputs is None:
             n_outputs = targets[0].numel()
     elif n_outputs is None:
-        n_outputs, question = _count_classes(config, task, dataset, reader, targets, all_targets)
+        n_outputs, hint = _count_classes(config, task, dataset, reader, targets, all_targets)
     many_labels = task == "classification" and targets.ndim > 1
     spec = Spec(task, shape, dtype, n_outputs, many_labels, config.ignore_index)  # type: ignore[arg-type]
-    return replace(spec, target_shape=tuple(targets.shape[1:])), question
+    return replace(spec, target_shape=tuple(targets.shape[1:])), hint
 
 
 def _has_opaque_batch(dataset: Any, reader: BatchCollator) -> bool:

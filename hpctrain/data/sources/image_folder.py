@@ -86,7 +86,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, 3, config.side, config.side)
     scan = run_on_local_rank_zero(node, lambda: {"found": _scan_class_folders(config)})
-    classes, files, doubt, every, warnings = scan["found"]
+    classes, files, class_error, every, warnings = scan["found"]
     labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
     files = [list(chain.from_iterable(group)) for group in files]
     if not files[1]:
@@ -121,9 +121,9 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         processes=n_procs,
         found={"every_folder": every},
         classes=classes,
-        doubt=doubt,
+        class_error=class_error,
         warnings=warnings,
-        question=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
+        hint=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
         unreadable=bad,
     )
 
@@ -162,7 +162,7 @@ def _scan_class_folders(
     """Scan the training and validation folders for classes and image files.
 
     Returns:
-        The class names; each class's files in both folders; `DataSets.doubt`; whether
+        The class names; each class's files in both folders; `DataSets.class_error`; whether
         `every_folder` changes the result; and `DataSets.warnings`.
     """
     folders = config.find_data_files()

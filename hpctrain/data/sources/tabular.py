@@ -74,7 +74,7 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
     task = meta["task"]
     shape = train.inputs.shape[1:]
     spec = Spec(task, shape, "float32", meta["n_outputs"], target_mean=mean, target_std=std)
-    keys = ("found", "classes", "question", "columns", "input_columns", "matched_by_value")
+    keys = ("found", "classes", "hint", "columns", "input_columns", "matched_by_value")
     details = {key: meta[key] for key in (*keys, "warnings")}
     return DataSets(train, test, spec, windows=shared.windows, **details)
 
@@ -556,10 +556,10 @@ def _encode_targets(
         if text:
             raise ConfigError(f"{path}: {text[0]} holds text, and a regression needs numbers")
         values = np.stack([column.to_numpy() for column in columns], axis=1)
-        question = "" if config.task else diagnose_regression_targets(values)
+        hint = "" if config.task else diagnose_regression_targets(values)
         if len(columns) > 1 and config.standardise:
-            question = "rmse is in their standard deviations"
-        meta = {"n_outputs": len(columns), "classes": [], "question": question, "found": {}}
+            hint = "rmse is in their standard deviations"
+        meta = {"n_outputs": len(columns), "classes": [], "hint": hint, "found": {}}
         return values, meta | {"task": task}
     if len(columns) > 1:
         raise ConfigError("data.targets: a classification has one column")
@@ -586,8 +586,8 @@ def _encode_targets(
         raise DataError(
             f"{path}: {columns[0].name} differs in nearly every row, so it has no classes"
         )
-    question = "" if text or config.task else 'numbers to predict? then data.task = "regression"'
-    meta = {"n_outputs": len(names), "classes": names, "question": question}
+    hint = "" if text or config.task else 'numbers to predict? then data.task = "regression"'
+    meta = {"n_outputs": len(names), "classes": names, "hint": hint}
     return classes, meta | {"task": task, "found": {"classes": names}}
 
 

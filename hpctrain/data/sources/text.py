@@ -53,7 +53,7 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
     spec = Spec("language", (config.context,), "int64", shared.metadata["n_tokens"])
     train = TokenWindowDataset(parts["train"], config.context, seed)
     test = TokenWindowDataset(parts["test"], config.context)
-    return DataSets(train, test, spec, windows=shared.windows, question=shared.metadata["question"])
+    return DataSets(train, test, spec, windows=shared.windows, hint=shared.metadata["hint"])
 
 
 def _load_token_ids(config: Text, node: Communicator, seed: int) -> DataSets:
@@ -77,8 +77,8 @@ def _load_token_ids(config: Text, node: Communicator, seed: int) -> DataSets:
         datasets[split] = TokenWindowDataset(tokens, config.context, shift_seed, n_tokens)
         datasets[split].check_ids(first_piece[:_CHECKED_AT_START], first_piece)
     spec = Spec("language", (config.context,), "int64", n_tokens)
-    question = _question_token_type(config, texts["train"], n_tokens)
-    return DataSets(datasets["train"], datasets["test"], spec, question=question)
+    hint = _hint_at_token_type(config, texts["train"], n_tokens)
+    return DataSets(datasets["train"], datasets["test"], spec, hint=hint)
 
 
 def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
@@ -126,12 +126,12 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
                 _write_tokens_to_arrays(corpus, codebook, dests)
         return {}
 
-    question = _question_token_type(config, train, n_tokens)
-    metadata = {"mapped": mapped, "n_tokens": n_tokens, "question": question}
+    hint = _hint_at_token_type(config, train, n_tokens)
+    metadata = {"mapped": mapped, "n_tokens": n_tokens, "hint": hint}
     return ArrayLoadPlan(shapes, fill, metadata)
 
 
-def _question_token_type(config: Text, file: _TextFile, n_tokens: int) -> str:
+def _hint_at_token_type(config: Text, file: _TextFile, n_tokens: int) -> str:
     """Return a hint for the start lines if `data.tokens` is possible but doubtful, else ""."""
     is_by_bytes = config.tokens == "byte" and isinstance(file, MappedTokenFile)
     if is_by_bytes and looks_like_token_ids(file.path):

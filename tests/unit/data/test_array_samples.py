@@ -62,8 +62,8 @@ def test_tokens_with_an_unused_fill_value_stay_ids_for_a_built_in_model():
 
 def test_a_short_last_axis_gets_a_hint():
     write_hdf5("a.h5", x=normal(9, 8, 8, 2), y=normal(9))
-    assert "data.channels_last = true" in load_arrays(**PLAIN).question
-    assert not load_arrays(**PLAIN, channels_last=True).question
+    assert "data.channels_last = true" in load_arrays(**PLAIN).hint
+    assert not load_arrays(**PLAIN, channels_last=True).hint
 
 
 def test_only_the_default_validation_batch_shrinks_for_large_fields():
@@ -101,7 +101,7 @@ def test_statistics_are_those_of_the_training_rows_without_their_gaps(monkeypatc
     std = np.nanstd(training, (0, 2, 3), keepdims=True)
     expected = np.nan_to_num((values[data.test.rows] - mean) / std)
     np.testing.assert_allclose(read_all(data.test)[0], expected, atol=1e-8)
-    assert data.question == "16 gaps (4.17 %) in 16 training inputs"
+    assert data.hint == "16 gaps (4.17 %) in 16 training inputs"
     with pytest.raises(ConfigError, match="data.std has 1 value.* 2 channel"):
         load_arrays(**PLAIN, standardize=True, std=[1.0])
 
@@ -145,7 +145,7 @@ def test_a_built_in_model_gets_the_unrounded_mean_for_a_gap_among_integers():
 
 def test_ids_whose_padding_is_a_gap_get_a_hint_that_keeps_them_ids():
     write_hdf5("a.h5", x=([[3, 0]] * 10, {"_FillValue": 0}), y=normal(10))
-    assert "data.decode = false" in load_arrays(**PLAIN).question
+    assert "data.decode = false" in load_arrays(**PLAIN).hint
     assert load_arrays(**PLAIN, decode=False).spec.input_dtype == "int64"
 
 

@@ -146,7 +146,7 @@ def test_float_labels_get_a_hint_and_work_as_classes(form, folder, tmp_path):
 )
 def test_suspicious_targets_get_a_hint(targets, question, folder, tmp_path):
     np.save(tmp_path / "y.npy", targets)
-    assert load(folder, inputs="x.npy", targets=str(tmp_path / "y.npy")).question == question
+    assert load(folder, inputs="x.npy", targets=str(tmp_path / "y.npy")).hint == question
 
 
 def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):

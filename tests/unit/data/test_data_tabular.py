@@ -220,7 +220,7 @@ def test_statistics_are_those_of_the_training_rows(tmp_path):
 def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, question, tmp_path):
     text = "mark,size,age\n" + "".join(f"{1 + i % 5},{i}.5,{i}\n" for i in range(60))
     data = load(NamedColumns(**write_csv(tmp_path, text) | {"targets": column}, **keys))
-    assert (data.spec.task, data.question) == (task, question)
+    assert (data.spec.task, data.hint) == (task, question)
 
 
 @pytest.mark.slow

@@ -127,7 +127,7 @@ def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
     sets = load(config.with_input_target_pairs())
     assert sets.spec == Spec("classification", (2,), "float32", 2)
     assert sets.found == {"inputs": "x", "targets": "label"}
-    assert sets.question == "label from x"
+    assert sets.hint == "label from x"
     inputs, targets = sets.train.batch(np.arange(4), 0)
     named = load(CustomData(kind="hub:plain", inputs="x", targets="label")).train.batch(
         np.arange(4), 0

@@ -135,15 +135,15 @@ REAL_CORPORA = {
 def test_unusual_corpora_raise_no_alarm(tmp_path, name, tokens):
     ids, vocabulary_size = REAL_CORPORA[name]
     file = write(tmp_path / "a.bin", ids.astype(tokens).tobytes())
-    assert not load(file, tokens, vocabulary_size).question
+    assert not load(file, tokens, vocabulary_size).hint
 
 
 def test_a_doubtful_type_is_named_at_the_start(tmp_path):
     ids = write(tmp_path / "a.bin", zipf_ids(50257).astype("<u2").tobytes())
-    assert "seems to hold token ids" in load(ids, "byte", None).question
-    assert "no id above 65,535" in load(ids, "uint16", 128256).question
+    assert "seems to hold token ids" in load(ids, "byte", None).hint
+    assert "no id above 65,535" in load(ids, "uint16", 128256).hint
     for content in (PROSE, zipf_ids(256).astype("u1").tobytes()):
-        assert not load(write(tmp_path / "b.bin", content), "byte", None).question
+        assert not load(write(tmp_path / "b.bin", content), "byte", None).hint
 
 
 def test_a_large_id_late_in_the_file_is_found_in_its_batch(tmp_path, monkeypatch):
