@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -86,7 +87,8 @@ class TrainingClock:
         last batch of an epoch holds only the remaining samples.
         """
         if train.steps is not None:
-            epochs, extra_steps = divmod(train.steps, -(-samples_per_epoch // batch_global))
+            steps_per_epoch = math.ceil(samples_per_epoch / batch_global)
+            epochs, extra_steps = divmod(train.steps, steps_per_epoch)
             samples = epochs * samples_per_epoch + extra_steps * batch_global
             legacy_total = train.steps * batch_global
             return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
@@ -178,7 +180,9 @@ class TrainingClock:
         self.legacy_schedule = bool(state.counters.get("as_released", True))
         if self.legacy_schedule and self.legacy_total is not None:
             self.total_samples = self.legacy_total
-        self.local_step, self.local_samples, self.samples_before = self.step, 0, self.samples
+        self.local_step = self.step
+        self.local_samples = 0
+        self.samples_before = self.samples
         if "own" in state.tensors:  # release 0.1.0 did not store the ranks' sample counts
             self.local_step = int(state.tensors["own"].tensor[0])
         if "own_steps" in state.tensors:
@@ -220,4 +224,5 @@ class IntervalTrigger:
         self.fired = min(fired, self._count_elapsed_periods(value))
 
     def _count_elapsed_periods(self, value: float) -> int:
+        # Without the margin, 0.3 / 0.1 would be rounded down to 2.
         return int(value / self._period + 1e-9) if self._period else 0

@@ -222,7 +222,8 @@ class WatchdogConfig(Table):
     def _check_timeout_order(self) -> WatchdogConfig:
         if 0 < self.abort_s <= self.warn_s:
             raise ValueError(
-                f"abort_s = {self.abort_s:g}: 0 (never), or more than warn_s = {self.warn_s:g}"
+                f"abort_s = {self.abort_s:g}: it must be more than warn_s = {self.warn_s:g}, or 0 "
+                "to never abort"
             )
         return self
 
@@ -348,9 +349,8 @@ def import_user_object(setting: str, kind: str) -> Any:
     unwrapped = target
     while isinstance(unwrapped, functools.partial):
         unwrapped = unwrapped.func
-    if (inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)) and _is_stdlib_module(
-        unwrapped.__module__
-    ):
+    is_function_or_class = inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)
+    if is_function_or_class and _is_stdlib_module(unwrapped.__module__):
         raise _stdlib_forbidden_error(setting)
     return target
 
@@ -528,7 +528,8 @@ def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str
         A string with the key, the function and its file, for each such function.
     """
     _add_cwd_to_sys_path()
-    tree = {**tree, **{new: tree[old] for new, old in SECTION_ALIASES.items() if old in tree}}
+    by_alias = {alias: tree[name] for alias, name in SECTION_ALIASES.items() if name in tree}
+    tree = {**tree, **by_alias}
     for key in map(_dotted_kind_key, (*_CALL_SIGNATURES, *_CUSTOM_CLASS_SECTIONS)):
         for kind in _values_at_key_path(tree, key.split(".")):
             if isinstance(kind, str) and re.fullmatch(IMPORT_PATH_RE, kind):
@@ -573,7 +574,12 @@ def _locate_module(module: str) -> Path | None:
         file = getattr(sys.modules[name], "__file__", None)
     else:
         folders = list(spec.submodule_search_locations or ()) if spec else []
-        file = folders[0] if folders else spec.origin if spec and spec.has_location else None
+        if folders:
+            file = folders[0]
+        elif spec and spec.has_location:
+            file = spec.origin
+        else:
+            file = None
     return Path(file).resolve() if file else None
 
 

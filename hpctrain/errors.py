@@ -47,11 +47,15 @@ _TRANSIENT_ERRNO_TEXT = re.compile(
     re.IGNORECASE,
 )
 _ANSI_COLOR = re.compile(r"\x1b\[[\d;]*m")
+_ASCII_CONTROLS = [code for code in (*range(0x20), 0x7F) if chr(code) not in "\n\t"]
+_C1_CONTROLS = range(0x80, 0xA0)
+_LINE_SEPARATORS = (0x2028, 0x2029)
+_BIDI_CONTROLS = (0x61C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A))
+_SURROGATES = range(0xD800, 0xE000)
 _CONTROL_ESCAPES = (
-    {code: f"^{chr(code ^ 0x40)}" for code in (*range(0x20), 0x7F) if chr(code) not in "\n\t"}
-    | {code: f"\\x{code:02x}" for code in range(0x80, 0xA0)}
-    | {code: f"\\u{code:04x}" for code in (0x61C, 0x200E, 0x200F, *range(0x2028, 0x202F))}
-    | {code: f"\\u{code:04x}" for code in (*range(0x2066, 0x206A), *range(0xD800, 0xE000))}
+    {code: f"^{chr(code ^ 0x40)}" for code in _ASCII_CONTROLS}  # caret notation, as in ^C
+    | {code: f"\\x{code:02x}" for code in _C1_CONTROLS}
+    | {code: f"\\u{code:04x}" for code in (*_LINE_SEPARATORS, *_BIDI_CONTROLS, *_SURROGATES)}
 )
 
 
@@ -196,8 +200,9 @@ def check_format_version(version: object, supported: int, path: Path) -> None:
     if version is None or (isinstance(version, int) and version <= supported):
         return
     writer = _read_recorded_hpctrain_version(path)
+    release = f", {writer}" if writer else ""
     raise NewerFormatError(
-        f"{path}: written by a newer hpctrain{f', {writer}' if writer else ''} (format {version}; "
+        f"{path}: written by a newer hpctrain{release} (format {version}; "
         f"this one reads up to {supported}). Nothing was changed; use the hpctrain that wrote it, "
         "or a newer one"
     )

@@ -167,8 +167,13 @@ class Placed:
     """True if every access to `tensor` returns new memory, which the caller may keep."""
 
     def __post_init__(self) -> None:
-        if (self.placement == "pieces") != (self.pieces is not None):
-            raise ValueError(f"placement {self.placement} with pieces {self.pieces}")
+        needs_pieces = self.placement == "pieces"
+        has_pieces = self.pieces is not None
+        if needs_pieces != has_pieces:
+            raise ValueError(
+                f'got placement {self.placement} with pieces {self.pieces}; the placement "pieces" '
+                "needs the argument `pieces`, and the other placements take none"
+            )
         if self.placement == "pieces" and self.resize == "reset":
             raise ValueError("pieces take resize = sum, keep or mean; got reset")
         if self.placement == "per_rank" and self.resize == "keep":

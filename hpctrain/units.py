@@ -44,15 +44,20 @@ def format_memory(n_bytes: float) -> str:
 def format_duration(duration_s: float) -> str:
     """Format seconds in a suitable unit, such as "2.5 h", "90 s" or "4.2 ms". Local, pure."""
     for unit, length_s in _UNIT_SECONDS.items():
-        if duration_s >= length_s * (2 if length_s > 1 else 1):
+        min_count = 2 if unit in ("d", "h", "min") else 1  # "90 s" rather than "1.5 min"
+        if duration_s >= min_count * length_s:
             return _format_with_unit(unit, duration_s / length_s)
     return _format_with_unit("s", duration_s)
 
 
 def format_hms(duration_s: float, *, days: bool = False) -> str:
     """Format seconds as HH:MM:SS, or with `days` as D-HH:MM:SS from one day on. Local, pure."""
-    n_days, rest = divmod(round(duration_s), 86400) if days else (0, round(duration_s))
-    text = f"{rest // 3600:02}:{rest // 60 % 60:02}:{rest % 60:02}"
+    minutes, seconds = divmod(round(duration_s), 60)
+    hours, minutes = divmod(minutes, 60)
+    n_days = 0
+    if days:
+        n_days, hours = divmod(hours, 24)
+    text = f"{hours:02}:{minutes:02}:{seconds:02}"
     return f"{n_days}-{text}" if n_days else text
 
 
@@ -108,7 +113,10 @@ def parse_node_hour_budget(text: object) -> float:
     """
     match = re.fullmatch(_NODE_HOURS_PATTERN, str(text).strip(), re.IGNORECASE)
     if not match or not float(match[1]):
-        raise ValueError('write "200 node-hours": the hours of all jobs times their nodes')
+        raise ValueError(
+            'write "200 node-hours": a budget is a positive number of nodes times hours, summed '
+            "over all jobs"
+        )
     return float(match[1]) * _UNIT_SECONDS["h"]
 
 

@@ -75,7 +75,9 @@ def add_aliases_to_schema(schema: dict[str, Any]) -> None:
     keys = quantize["properties"] | {"kind": {"const": "quantize"}}
     properties["exchange"]["oneOf"].append(quantize | {"properties": keys, "required": ["kind"]})
     for (name, old), (new, values) in RENAMED_KEYS.items():
-        keys = definitions[properties[name]["$ref"].rpartition("/")[2]]["properties"]
-        allowed = [*values, *(value for value in keys[new]["enum"] if value not in values.values())]
+        class_name = properties[name]["$ref"].rpartition("/")[2]
+        keys = definitions[class_name]["properties"]
+        not_renamed = [value for value in keys[new]["enum"] if value not in values.values()]
+        allowed = [*values, *not_renamed]
         description = f"Deprecated name of `{new}`."
         keys[old] = {"enum": allowed, "deprecated": True, "description": description}

@@ -39,7 +39,8 @@ def estimate_bytes_per_parameter(
     exact += _count_leader_residuals(run, levels)  # a compact checkpoint adds them to the others
     itemsize = 8 if run.train.dtype == "float64" else 4
     dropped = sum(rule.n_optional_vectors for rule in run.sync)
-    return CheckpointSize(exact, sum(count for count, _ in vectors) - dropped).times(itemsize)
+    compact = sum(count for count, _ in vectors) - dropped
+    return CheckpointSize(exact, compact).times(itemsize)
 
 
 def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
@@ -54,14 +55,17 @@ def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
 
 
 def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) -> SavedVectors:
-    """Return the vectors of the model, the optimizer and the gradient exchange."""
+    """Return the (vectors, copies) of the model, the optimizer and the gradient exchange."""
     exchange = run.exchange
     optimizer = run.optimiser
-    moments = int(optimizer.momentum > 0) if isinstance(optimizer, Sgd) else 2
+    moments = 2
+    if isinstance(optimizer, Sgd):
+        moments = 1 if optimizer.momentum > 0 else 0
     n_ranks = len(replica_of)
     n_replicas = len(set(replica_of))
     n_nodes = len(set(zip(replica_of, node_of, strict=True)))
-    weights = (1 + bool(run.train.average), n_replicas)
+    n_weight_vectors = 2 if run.train.average else 1
+    weights = (n_weight_vectors, n_replicas)
     if n_ranks == n_replicas:
         return [weights, (moments, n_replicas)]
     residuals = exchange.count_residuals(optimizer, n_replicas, n_nodes, n_ranks)

@@ -47,7 +47,8 @@ def to_toml_types(value: Any, key: str = "") -> Any:
     if in_args:
         raise ConfigError(
             f"{_LABEL}: {key} is {label}. A run writes its settings into config.toml, which holds "
-            "numbers, texts and lists: give one of these, and let your function choose by it"
+            "numbers, texts and lists: give one of these, such as a name, and let your function "
+            "create the object from it"
         )
     raise ConfigError(
         f'{_LABEL}: {key} is {label}. Give a function that returns it, as {{"kind": make}}: each '

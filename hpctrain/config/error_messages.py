@@ -64,11 +64,11 @@ def format_validation_errors(
         if first is not entry and entry["type"] == "string_pattern_mismatch":  # a custom function
             first["ctx"]["expected"] += ", package.module:function"
     # A key under another program's name is one mistake, not a missing and an unknown key.
-    suggested = {
-        match[0]
-        for path, entry in by_path.items()
-        if entry["type"] == "extra_forbidden" and (match := suggest_config_key(path, root, tree))
-    }
+    suggested: set[KeyPath] = set()
+    for path, entry in by_path.items():
+        if entry["type"] == "extra_forbidden" and (match := suggest_config_key(path, root, tree)):
+            meant_key, _ = match
+            suggested.add(meant_key)
     lines = [
         format_validation_error(entry, root, tree, label, origins)
         for path, entry in by_path.items()
@@ -90,14 +90,16 @@ def format_validation_error(
         origins: The layer that set each key.
     """
     path, owner = resolve_error_location(root, tree, error["loc"])
-    set_by = [origins[path[:n]] for n in range(len(path), 0, -1) if path[:n] in origins]
-    at = path
-    if error["type"] in ("union_tag_invalid", "own"):
-        at = (*path, "kind")
-        set_by = [origins[at]] if at in origins else set_by
+    key_and_sections = [path[:length] for length in range(len(path), 0, -1)]
+    set_by = [origins[prefix] for prefix in key_and_sections if prefix in origins]
+    faulty_key = path
+    if error["type"] in ("union_tag_invalid", "own"):  # "own" is an unusable user-defined kind
+        faulty_key = (*path, "kind")
+        if faulty_key in origins:
+            set_by = [origins[faulty_key]]
     elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
         set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
-    origin = _format_key_source(next(iter(set_by), label), at)
+    origin = _format_key_source(set_by[0] if set_by else label, faulty_key)
     dotted = truncate_for_message(printed_spelling(".".join(map(str, path))))
     value = error["input"]
     message = error["msg"].removeprefix("Value error, ")
@@ -122,9 +124,10 @@ def format_validation_error(
         case "list_type" if isinstance(value, Mapping):
             return f"{origin}: {dotted} may be repeated: write [[{dotted}]], not [{dotted}]"
         case "union_tag_not_found":
-            key = max(at for at, part in enumerate(path) if isinstance(part, str))
-            parent = resolve_error_location(root, tree, path[: key + 1])[1] or root
-            models = _iter_pydantic_models(parent.model_fields[str(path[key])].annotation)
+            # The path of a repeated section ends in its number, which names no field.
+            name_index = max(index for index, part in enumerate(path) if isinstance(part, str))
+            parent = resolve_error_location(root, tree, path[: name_index + 1])[1] or root
+            models = _iter_pydantic_models(parent.model_fields[str(path[name_index])].annotation)
             kinds = [_model_discriminator(model) for model in models]
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
@@ -134,7 +137,8 @@ def format_validation_error(
         case "own":
             return f"{origin}: {message}"
         case "value_error" if isinstance(value, dict | BaseModel):
-            return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
+            section = f"[{dotted}] " if dotted else ""
+            return f"{origin}: {section}{message}"
     return f"{origin}: {dotted} = {_toml_excerpt(value)}: {_bad_value_hint(error, value, message)}"
 
 
@@ -158,7 +162,8 @@ def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
     spelling = _respell_as_import_path(value)
     synonym, _, note = VALUE_SYNONYMS.get(word, "").partition(": ")
     if synonym and synonym in by_casefold:
-        return f'; did you mean "{synonym}"?{note and " " + note} (allowed: {", ".join(allowed)})'
+        remark = f" {note}" if note else ""
+        return f'; did you mean "{synonym}"?{remark} (allowed: {", ".join(allowed)})'
     if spelling and any(":" in name for name in allowed):
         matches = [spelling]
     else:
@@ -183,7 +188,7 @@ def suggest_config_key(
     other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
     single = {name: kind for name, kind in kinds.items() if get_origin(kind) is not list}
-    sections = [name for name, kind in single.items() if [*_iter_pydantic_models(kind)]]
+    sections = [name for name, kind in single.items() if any(_iter_pydantic_models(kind))]
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 
@@ -214,7 +219,7 @@ def _unknown_key_hint(
     suggested = (printed_spelling(str(suggested[0])), *suggested[1:])
     hint = f'"{suggested[-1]}"'
     if is_elsewhere:
-        place = f"in [{suggested[0]}]" if suggested[1:] else "above all tables"
+        place = f"in [{suggested[0]}]" if len(suggested) > 1 else "above all tables"
         hint = f'"{".".join(map(str, suggested))}"' if origin == "--set" else f"{hint} {place}"
     return f"; did you mean {hint}?" + (f" It is {note}" if note else "")
 

@@ -58,7 +58,9 @@ def example_config_name(name_or_path: str) -> str:
 def describe_example_config(path: Path) -> str:
     """Describe an example config file by the first clause of its opening comment. Local."""
     comment = " ".join(line.lstrip("# ") for line in _leading_comment_lines(read_config_text(path)))
-    return re.split(r"[.:;](?: |$)", re.sub(r" \(.*?\)|\.toml", "", comment))[0]
+    without_asides = re.sub(r" \(.*?\)|\.toml", "", comment)
+    clauses = re.split(r"[.:;](?: |$)", without_asides)
+    return clauses[0]
 
 
 def render_example_config(name: str) -> str:
@@ -137,5 +139,6 @@ def _split_toml_sections(lines: list[str]) -> Iterator[_TomlSection]:
         else:
             section.keys[next(iter(statement))] = text
         pending = []
-    section.keys[next(reversed(section.keys))] += "".join(f"\n{line}" for line in pending)
+    last_key = list(section.keys)[-1]
+    section.keys[last_key] += "".join(f"\n{line}" for line in pending)  # the closing comments
     yield section

@@ -116,10 +116,11 @@ def merge_config_layers(
         layers = _read_inheritance_chain(Path(source), [])
     if overrides:
         changes = parse_cli_overrides(overrides)
-        if _asks_full_for_replicas(layers[0][1], changes):
+        _, base_file = layers[0]
+        if _asks_full_for_replicas(base_file, changes):
             label += ", as the example full-leader because of exchange.scope"
             example = _read_packaged_example("full-leader")
-            if "micro_batch" not in layers[0][1]["batch"]:  # a copy from 0.7.0 keeps its passes
+            if "micro_batch" not in base_file["batch"]:  # a copy from 0.7.0 keeps its passes
                 del example["batch"]["micro_batch"]
             layers[0] = (label, example)
         layers.append(("--set", changes))

@@ -90,6 +90,7 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
     if isinstance(run.data, ItemSource):
         updates = _find_saved_reading(run.data, saved)
     elif run.data.kind == "images":
+        # A run that has saved no such key is older than the key, and keeps the old behavior.
         if saved.get("every_folder", saved.get("kind") == "images"):
             updates["every_folder"] = True
         if saved.get("kind") == "images" and not saved.get("exif_orientation"):
@@ -119,8 +120,10 @@ def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, An
 
 
 def _has_non_nfc_unicode(value: object) -> bool:
-    if isinstance(value, dict | list):
-        return any(map(_has_non_nfc_unicode, value.values() if isinstance(value, dict) else value))
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list):
+        return any(map(_has_non_nfc_unicode, value))
     return isinstance(value, str) and not is_normalized("NFC", value)
 
 

@@ -29,7 +29,10 @@ _EVAL_METRICS = ("loss", "accuracy", "rmse")
 
 def _validate_run_name(name: str) -> str:
     if not name.strip() or "/" in name:
-        raise ValueError("names a folder below runs/; --out names one elsewhere")
+        raise ValueError(
+            'names a folder below runs/, so it must not be empty or contain "/"; --out names one '
+            "elsewhere"
+        )
     return make_run_name(name)
 
 
@@ -141,7 +144,8 @@ class Run(Table):
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
             raise ValueError(
-                "[[sync]] rules synchronize replicas, and an exchange over all ranks keeps one: "
+                "[[sync]] rules synchronize replicas, and an exchange over all ranks keeps one "
+                "replica only: "
                 'set exchange.kind = "none", or exchange.scope = "node", or drop the rules'
             )
         if not self.sync and self.exchange.scope != "world":
@@ -165,8 +169,8 @@ class Run(Table):
             )
         if self.train.average and self.sync:
             raise ValueError(
-                "train.average is of one model, and [[sync]] keeps several, whose mean is measured "
-                "anyway: drop one of the two"
+                "train.average is of one model's weights, but [[sync]] trains several replicas, "
+                "and already evaluates their mean: remove train.average or the [[sync]] rules"
             )
         if self.train.precision == "tf32" and self.train.device == "cpu":
             raise ValueError('train.precision = "tf32" needs train.device = "cuda" or "auto"')
@@ -202,8 +206,8 @@ class Run(Table):
         self.optimiser.check_keeps_second_moments()
         if self.exchange.gives == "update":
             raise ValueError(
-                'batch.metric = "optimizer" does not reach the second moments of exchange.gives = '
-                '"update"; drop it, or set exchange.gives = "gradient"'
+                'batch.metric = "optimizer" cannot read the second moments of exchange.gives = '
+                '"update"; remove batch.metric, or set exchange.gives = "gradient"'
             )
         if any(rule.momentum == "reset" for rule in self.sync):
             raise ValueError(
@@ -245,8 +249,8 @@ class Run(Table):
         modes = {rule.momentum for rule in self.sync} - {"keep"}
         if modes and self.exchange.gives == "update":
             raise ValueError(
-                f'sync.momentum = "{min(modes)}" does not reach the momentum of exchange.gives = '
-                '"update"; drop it, or set exchange.gives = "gradient"'
+                f'sync.momentum = "{min(modes)}" cannot change the momentum of exchange.gives = '
+                '"update"; remove sync.momentum, or set exchange.gives = "gradient"'
             )
         weighted = any(isinstance(rule, Average) and rule.weights != "equal" for rule in self.sync)
         if weighted and self.exchange.gives == "update":

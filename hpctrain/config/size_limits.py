@@ -21,6 +21,7 @@ _TOO_LARGE = 10**MAX_DIGITS
 _SHOWN_CHARACTERS = 200
 _KEY_PART = r"""(?:[\w-]+|"[^"\\\n]*(?:\\.[^"\\\n]*)*"|'[^'\n]*')"""
 _DEEP_KEY = rf"[\n\[{{,](?:[ \t]*{_KEY_PART}[ \t]*\.){{{MAX_DEPTH}}}"
+"""Matches `MAX_DEPTH` bare or quoted names, each followed by a dot, wherever a key can begin."""
 
 
 def check_toml_key_depth(text: str, label: str) -> None:

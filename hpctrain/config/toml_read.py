@@ -23,10 +23,10 @@ _NO_BREAK_SPACE = "\u00a0"
 _SYNTAX_FIXES = [
     ("quotes are straight", "[“”„‟«»]", '"'),
     ("quotes are straight", "[‘’‚‛]", "'"),  # noqa: RUF001 - these are what it is about
-    ("the bracket is open", r"^(\[\w+)$", r"\1]"),
+    ("the closing bracket is missing", r"^(\[\w+)$", r"\1]"),
     ("a table is named in brackets", r"^(\w+):$", r"[\1]"),
     ("a table's name stands alone on its line", r"^(\[\w+\]) *(?=\w)", r"\1\n"),
-    ("it is one =", r"(?<=[\w ])[:=]=", "="),
+    ("a key is followed by a single =", r"(?<=[\w ])[:=]=", "="),
     ("keys and values are joined by =", r"^([\w.]+) *: *(?=\S)", r"\1 = "),
     ("keys and values are joined by =", r"^([\w.]+) +(?=[^\s=])", r"\1 = "),
     ("comments begin with #", r"\s//\s", " # "),
@@ -61,8 +61,9 @@ def explain_toml_syntax_error(text: str, error: str) -> str:
     number = int(match[1]) if match and len(match[1]) < 9 else len(lines)
     line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
     shown = truncate_for_message(line)
-    if (blank := _no_break_space_hint(lines)) or not line:
-        return f": not valid TOML: {error}{blank}"
+    space_hint = _no_break_space_hint(lines)
+    if space_hint or not line:
+        return f": not valid TOML: {error}{space_hint}"
     start = f", line {number}: "
     if len(line) > _MAX_REPAIRED_LINE_LENGTH:
         return f": not valid TOML: {truncate_for_message(error)}: {shown}"
@@ -87,7 +88,9 @@ def _find_duplicate_key_line(heads: list[str]) -> int:
     `heads` holds each line's key, and ends with the duplicate. Without a match, the last line's
     number is returned.
     """
-    return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
+    duplicate = heads[-1]
+    earlier = [number for number, head in enumerate(heads[:-1], start=1) if head == duplicate]
+    return earlier[-1] if earlier else len(heads)
 
 
 def _suggest_toml_line_fix(line: str) -> tuple[str, str] | None:
@@ -103,7 +106,8 @@ def _suggest_toml_line_fix(line: str) -> tuple[str, str] | None:
         if fixed == code:
             continue
         code = fixed
-        rules = [*rules, *({rule} - {*rules})]
+        if rule not in rules:
+            rules.append(rule)
         try:
             tomllib.loads(code)
         except ValueError:
@@ -188,7 +192,9 @@ def find_key_line(text: str, key: Sequence[str | int]) -> int:
             name, equals, _ = line.partition("=")
             if word not in name or not re.search(rf"(?<!\w){re.escape(word)}(?!\w)", name):
                 continue
-            start = "\n".join([*lines[:number], f"{name}{equals and '= 0'}"])
+            # Parse the text up to here. A value may continue on later lines, so 0 replaces it.
+            last_line = f"{name}= 0" if equals else name
+            start = "\n".join([*lines[:number], last_line])
             parsed += len(start)
             if parsed > _SEARCH_CHARACTERS:
                 return 0

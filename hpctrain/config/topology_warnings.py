@@ -76,7 +76,7 @@ def small_batch_warnings(run: Run, ranks: int) -> Iterator[str]:
     per_pass = run.batch.micro_for(ranks)
     if run.batch.micro_batch or per_pass is None:
         return
-    largest_share = -(-batch // ranks)  # rounded up
+    largest_share = (batch + ranks - 1) // ranks  # rounded up
     if per_pass <= _MAX_TINY_MICRO_BATCH and per_pass < largest_share:
         yield (
             f"batch.batch_global = {run.batch.batch_global} on {ranks} rank(s) gives passes of "
@@ -126,8 +126,9 @@ def sync_scaling_warnings(
 ) -> Iterator[str]:
     """Yield a warning for rules that send too much, or learn too little, on so many nodes."""
     for rule, group_of in zip(rules, by_rule, strict=True):
-        counts = (max(_count_group_members(of, group_of)) for of in (replica_of, topology.node_of))
-        if warning := rule.traffic_warning(min(counts)):
+        n_replicas = max(_count_group_members(replica_of, group_of))
+        n_nodes = max(_count_group_members(topology.node_of, group_of))
+        if warning := rule.traffic_warning(min(n_replicas, n_nodes)):
             yield warning
 
     # Replicas that another rule joins share what they learn, and so count as one.
@@ -160,7 +161,7 @@ def ineffective_exchange_warnings(
         if exchange == Dense(scope="node"):
             return  # it only makes each node a replica, and asks for no method
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
-        remedy = f"{_MORE_RANKS}, or " * one_per_node
+        remedy = f"{_MORE_RANKS}, or " if one_per_node else ""
         layout = f"one rank per {'node' if one_per_node else 'replica'}"
         yield f'{layout}: there is no {method} here; {remedy}set exchange.scope = "size:2"'
         return

@@ -87,7 +87,7 @@ def _channel_mean_and_scale(
     """
     import torch
 
-    shape = (-1, *[1] * (dimensions - 2))
+    shape = [-1] + [1] * (dimensions - 2)  # (C, 1, 1) for images (B, C, H, W)
     mean = torch.tensor(mean_C, dtype=torch.float32).view(shape)
     scale = (1.0 / torch.tensor(std_C, dtype=torch.float64)).float().view(shape)
     return mean.to(device), scale.to(device)

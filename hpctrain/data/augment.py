@@ -49,10 +49,15 @@ def sample_crop_flip_params(
     """
     bits_B = per_sample_seeds(RngPurpose.AUGMENT, seed, epoch, samples_B)
     n_offsets = np.uint64(2 * PAD + 1)
-    mask = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 offsets is below 1e-7
-    top_B = ((bits_B & mask) * n_offsets >> np.uint64(28)).astype(np.intp)
-    left_B = ((bits_B >> np.uint64(28) & mask) * n_offsets >> np.uint64(28)).astype(np.intp)
-    return top_B, left_B, (bits_B >> np.uint64(63)).astype(bool)
+    # Each offset scales a field of 28 random bits, so the bias of the 9 offsets is below 1e-7.
+    field_bits = np.uint64(28)
+    mask = np.uint64(2**28 - 1)
+    top_field_B = bits_B & mask
+    left_field_B = (bits_B >> field_bits) & mask
+    top_B = (top_field_B * n_offsets) >> field_bits
+    left_B = (left_field_B * n_offsets) >> field_bits
+    highest_bit_B = bits_B >> np.uint64(63)
+    return top_B.astype(np.intp), left_B.astype(np.intp), highest_bit_B.astype(bool)
 
 
 def _reflect_pad(images_BCHW: np.ndarray) -> np.ndarray:
@@ -60,6 +65,7 @@ def _reflect_pad(images_BCHW: np.ndarray) -> np.ndarray:
     count, channels, height, width = images_BCHW.shape
     padded = np.empty((count, channels, height + 2 * PAD, width + 2 * PAD), images_BCHW.dtype)
     padded[:, :, PAD:-PAD, PAD:-PAD] = images_BCHW
+    # Mirror at the left, right, top and bottom edge, without repeating the edge itself.
     padded[:, :, PAD:-PAD, :PAD] = images_BCHW[:, :, :, PAD:0:-1]
     padded[:, :, PAD:-PAD, -PAD:] = images_BCHW[:, :, :, -2 : -2 - PAD : -1]
     padded[:, :, :PAD] = padded[:, :, 2 * PAD : PAD : -1]

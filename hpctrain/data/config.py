@@ -63,9 +63,11 @@ class Source(Table):
                 'partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
                 '"iid"'
             )
-        if (self.partition == "dirichlet") != (self.alpha is not None):
+        needs_alpha = self.partition == "dirichlet"
+        has_alpha = self.alpha is not None
+        if needs_alpha != has_alpha:
             raise ValueError(
-                'alpha belongs to partition = "dirichlet", and only to it; got partition = '
+                'partition = "dirichlet" needs alpha, and the others take none; got partition = '
                 f'"{self.partition}" and {"no alpha" if self.alpha is None else "an alpha"}'
             )
         return self
@@ -569,7 +571,7 @@ class NamedColumns(Source):
     def _check_split_and_mean_std(self) -> NamedColumns:
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
-        if (len(self.mean), len(self.target_mean)) != (len(self.std), len(self.target_std)):
+        if len(self.mean) != len(self.std) or len(self.target_mean) != len(self.target_std):
             raise ValueError("give mean and std for the same columns")
         return self
 
@@ -630,7 +632,9 @@ class Text(OnDisk):
     @model_validator(mode="after")
     def _check_tokenizer(self) -> Text:
         if self.has_token_ids:
-            if (self.vocabulary_size is None) == (self.tokenizer is None):
+            has_size = self.vocabulary_size is not None
+            has_tokenizer = self.tokenizer is not None
+            if has_size == has_tokenizer:
                 raise ValueError(
                     f'tokens = "{self.tokens}" needs either vocabulary_size, such as 50257, or the '
                     "tokenizer that made the ids"
@@ -748,7 +752,7 @@ class Synthetic(Source):
         if self.task != "linear" and self.outputs < 2:
             raise ValueError(f'task = "{self.task}" has at least 2 classes; got outputs = 1')
         if self.task != "mlp" and self.hidden is not None:
-            raise ValueError(f'hidden belongs to task = "mlp"; got task = "{self.task}"')
+            raise ValueError(f'hidden applies only to task = "mlp"; got task = "{self.task}"')
         return self
 
     def _has_class_labels(self) -> bool:
@@ -790,7 +794,8 @@ class CustomData(ItemSource):
             raise ValueError("inputs and targets name fields of the items: give both or neither")
         if self.inputs and self.collate:
             raise ValueError(
-                "collate makes pairs of items by itself: drop inputs and targets, or collate"
+                "a collate function selects the fields of the items itself: drop inputs and "
+                "targets, or collate"
             )
         return self
 

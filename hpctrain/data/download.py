@@ -67,8 +67,12 @@ def find_verified_download(file: DownloadableFile, folders: Iterable[Path]) -> P
     """
     published_compressed = Path(file.path).suffix in COMPRESSED
     names = [file.path] if published_compressed else compressed_name_variants(file.path)
-    copies = ([f / name for name in names if os.path.exists(f / name)] for f in folders)
-    for path in next(filter(None, copies), []):
+    copies: list[Path] = []
+    for folder in folders:
+        copies = [folder / name for name in names if os.path.exists(folder / name)]
+        if copies:
+            break
+    for path in copies:
         digest = hashlib.new(file.algorithm, usedforsecurity=False)
         with suppress(OSError, DataError):
             as_published = path.name == Path(file.path).name

@@ -181,7 +181,8 @@ def read_spread_blocks(path: Path, n_blocks: int) -> bytes:
         blocks = []
         for index in range(n_blocks):
             start = index * (size - _BLOCK_BYTES) // (n_blocks - 1)
-            file.seek(start + -start % 8)
+            aligned_start = (start + 7) // 8 * 8
+            file.seek(aligned_start)
             blocks.append(file.read(_BLOCK_BYTES))
     return b"".join(blocks)
 
@@ -211,7 +212,8 @@ def check_memmap_not_truncated(array: Any) -> None:
     """
     if not isinstance(array, np.memmap):
         return
-    needed, size = array.offset + array.nbytes, array._mmap.size()  # type: ignore[attr-defined]
+    needed = array.offset + array.nbytes
+    size = array._mmap.size()  # type: ignore[attr-defined]
     if size < needed:
         raise DataError(
             f"{array.filename}: became shorter while the run read it: {size:,} bytes of "

@@ -14,6 +14,7 @@ _MAX_INSPECTED = 1 << 20
 _MAX_CLASSES = 1000
 _MIN_IDS = 20
 _ID_NAME = re.compile(r"(^|[\W_])(?i:id|idx|key|no|nr)\.?$|^(?i:id)[\W_]|[a-z]I[dD]$")
+"""Matches names such as "id", "order_no", "ID_customer" and "userId"."""
 
 
 def unwrap_subset(dataset: Any) -> Any:
@@ -51,7 +52,8 @@ def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndar
         if not np.isfinite(values).all() or (values % 1).any() or (values < 0).any():
             return None
         return targets.astype(np.int64)
-    if ((targets != 0) & (targets != 1)).any() or (targets.sum(1) != 1).any():
+    is_one_hot = ((targets == 0) | (targets == 1)).all() and (targets.sum(1) == 1).all()
+    if not is_one_hot:
         return None
     classes: np.ndarray = targets.argmax(1)
     return classes
@@ -72,7 +74,9 @@ def min_max_class_label(labels: Any, ignored: int | None) -> tuple[int, int]:
         counted = chunk if ignored is None else chunk[chunk != ignored]
         if counted.size:
             ranges.append((int(counted.min()), int(counted.max())))
-    return min((low for low, _ in ranges), default=0), max((high for _, high in ranges), default=0)
+    smallest = min((low for low, _ in ranges), default=0)
+    largest = max((high for _, high in ranges), default=0)
+    return smallest, largest
 
 
 def diagnose_regression_targets(values: Any) -> str:

@@ -90,9 +90,9 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
         target = dst / source.relative_to(src)
         listing = _list_files_by_folder(src, list_matches(source))
         _prepare_stage_dir(dst, listing, private / "copied.jsonl")
-        pairs = ((src / sub / n, dst / sub / n) for sub in listing for n in listing[sub])
-        pending = [(a, b) for a, b in pairs if not _is_copy_up_to_date(a, b)]
-        sizes = {a: a.stat().st_size for a, _ in pending}
+        names = (Path(folder, name) for folder in listing for name in listing[folder])
+        pending = [name for name in names if not _is_copy_up_to_date(src / name, dst / name)]
+        sizes = {name: (src / name).stat().st_size for name in pending}
         total = sum(sizes.values())
         size = format_bytes(total)
         free = shutil.disk_usage(private).free
@@ -104,7 +104,7 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
         started = logged = time.monotonic()
         done = 0
         with ThreadPoolExecutor(_COPY_THREADS) as pool:
-            jobs = {pool.submit(_copy_atomically, a, b): a for a, b in pending}
+            jobs = {pool.submit(_copy_atomically, src / name, dst / name): name for name in pending}
             try:
                 for job in as_completed(jobs):
                     job.result()

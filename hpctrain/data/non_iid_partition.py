@@ -103,9 +103,10 @@ def train_test_split(
         members = rng.permutation(np.flatnonzero(labels_N == label))
         is_test[members[: round(fraction * len(members))]] = True
     if is_test.all() or not is_test.any():
+        alternative = f", or {instead}" if instead else ""
         raise DataError(
             f"data.test_fraction = {share} holds out {'all' if is_test.any() else 'none'} of the "
-            f"{n_samples:,} samples; change it{instead and f', or {instead}'}"
+            f"{n_samples:,} samples; change it{alternative}"
         )
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 

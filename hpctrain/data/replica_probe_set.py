@@ -77,7 +77,8 @@ def hold_out_scoring_samples(samples: Samples, count: int, seed: int) -> tuple[S
     """
     if count >= len(samples):
         raise ConfigError(
-            f"sync.probe_samples = {count} takes all {len(samples)} training samples; keep some"
+            f"sync.probe_samples = {count} takes all {len(samples)} training samples; lower it, so "
+            "that some are left to train on"
         )
     picked = make_seeded_generator(RngPurpose.PROBE, seed).permutation(len(samples))[:count]
     rest = np.ones(len(samples), bool)

@@ -97,8 +97,8 @@ def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
     else:
         return {}
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
-    names = {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
-    return {key: _describe_file(source, key, name) for key, name in names.items()}
+    used = [key for key in keys if getattr(source, key) or key not in optional]
+    return {key: _describe_file(source, key, getattr(source, key)) for key in used}
 
 
 def _describe_file(source: config.Source, key: str, name: str) -> _RequiredFile:

@@ -105,13 +105,14 @@ def _cgroup_free_bytes(root: Path) -> Iterator[int]:
         if kind not in ("", "memory"):
             continue
         top = root / "sys/fs/cgroup" / kind
-        maximum, used, cached, shared = (
-            ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_cache", "total_shmem")
-            if kind
-            else ("memory.max", "memory.current", "file", "shmem")
-        )
+        is_v1 = kind == "memory"
+        maximum = "memory.limit_in_bytes" if is_v1 else "memory.max"
+        used = "memory.usage_in_bytes" if is_v1 else "memory.current"
+        cached = "total_cache" if is_v1 else "file"
+        shared = "total_shmem" if is_v1 else "shmem"
         cgroup = top / path.strip("/")
-        for folder in (cgroup, *cgroup.parents[: len(cgroup.parts) - len(top.parts)]):
+        depth = len(cgroup.parts) - len(top.parts)
+        for folder in (cgroup, *cgroup.parents[:depth]):
             try:
                 pairs = (line.split() for line in (folder / "memory.stat").read_text().splitlines())
                 stats = {name: int(value) for name, value in pairs}
@@ -138,7 +139,8 @@ def load_into_shared_memory(
     def plan_and_describe() -> dict[str, Any]:
         plan = make_plan()
         plans.append(plan)
-        _check_free_memory(_compute_array_offsets(plan.arrays)[1])
+        _, needed_bytes = _compute_array_offsets(plan.arrays)
+        _check_free_memory(needed_bytes)
         shapes = {name: [list(s), np.dtype(d).str] for name, (s, d) in plan.arrays.items()}
         return {"arrays": shapes, "facts": plan.metadata}
 
@@ -205,7 +207,8 @@ def _check_free_memory(nbytes: int) -> None:
     if free is not None and nbytes > free:
         raise errors.DataError(
             f"the dataset needs {format_bytes(nbytes)} and this node has {format_bytes(free)} "
-            "free: take fewer samples (data.limit_train), or fetch its files again if it is smaller"
+            "free: take fewer samples (data.limit_train). If the dataset should be smaller, a "
+            "header may be damaged: fetch its files again"
         )
 
 
@@ -220,5 +223,6 @@ def _compute_array_offsets(shapes: Shapes) -> tuple[dict[str, tuple[int, int, Sh
         dtype = np.dtype(dtype_like)
         size = math.prod(shape) * dtype.itemsize
         layout[name] = (end, size, shape, dtype)
-        end += -(-size // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES
+        n_blocks = (size + _ALIGNMENT_BYTES - 1) // _ALIGNMENT_BYTES
+        end += n_blocks * _ALIGNMENT_BYTES
     return layout, end

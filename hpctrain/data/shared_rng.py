@@ -53,12 +53,13 @@ class TorchPythonNumpyRngs:
         assert version == 3
         python_gauss = [0.0 if gauss is None else 1.0, gauss or 0.0]
         legacy: Any = self.numpy.get_state(legacy=True)
+        _, numpy_keys, *position_and_gauss = legacy
         return {
             "torch": self.torch.get_state(),
             "python": torch.tensor(mt_state, dtype=torch.int64, device="cpu"),
             "python_gauss": torch.tensor(python_gauss, dtype=torch.float64, device="cpu"),
-            "numpy": torch.from_numpy(np.asarray(legacy[1]).astype(np.int64)),
-            "numpy_rest": torch.tensor(legacy[2:5], dtype=torch.float64, device="cpu"),
+            "numpy": torch.from_numpy(np.asarray(numpy_keys).astype(np.int64)),
+            "numpy_rest": torch.tensor(position_and_gauss, dtype=torch.float64, device="cpu"),
         }
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
@@ -117,7 +118,8 @@ class RankSyncedRng(TorchPythonNumpyRngs):
 
         They are this rank's checksums of its random draws, and their squares.
         """
-        return [term for n in (self._checksum, *self._last_shuffle) for term in (n, n**2)]
+        length, prior = self._last_shuffle
+        return [self._checksum, self._checksum**2, length, length**2, prior, prior**2]
 
     def verify_checksums(self, sums: list[int], ranks: int) -> bool:
         """Return True if all ranks shuffled the data identically, given all-reduced checksums.
@@ -125,12 +127,14 @@ class RankSyncedRng(TorchPythonNumpyRngs):
         If the RNG states have diverged, reseed them to a common value.
         """
         pairs = zip(sums[::2], sums[1::2], strict=True)
+        # The ranks' numbers are all equal exactly if their variance is zero.
         all_equal = [ranks * squares == total**2 for total, squares in pairs]
         same_state, same_length, same_prior = all_equal
         if not same_state:
             self.seed(sums[0])
             self._checksum = sums[0] & _MASK
         self._last_shuffle = 0, 0
+        # Shuffles of different lengths are not of one dataset, so they need not agree.
         return same_prior or not same_length
 
     def generator_for_device(self, device: torch.device) -> torch.Generator:

@@ -48,4 +48,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
 
 def _is_small_text_file(path: Path) -> bool:
     with DecompressingReader(path) as stream:
-        return all(stream.offset <= PREVIEW_BYTES for _ in iter_size_checked_chunks(stream))
+        for _ in iter_size_checked_chunks(stream):
+            if stream.offset > PREVIEW_BYTES:
+                return False
+    return True

@@ -214,7 +214,8 @@ class Unet(ModelTable):
         return (
             (spec.task == "regression" or spec.many_labels)
             and spec.input_dtype == "float32"
-            and {len(inputs), len(targets)} <= {2, 3}
+            and len(inputs) in (2, 3)
+            and len(targets) in (2, 3)
             and inputs[-2:] == targets[-2:]
         )
 
@@ -227,7 +228,9 @@ class Unet(ModelTable):
         targets = spec.target_shape
         if targets:
             hint += f" The targets have shape {targets}."
-        if len(targets) > 1 and {inputs[:2], inputs[-2:]} & {targets[:2], targets[-2:]}:
+        # The grid is the first two axes if the channels come last, and else the last two.
+        common_grids = {inputs[:2], inputs[-2:]} & {targets[:2], targets[-2:]}
+        if len(targets) > 1 and common_grids:
             hint += " If the channels are on the last axis, set data.channels_last."
         return hint
 

@@ -76,8 +76,9 @@ def _takes_spec(build: Any, args: dict[str, Any]) -> bool:
         return True
     if first.kind == first.VAR_POSITIONAL:
         return not inspect.isclass(build) or _find_forwarded_parameter(build) not in args
-    types = (type(first.default), get_origin(first.annotation) or first.annotation)
-    return first.name not in args and not any(kind in _SETTING_TYPES for kind in types)
+    annotated_type = get_origin(first.annotation) or first.annotation
+    is_setting = type(first.default) in _SETTING_TYPES or annotated_type in _SETTING_TYPES
+    return first.name not in args and not is_setting
 
 
 def _find_forwarded_parameter(model_class: Any) -> str:

@@ -101,7 +101,9 @@ def compute_logits(x_BTD: Tensor, token_VD: Tensor) -> Tensor:
 
     On a GPU the embedding matrix is padded to a number of rows that suits the tensor cores.
     """
-    padding = -len(token_VD) % _VOCAB_MULTIPLE if x_BTD.is_cuda else 0
-    if not padding:
+    n_tokens = len(token_VD)
+    if not x_BTD.is_cuda or n_tokens % _VOCAB_MULTIPLE == 0:
         return F.linear(x_BTD, token_VD)
-    return F.linear(x_BTD, F.pad(token_VD, (0, 0, 0, padding)))[..., : len(token_VD)]
+    extra_rows = _VOCAB_MULTIPLE - n_tokens % _VOCAB_MULTIPLE
+    padded_VD = F.pad(token_VD, (0, 0, 0, extra_rows))
+    return F.linear(x_BTD, padded_VD)[..., :n_tokens]

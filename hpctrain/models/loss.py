@@ -75,7 +75,7 @@ def per_sample_loss(
     if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(
             "no built-in loss fits these data. Give the model a method per_sample_loss(inputs, "
-            "targets), or per_sample_loss(batch) where items are no pairs; it returns one loss per "
+            "targets), or per_sample_loss(batch) if items are not pairs; it returns one loss per "
             "sample"
         )
     outputs = module(inputs)
@@ -130,7 +130,7 @@ def check_class_labels(module: nn.Module, data: DataSets) -> None:
     if data.spec.n_outputs == 1:
         raise DataError(
             "all samples are of one class (data.n_outputs = 1), so there is nothing to tell apart; "
-            'are the targets what was meant? Numbers to predict are task = "regression"'
+            'check the targets. To predict numbers, set data.task = "regression"'
         )
 
 
@@ -300,7 +300,8 @@ def masked_cross_entropy_sum(
         loss = F.cross_entropy(outputs.to(dtype), targets, reduction="none")
         hits = outputs.detach().argmax(1) == targets
     hits = hits & valid
-    loss_B, correct_B = (t.view(len(targets), -1).sum(1) for t in (loss.where(valid, 0), hits))
+    loss_B = loss.where(valid, 0).view(len(targets), -1).sum(1)
+    correct_B = hits.view(len(targets), -1).sum(1)
     return loss_B, correct_B.to(loss_B.dtype)
 
 
@@ -341,7 +342,8 @@ class LowMemoryCrossEntropy(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        (probability, targets), weight = ctx.saved_tensors, gradients[0]
+        probability, targets = ctx.saved_tensors
+        weight = gradients[0]
         grad = torch.empty_like(probability, dtype=ctx.logits_dtype)
         torch.mul(probability, weight[..., None], out=grad)
         of_target = (_gather_last_dim(probability, targets) - 1) * weight
@@ -362,6 +364,7 @@ def _check_axis_order(outputs: tuple[int, ...], targets: tuple[int, ...]) -> Non
     """
     if outputs == targets or math.prod(outputs) != math.prod(targets):
         return  # another size gets its own error
+    # Merging axes only drops running products: (2, 6, 8) has 2, 12, 96, and (2, 48) has 2, 96.
     output_cuts = set(accumulate(outputs, operator.mul, initial=1))
     target_cuts = set(accumulate(targets, operator.mul, initial=1))
     if output_cuts <= target_cuts or target_cuts <= output_cuts:

@@ -125,7 +125,8 @@ def _compute_outputs(module: nn.Module, shape: tuple[int, ...], dtype: str) -> n
     kept: list[float] = []
     for tensor in _iter_float_tensors(getattr(outputs, "logits", outputs)):
         values_N = tensor.detach().flatten()
-        kept += values_N[:: len(values_N) // _MAX_VALUES + 1].tolist()
+        stride = len(values_N) // _MAX_VALUES + 1
+        kept += values_N[::stride].tolist()
     return np.array(kept)
 
 

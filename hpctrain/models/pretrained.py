@@ -206,7 +206,8 @@ def _describe_missing_causality(model: Any, spec: Spec) -> str:
     """Return the error text if a model cannot predict the data's next tokens, or else ""."""
     n_embeddings = _count_embeddings(model)
     # Data for a masked model, or with a label for each token, may be read in both directions.
-    next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
+    targets_are_tokens = 2 * spec.n_outputs > n_embeddings  # labels have far fewer classes
+    next_token = spec.ignore_index is None and targets_are_tokens
     if not next_token or _may_be_causal_language_model(model, n_embeddings):
         return ""
     return (

@@ -108,7 +108,7 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         mean_C = sum_C / n
         var_C = (squares_C / n - mean_C**2).clamp_min(0.0)
         self._update_running_stats(n, mean_C.detach(), var_C.detach())
-        shape = [1, -1, *[1] * (inputs.dim() - 2)]
+        shape = [1, -1] + [1] * (inputs.dim() - 2)  # (1, C, 1, 1) for images
         scale_C = (var_C + self.eps).rsqrt()
         shift_C = torch.zeros_like(mean_C)
         if self.affine:
@@ -123,7 +123,8 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         """Copy and pickle the layer as an instance of its original class. Local."""
         reduced: Any = super().__reduce_ex__(1)  # later protocols would need the dynamic class
         make, (dynamic_class, *args), *state = reduced
-        return make, (dynamic_class.__bases__[1], *args), *state
+        _, original_class = dynamic_class.__bases__
+        return make, (original_class, *args), *state
 
     @torch.no_grad()
     def _update_running_stats(self, n: Tensor, mean_C: Tensor, var_C: Tensor) -> None:

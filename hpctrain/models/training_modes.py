@@ -40,7 +40,8 @@ def switch_hf_models_to_training(module: nn.Module) -> None:
             stay_in_eval += [part for part in model.modules() if not part.training]
         elif is_root_in_eval or _is_wholly_in_eval(unwrap_peft(model)):
             model.train()
-            stay_in_eval += filter(_is_frozen, filter(_is_normalization, model.modules()))
+            normalizations = filter(_is_normalization, model.modules())
+            stay_in_eval += [layer for layer in normalizations if _is_frozen(layer)]
     if is_root_in_eval:
         module.train()
     for part in stay_in_eval:
@@ -103,7 +104,8 @@ def _is_new_part(child: nn.Module, parent: nn.Module) -> bool:
 
 def _is_frozen(module: nn.Module) -> bool:
     """Return True if a module has parameters, and none of them is trainable."""
-    return {parameter.requires_grad for parameter in module.parameters()} == {False}
+    parameters = list(module.parameters())
+    return bool(parameters) and not any(parameter.requires_grad for parameter in parameters)
 
 
 def _is_dropout(module: nn.Module) -> bool:

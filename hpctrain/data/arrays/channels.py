@@ -75,7 +75,8 @@ class ChannelArray:
 
     def read(self, rows: np.ndarray) -> np.ndarray:
         """Return any rows as the model takes them."""
-        if not (rows[1:] > rows[:-1]).all():
+        is_ascending = (rows[1:] > rows[:-1]).all()
+        if not is_ascending:
             ordered, inverse = np.unique(rows, return_inverse=True)
             return self.read(ordered).take(inverse, axis=0)
         values = self.read_decoded(rows)

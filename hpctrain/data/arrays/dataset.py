@@ -30,6 +30,7 @@ class OnDiskArrayDataset:
         self.files = files
         arrays = inputs.arrays + targets.arrays
         self.interruptions = sorted({row for a in arrays for row in a.variable.interruptions})
+        # The first row and the first pair of each stretch between two interruptions.
         self._first_rows = np.array([0, *self.interruptions])
         lengths = np.diff([*self._first_rows, inputs.n_rows])
         self._first_pairs = np.cumsum([0, *np.maximum(lengths - lead, 0)])
@@ -44,7 +45,8 @@ class OnDiskArrayDataset:
         return int(self._first_pairs[-1])
 
     def __getitem__(self, index: int) -> tuple[np.ndarray, np.ndarray]:
-        return self.__getitems__([range(len(self))[index]])[0]
+        index = range(len(self))[index]  # resolves a negative index, or raises IndexError
+        return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[tuple[np.ndarray, np.ndarray]]:
         inputs, targets = self.read_batch(indices)

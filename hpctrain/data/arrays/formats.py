@@ -22,12 +22,13 @@ from hpctrain.errors import DataError, HpctrainError
 HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
 ZARR_METADATA = ("zarr.json", ".zmetadata", ".zarray", ".zgroup")
 
+_HDF4_SIGNATURE = b"\x0e\x03\x13\x01"
 _OTHER_FORMATS = {
     b"MATLAB 7.3": "a MATLAB 7.3 file, which is HDF5 with the axes reversed. If the samples lie "
     "along MATLAB's last axis, give it the suffix .h5; otherwise transpose the arrays first",
     b"MATLAB": "a MATLAB file. Read it with scipy.io.loadmat, and save it with numpy.savez",
     b"GRIB": "a GRIB file. Convert it to NetCDF, for example with grib_to_netcdf",
-    b"\x0e\x03\x13\x01": "an HDF4 file. Convert it with h4toh5",
+    _HDF4_SIGNATURE: "an HDF4 file. Convert it with h4toh5",
     b"PK": "a zip archive without the suffix .npz. Unpack it, or rename it if NumPy wrote it",
 }
 """What an unsupported file is and what to do with it, by its first bytes."""
@@ -199,7 +200,7 @@ def open_array_file(path: Path) -> ArrayFile:
         if start.startswith(b"\x93NUMPY"):
             return _NumpyFile(path, np.load(path, mmap_mode="r", allow_pickle=False))
         # HDF5's signature may follow a header of the user's, so its suffixes count too.
-        is_disguised = start.startswith((b"GRIB", b"\x0e\x03\x13\x01", b"PK\x03\x04"))
+        is_disguised = start.startswith((b"GRIB", _HDF4_SIGNATURE, b"PK\x03\x04"))
         if start.startswith(b"\x89HDF") or (path.suffix in HDF5_SUFFIXES and not is_disguised):
             return _Hdf5File(path, hdf5.open_hdf5(path))
     raise DataError(f"{path}: is {_describe_other_format(path, start)}")
@@ -227,7 +228,7 @@ def explain_read_errors(name: str) -> Iterator[None]:
     except Exception as error:
         if "allow_pickle" in str(error):
             raise DataError(
-                f"{name} is an array of Python objects, which may be programs, and it must hold "
+                f"{name} is an array of Python objects, whose loading could run code. It must hold "
                 "numbers; save it with a type, such as array.astype(float)"
             ) from None
         raise DataError(f"{name}: cannot be read as arrays: {error}") from None

@@ -19,6 +19,8 @@ from hpctrain.errors import DataError
 
 Names = str | list[str]
 """The value of a key such as `data.inputs`: FILE:NAME, or a list of these."""
+DEFAULT_GAP_LABEL = -100
+"""The label of a gap if the files have no common fill value; torch's default `ignore_index`."""
 
 
 @dataclass
@@ -83,7 +85,8 @@ def inspect_variables(
                     if not file.get_array(member).shape[0]:
                         continue
                     _add_file(variables[name], match, file, member, decode=decode)
-                    _check_axis_order(file, member, axis_orders[keys[name].removeprefix("test_")])
+                    side = keys[name].removeprefix("test_")  # "inputs" or "targets"
+                    _check_axis_order(file, member, axis_orders[side])
                     if needs_time:
                         spans[name].append(read_time_span(file, member))
     for name, variable in variables.items():
@@ -148,11 +151,11 @@ def _add_file(
     variable.rows_per_chunk = max(variable.rows_per_chunk, rows_per_chunk)
     if array.fill_values and dtype.kind in "iu":
         fill_value = int(array.fill_values[0].astype(dtype).astype(np.int64))
-        # One file's fill value may be a class in another file, but -100 is none.
+        # One file's fill value may be a class in another file, which the default never is.
         agrees = len(variable.files) == 1 or fill_value == variable.integer_fill_value
-        variable.integer_fill_value = fill_value if agrees else -100
+        variable.integer_fill_value = fill_value if agrees else DEFAULT_GAP_LABEL
     elif variable.integer_fill_value is not None:
-        variable.integer_fill_value = -100
+        variable.integer_fill_value = DEFAULT_GAP_LABEL
     variable.declares_gaps |= bool(array.fill_values)
 
 
@@ -162,6 +165,6 @@ def check_equal_lengths(names: Sequence[str], variables: Sequence[Variable]) -> 
     for name, variable in zip(names, variables, strict=True):
         if sum(variable.rows) != n_rows:
             raise DataError(
-                f"{names[0]} has {n_rows:,} rows and {name} {sum(variable.rows):,}: they must be "
-                "of the same samples"
+                f"{names[0]} has {n_rows:,} rows and {name} {sum(variable.rows):,}: both must "
+                "have one row for each sample"
             )

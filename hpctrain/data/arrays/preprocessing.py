@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.data.arrays.channels import ChannelArray
-from hpctrain.data.arrays.inspection import Variable
+from hpctrain.data.arrays.inspection import DEFAULT_GAP_LABEL, Variable
 from hpctrain.data.arrays.statistics import Statistics, measure_statistics
 from hpctrain.errors import ConfigError
 
@@ -103,8 +103,11 @@ def _choose_gap_label(config: ArrayFiles, splits: list[ChannelArray]) -> int:
     """Return the label that marks a gap: the fill value if possible, as a custom loss expects."""
     if config.ignore_index is not None:
         return config.ignore_index
-    first, *others = {array.arrays[0].variable.integer_fill_value for array in splits}
-    return -100 if first is None or others else first
+    fill_values = [split.arrays[0].variable.integer_fill_value for split in splits]
+    first = fill_values[0]
+    if first is None or len(set(fill_values)) > 1:
+        return DEFAULT_GAP_LABEL
+    return first
 
 
 def may_have_unlabeled_samples(targets: ChannelArray) -> bool:

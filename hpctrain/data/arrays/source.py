@@ -85,7 +85,8 @@ def open_array_datasets(
     train = open_split("inputs", "targets")
     if (test_inputs, test_targets) == (inputs, targets):
         return train, train
-    return train, open_split("test_inputs", "test_targets") if test_inputs else None
+    test = open_split("test_inputs", "test_targets") if test_inputs else None
+    return train, test
 
 
 def _names_by_key(
@@ -143,16 +144,26 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
     notes = [hint, *_describe_gaps(measured, len(rows))]
     became_floats = inputs[0].steps.fill and not inputs[0].steps.keeps_integers
     if became_floats and preprocessing.may_be_ids(config, inputs):
-        notes.append("gaps make the inputs floats: padded ids? then data.decode = false")
+        notes.append("gaps make the inputs floats: if they are padded ids, set data.decode = false")
     shape = spec.input_shape
-    if len(shape) >= 3 and 4 * shape[-1] <= min(shape[-3:-1]) and not config.channels_last:
-        notes.append(f"inputs are {shape}: channels last? then data.channels_last = true")
+    if _looks_channels_last(shape) and not config.channels_last:
+        notes.append(f"inputs are {shape}: if channels come last, set data.channels_last = true")
+    reading = arguments[-1]  # the last argument of `open_array_datasets`
+    warnings = [_warn_of_interruptions(splits), _warn_of_slow_reads(train)]
     return {
-        "reading": arguments[-1] | steps,
+        "reading": reading | steps,
         "spec": asdict(spec),
         "hint": "; ".join(filter(None, notes)),
-        "warnings": [*filter(None, [_warn_of_interruptions(splits), _warn_of_slow_reads(train)])],
+        "warnings": [warning for warning in warnings if warning],
     }
+
+
+def _looks_channels_last(shape: tuple[int, ...]) -> bool:
+    """Return True if the last axis is at most a quarter as long as the two before it."""
+    if len(shape) < 3:
+        return False
+    height, width, channels = shape[-3:]
+    return 4 * channels <= min(height, width)
 
 
 def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) -> DataSets:

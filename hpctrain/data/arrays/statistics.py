@@ -64,7 +64,8 @@ def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
         mean_C += shift_C * weight_C
         count_C += added_C
     std_C = np.sqrt(squares_C / np.maximum(count_C, 1))
-    std_C[std_C <= 1e-12 * np.abs(mean_C)] = 1
+    is_constant_C = std_C <= 1e-12 * np.abs(mean_C)  # up to rounding errors
+    std_C[is_constant_C] = 1
     n_values = len(rows) * math.prod(array.shape)
     return Statistics(mean_C.tolist(), std_C.tolist(), n_values - int(count_C.sum()), n_values)
 

@@ -83,10 +83,12 @@ class StoredArray:
                 )
             if key in self.attributes:
                 packing[key] = value
-        if packing.items() <= _NEUTRAL_PACKING.items():
+        if all(value == _NEUTRAL_PACKING[key] for key, value in packing.items()):
             packing = {}
         unsigned = str(self.get_attribute("_Unsigned"))
-        if (self.stored_dtype.kind, unsigned) in (("i", "true"), ("u", "false")):
+        becomes_unsigned = self.stored_dtype.kind == "i" and unsigned == "true"
+        becomes_signed = self.stored_dtype.kind == "u" and unsigned == "false"
+        if becomes_unsigned or becomes_signed:
             packing["_Unsigned"] = unsigned
         return packing
 

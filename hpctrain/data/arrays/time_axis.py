@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Sequence
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -62,12 +63,15 @@ def find_interruptions(spans: Sequence[TimeSpan | None]) -> list[int]:
     units = next((span.units for span in spans if span), "")
     times = [_convert(span, units) for span in spans]
     jumps = [after[0] - before[-1] for before, after in zip(times, times[1:], strict=False)]
-    forward = sorted(jump for jump in jumps if jump > 0)
-    usual_jump = forward[(len(forward) - 1) // 2] if forward else np.nan
+    forward = [jump for jump in jumps if jump > 0]
+    usual_jump = median_low(forward) if forward else np.nan
     interruptions = []
     for index, jump in enumerate(jumps, start=1):
-        # Between files of one row each, only the other jumps tell the time step.
-        steps = [*np.diff(times[index - 1][-2:]), *np.diff(times[index][:2])] or [usual_jump]
+        last_two = times[index - 1][-2:]
+        first_two = times[index][:2]
+        steps = [*np.diff(last_two), *np.diff(first_two)]
+        if not steps:  # between files of one row each, only the other jumps tell the time step
+            steps = [usual_jump]
         if not all(abs(jump - step) < _STEP_TOLERANCE * step for step in steps):
             interruptions.append(index)
     return interruptions

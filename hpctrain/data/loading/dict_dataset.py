@@ -91,7 +91,10 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
         if name not in getattr(self.dataset, "column_names", ()) or self._format_type == "custom":
             return None
         column = self.dataset.with_format("numpy", columns=[name])
-        return column[name] if getattr(column[0][name], "shape", ()) else column[:][name]
+        is_scalar = not getattr(column[0][name], "shape", ())
+        if is_scalar:
+            return column[:][name]  # reads all rows into one array
+        return column[name]
 
     def _to_input_target_pair(self, item: Mapping[str, Any]) -> tuple[Any, Any]:
         inputs = _select_item_fields(item, self._inputs)

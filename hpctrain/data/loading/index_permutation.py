@@ -16,7 +16,8 @@ class IndexPermutation:
 
     def __init__(self, n: int, rng: np.random.Generator) -> None:
         self._n = n
-        self._half_bits = np.uint64(-(-max(n - 1, 1).bit_length() // 2))
+        index_bits = max(n - 1, 1).bit_length()
+        self._half_bits = np.uint64((index_bits + 1) // 2)
         self._keys = rng.integers(2**64, size=_ROUNDS, dtype=np.uint64)
 
     def __getitem__(self, where: slice) -> np.ndarray:
@@ -34,6 +35,7 @@ class IndexPermutation:
         left = values >> bits
         right = values & ((np.uint64(1) << bits) - np.uint64(1))
         for key in self._keys:
+            # The round function is a multiply-xorshift hash, of which the highest bits are used.
             mixed = (right + key) * np.uint64(0x9E3779B97F4A7C15)
             mixed = (mixed ^ (mixed >> np.uint64(32))) * np.uint64(0xD6E8FEB86659FD93)
             left, right = right, left ^ (mixed >> (np.uint64(64) - bits))

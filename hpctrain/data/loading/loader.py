@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 
@@ -42,7 +43,7 @@ class MicroBatches:
     """The first micro-batch's copy to the GPU, once started."""
 
     def __len__(self) -> int:
-        return -(-len(self.targets) // self.size)
+        return math.ceil(len(self.targets) / self.size)
 
     def __iter__(self) -> Iterator[tuple[BatchData, BatchData]]:
         if self.copier is None:
@@ -82,7 +83,7 @@ class MicroBatches:
 
     def as_two_micro_batches(self) -> MicroBatches:
         """Return the same batch, divided into two micro-batches of about equal size. Local."""
-        return replace(self, size=-(-len(self.targets) // 2), first_transfer=None)
+        return replace(self, size=math.ceil(len(self.targets) / 2), first_transfer=None)
 
 
 @dataclass(kw_only=True)
@@ -143,12 +144,19 @@ def map_with_prefetch(
         yield from map(load, keys)
         return
     with ThreadPoolExecutor(processes) as threads:
-        futures = deque(threads.submit(load, key) for key in keys[: 2 * processes])
-        for key in [*keys[2 * processes :], *[None] * len(futures)]:
+        depth = 2 * processes
+        futures = deque(threads.submit(load, key) for key in keys[:depth])
+        for key in keys[depth:]:
             result = futures.popleft().result()
-            if key is not None:
-                futures.append(threads.submit(load, key))
+            futures.append(threads.submit(load, key))
             yield result
+        while futures:
+            yield futures.popleft().result()
+
+
+class _PendingBatch(NamedTuple):
+    step: GlobalBatchRange
+    future: Future[RankBatch]
 
 
 class PrefetchingLoader:
@@ -181,7 +189,8 @@ class PrefetchingLoader:
     ) -> None:
         self._sampler = sampler
         self._micro_batch = micro_batch
-        self._depth = prefetch = max(prefetch, 2 * processes)
+        prefetch = max(prefetch, 2 * processes)
+        self._depth = prefetch
         self._read = samples.batch
         self._is_opaque = getattr(samples, "is_opaque", False)
         self._copier: AsyncGpuCopier | None = None
@@ -192,7 +201,7 @@ class PrefetchingLoader:
                 expand = samples.to_model_inputs
             self._copier = AsyncGpuCopier(device, expand)
         self._pool = ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
-        self._prefetched: deque[tuple[GlobalBatchRange, Future[RankBatch]]] = deque()
+        self._prefetched: deque[_PendingBatch] = deque()
         self._next_step: GlobalBatchRange | None = None
         """The only step whose first micro-batch may be copied to the GPU in advance."""
 
@@ -233,11 +242,12 @@ class PrefetchingLoader:
         if self._pool is None:
             batch = self._load_batch(step)
         else:
-            if not self._prefetched or self._prefetched[0][0] != step:
+            if not self._prefetched or self._prefetched[0].step != step:
                 self._discard_prefetched()
-                self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
+                future = self._pool.submit(self._load_batch, step)
+                self._prefetched.append(_PendingBatch(step, future))
             self._fill_prefetch_queue(batch_global, samples_left)
-            batch = self._prefetched.popleft()[1].result()
+            batch = self._prefetched.popleft().future.result()
             self._prefetch_next_to_gpu()
         self._sampler.position = step.after
         return batch
@@ -276,9 +286,9 @@ class PrefetchingLoader:
         if samples_left is not None:
             samples_left -= sum(step.batch_global for step, _ in self._prefetched)
         while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
-            position = self._prefetched[-1][0].after
+            position = self._prefetched[-1].step.after
             step = self._sampler.compute_batch_range(position, batch_global, samples_left)
-            self._prefetched.append((step, self._pool.submit(self._load_batch, step)))
+            self._prefetched.append(_PendingBatch(step, self._pool.submit(self._load_batch, step)))
             if samples_left is not None:
                 samples_left -= step.batch_global
 
@@ -289,8 +299,9 @@ class PrefetchingLoader:
         """
         if self._copier is not None and self._prefetched:
             self._next_step, job = self._prefetched[0]
-            if job.done() and not job.exception() and (micro := job.result().micro_batches):
-                micro.prefetch_first_to_gpu()
+            is_loaded = job.done() and not job.exception()
+            if is_loaded and (micro_batches := job.result().micro_batches):
+                micro_batches.prefetch_first_to_gpu()
 
     def _discard_prefetched(self) -> None:
         for _, job in self._prefetched:
@@ -313,7 +324,9 @@ class PrefetchingLoader:
 
         if count:
             size = min(self._micro_batch or count, count)
-            if self._sampler.never_single and -(-count // size) > count // 2:
+            if self._sampler.never_single and count < 2 * math.ceil(count / size):
+                # A micro-batch would hold a single sample, which batch normalization cannot take.
+                # Any larger count can be split into twos and threes.
                 size = min(3, count)
             whole = None if self._is_opaque else read(slice(count))
             if whole is None or isinstance(whole[0], OpaqueBatch):
@@ -323,5 +336,11 @@ class PrefetchingLoader:
                 micro_batches = MicroBatches(*whole, size, self._copier)
             if self._copier is not None and step == self._next_step:
                 micro_batches.prefetch_first_to_gpu()
-        sizes = local.batch_global, local.batch_replica, count
-        return RankBatch(local.epoch, *sizes, micro_batches, local.starts_epoch)
+        return RankBatch(
+            epoch=local.epoch,
+            batch_global=local.batch_global,
+            batch_replica=local.batch_replica,
+            batch_local=count,
+            micro_batches=micro_batches,
+            starts_epoch=local.starts_epoch,
+        )

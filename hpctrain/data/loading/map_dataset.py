@@ -138,14 +138,15 @@ class TorchDatasetAdapter:
         if self.workers is None:
             inputs, targets = self.reader.read_batch(self.dataset, rows)
         else:
-            inputs, targets = self.workers.read_batch(int(self.name == "validation"), rows, epoch)
+            split_index = 1 if self.name == "validation" else 0
+            inputs, targets = self.workers.read_batch(split_index, rows, epoch)
         if spec.task == "own":
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'
         if isinstance(targets, NestedBatch):
             raise DataError(
-                f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0; a model "
-                'with a loss of its own takes them with task = "own"'
+                f"{prefix}: items {rows[0]} to {rows[-1]} are not (input, target) pairs of "
+                'tensors, as item 0 is; a model with a loss of its own takes them with task = "own"'
             )
         is_integer = isinstance(inputs, Tensor) and inputs.dtype in (torch.int64, torch.bool)
         if is_integer and spec.input_dtype == "float32":
@@ -178,10 +179,11 @@ class TorchDatasetAdapter:
             wrong &= targets != spec.ignore_index
         bad = torch.nonzero(wrong)
         if len(bad):
+            position = tuple(bad[0].tolist())
             raise DataError(
-                f"{prefix}: item {rows[int(bad[0, 0])]} has target {int(targets[tuple(bad[0])])}, "
+                f"{prefix}: item {rows[position[0]]} has target {int(targets[position])}, "
                 f"which is not in 0..{spec.n_outputs - 1}; set data.n_outputs, correct the data, "
-                "or set data.ignore_index where it does not count"
+                "or set data.ignore_index if the loss should ignore this value"
             )
         return inputs, targets
 
@@ -253,7 +255,7 @@ def _has_pil_image(item: Any) -> bool:
     """Return True if the item's input is a PIL image, as from torchvision without a transform."""
     is_pair = isinstance(item, tuple) and len(item) == 2
     has_image = is_pair and getattr(item[0], "mode", None) in ("L", "RGB", "RGBA")
-    return has_image and not hasattr(item[1], "getbands")
+    return has_image and not hasattr(item[1], "getbands")  # the target must not be an image too
 
 
 def _pil_to_tensor(image: Any) -> Tensor:

@@ -20,16 +20,19 @@ def temporary_seed(bits: int) -> Iterator[Callable[[int], None]]:
     Yields:
         A function that reseeds them for the next sample. GPU RNGs are not touched.
     """
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
-    shared, ACTIVE_RNG.shared = ACTIVE_RNG.shared, None  # shuffles must follow this seed too
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    torch_state = torch.get_rng_state()
+    shared = ACTIVE_RNG.shared
+    ACTIVE_RNG.shared = None  # shuffles must follow this seed too
 
     _seed_global_rngs(bits)
     try:
         yield _seed_global_rngs
     finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
-        torch.set_rng_state(states[2])
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
+        torch.set_rng_state(torch_state)
         ACTIVE_RNG.shared = shared
 
 

@@ -25,6 +25,7 @@ two. Steps in which that holds anyway are what they are without it; in the other
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -321,8 +322,8 @@ class GlobalBatchSampler:
         cursor = self.position.cursor
         used = self._samples_used(cursor)
         # Both numbers of steps are rounded up, because a short last batch is a step too.
-        steps_to_epoch_end = -(-(self._end - cursor) // batch_global)
-        steps_per_epoch = -(-self._end // batch_global)
+        steps_to_epoch_end = math.ceil((self._end - cursor) / batch_global)
+        steps_per_epoch = math.ceil(self._end / batch_global)
         if steps < steps_to_epoch_end:
             return self._samples_used(cursor + steps * batch_global) - used
         epochs, extra_steps = divmod(steps - steps_to_epoch_end, steps_per_epoch)

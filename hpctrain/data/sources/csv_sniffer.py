@@ -186,7 +186,8 @@ def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     try:
         for line in islice(io.TextIOWrapper(io.BytesIO(raw), encoding, "replace"), _START_LINES):
             lines.append(line.removesuffix("\n"))
-            n_rows += bool(line.strip()) and not line.startswith("#")
+            if line.strip() and not line.startswith("#"):
+                n_rows += 1
             if n_rows == _START_ROWS:
                 break
     except (LookupError, TypeError, UnicodeError) as error:
@@ -209,9 +210,9 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
         return {}
     first = lines[rows[0]]
     bare = _QUOTED.sub("", "\n".join(lines[number] for number in rows)).split("\n")
-    for_excel = first.lower().startswith("sep=") and len(first) > 4
+    for_excel = first.lower().startswith("sep=") and len(first) > len("sep=")
     if for_excel:
-        sep = first[4]
+        sep = first[len("sep=")]
     else:
         is_usable = isinstance(given_sep, str) and len(given_sep) == 1
         sep = str(given_sep) if is_usable else _detect_separator(bare)
@@ -222,7 +223,8 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
         rows = [*dropwhile(lambda number: _count_filled_cells(lines[number], sep) < 2, rows)]
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
-    if above and not re.search(r"[^\W\d_]{2}", first):  # NumPy writes the names as a comment
+    has_word = re.search(r"[^\W\d_]{2}", first)  # two letters in a row
+    if above and not has_word:  # NumPy writes the names as a comment
         names = lines[above[-1]].lstrip("# ")
         split = names.split(None if sep == _BLANKS else sep)
         return {"sep": sep, "skiprows": rows[0], "names": [name.strip('" ') for name in split]}
@@ -238,8 +240,12 @@ def _detect_separator(rows: list[str]) -> str:
     best = max(fits, key=fits.__getitem__)
     if 2 * fits[best] >= len(rows):
         return best
-    blanks = _longest_run_of_equal_width(rows, _BLANKS)
-    return best if fits[best] and (blanks < len(rows) or best in rows[0]) else _BLANKS
+    if not fits[best]:
+        return _BLANKS
+    blanks_fit_all_rows = _longest_run_of_equal_width(rows, _BLANKS) == len(rows)
+    if blanks_fit_all_rows and best not in rows[0]:
+        return _BLANKS
+    return best
 
 
 def _longest_run_of_equal_width(rows: list[str], sep: str) -> int:
@@ -278,7 +284,7 @@ def check_no_totals_row(path: Path, frame: Any) -> None:
     if evidence := _find_totals_label(frame) or _detect_column_sums_row(frame):
         raise DataError(
             f"{path}: {evidence}. data.options = {{ nrows = {len(frame) - 1} }} leaves it out, "
-            f"{len(frame)} keeps it"
+            f"and nrows = {len(frame)} keeps it"
         )
 
 
@@ -299,8 +305,9 @@ def _find_totals_label(frame: Any) -> str:
         if to_unicode_nfc(last.strip()) in others:
             continue
         numbers = pandas.to_numeric(above, errors="coerce").notna().all()
-        if numbers or len(others) <= len(above) // 4 or _SUMMARY.fullmatch(last.strip()):
-            return f'{name} holds "{last[:40]}" in the last row only, as sums do'
+        has_few_categories = len(others) <= len(above) // 4
+        if numbers or has_few_categories or _SUMMARY.fullmatch(last.strip()):
+            return f'{name} holds "{last[:40]}" in the last row only, like a row of sums'
     return ""
 
 
@@ -317,8 +324,11 @@ def _detect_column_sums_row(frame: Any) -> str:
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
     # Among small whole numbers, a sample within the range of the others can be a sum by chance.
-    evident_D = sums_D & (outside_D | ((last_D % 1 > 0) & ((above_ND != 0).sum(0) > 1)))
-    if len(above_ND) < 3 or not evident_D.any() or 2 * sums_D.sum() <= np.count_nonzero(last_D):
+    is_fractional_D = last_D % 1 > 0
+    has_several_terms_D = (above_ND != 0).sum(0) > 1
+    evident_D = sums_D & (outside_D | (is_fractional_D & has_several_terms_D))
+    most_are_sums = 2 * sums_D.sum() > np.count_nonzero(last_D)
+    if len(above_ND) < 3 or not evident_D.any() or not most_are_sums:
         return ""
     return f"the last row holds sums of the rows above it, as in {numbers.columns[sums_D][0]}"
 

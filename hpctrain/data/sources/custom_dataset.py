@@ -198,8 +198,11 @@ def _infer_task(
     if _is_class_label_column(config, inputs, targets):
         targets = targets[:, 0]
     integer_task: Task = "language" if targets.ndim == 2 else "classification"
-    task = config.task or ("regression" if is_float else integer_task)
-    if (task == "regression") != is_float or (task == "language" and targets.ndim != 2):
+    default_task: Task = "regression" if is_float else integer_task
+    task = config.task or default_task
+    needs_floats = task == "regression"
+    lacks_token_rows = task == "language" and targets.ndim != 2
+    if needs_floats != is_float or lacks_token_rows:
         raise ConfigError(
             f'data.kind = "{config.kind}": targets are {targets.dtype} of shape '
             f'{tuple(targets.shape[1:])}, which do not fit task = "{task}"; a model with a '
@@ -237,7 +240,8 @@ def _count_classes(
         )
     lowest = min(low for low, _ in spans)
     highest = max(high for _, high in spans)
-    return highest + 1, f"the smallest label is {lowest}" if lowest > 0 else ""
+    hint = f"the smallest label is {lowest}" if lowest > 0 else ""
+    return highest + 1, hint
 
 
 def _iter_all_labels(dataset: Any, reader: BatchCollator) -> Iterator[BatchData]:
@@ -245,8 +249,11 @@ def _iter_all_labels(dataset: Any, reader: BatchCollator) -> Iterator[BatchData]
 
     Nothing is yielded if the dataset is too large to read in full.
     """
-    rows = range(len(dataset) if len(dataset) <= _MAX_LABEL_SCAN else 0)
-    return (reader.read_batch(dataset, [row])[1] for row in rows)
+    if len(dataset) > _MAX_LABEL_SCAN:
+        return
+    for row in range(len(dataset)):
+        _, label = reader.read_batch(dataset, [row])
+        yield label
 
 
 def _targets_to_class_indices(config: ItemSource, targets: Tensor) -> Tensor | None:
@@ -297,8 +304,12 @@ def call_dataset_function(
         inputs, targets = infer_input_label_fields(pair[0])
     if not inputs:
         return pair
-    first, second = (d if d is None else DictToPairDataset(d, inputs, targets) for d in pair)
-    return first, first if pair[1] is pair[0] else second
+    train, test = pair
+    train_pairs = DictToPairDataset(train, inputs, targets)
+    test_pairs = None if test is None else DictToPairDataset(test, inputs, targets)
+    if test is train:
+        return train_pairs, train_pairs
+    return train_pairs, test_pairs
 
 
 def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:

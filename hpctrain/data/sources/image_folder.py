@@ -85,17 +85,21 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, 3, config.side, config.side)
-    scan = run_on_local_rank_zero(node, lambda: {"found": _scan_class_folders(config)})
-    classes, files, class_error, every, warnings = scan["found"]
-    labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
-    files = [list(chain.from_iterable(group)) for group in files]
-    if not files[1]:
+    scan = _FolderScan(**run_on_local_rank_zero(node, lambda: vars(_scan_class_folders(config))))
+    files: dict[str, list[str]] = {}
+    labels_N: dict[str, np.ndarray] = {}
+    for folder, by_class in scan.files.items():
+        files[folder] = list(chain.from_iterable(by_class))
+        class_sizes = [len(class_files) for class_files in by_class]
+        labels_N[folder] = np.repeat(np.arange(len(by_class)), class_sizes)
+    if not files["test"]:
         remedy = "name a folder with data.test"
-        train, test = train_test_split(labels_N[0], len(files[0]), config.test_fraction, remedy)
-        selection = [(0, train), (0, test)]
+        n_images = len(files["train"])
+        train, test = train_test_split(labels_N["train"], n_images, config.test_fraction, remedy)
+        selection = [("train", train), ("train", test)]
     else:
-        selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
-    has_warned = any(_TIFF_RECIPE in warning for warning in warnings)
+        selection = [(folder, np.arange(len(files[folder]))) for folder in ("train", "test")]
+    has_warned = any(_TIFF_RECIPE in warning for warning in scan.warnings)
     args = (config.side, config.augment, seed, has_warned, config.exif_orientation)
     n_procs = _DEFAULT_WORKERS if config.workers is None else config.workers
     workers = None
@@ -116,13 +120,13 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
     return DataSets(
         splits[0],
         splits[1],
-        Spec("classification", (3, config.side, config.side), "float32", len(classes)),
+        Spec("classification", (3, config.side, config.side), "float32", len(scan.classes)),
         windows=[workers] if workers else [],
         processes=n_procs,
-        found={"every_folder": every},
-        classes=classes,
-        class_error=class_error,
-        warnings=warnings,
+        found={"every_folder": scan.needs_every_folder},
+        classes=scan.classes,
+        class_error=scan.class_error,
+        warnings=scan.warnings,
         hint=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
         unreadable=bad,
     )
@@ -156,15 +160,21 @@ def _test_folder_is_train_folder(config: ImageFolder) -> bool:
     return folders["train"].resolve() == folders["test"].resolve()
 
 
-def _scan_class_folders(
-    config: ImageFolder,
-) -> tuple[list[str], list[list[list[str]]], str, bool, list[str]]:
-    """Scan the training and validation folders for classes and image files.
+@dataclass(frozen=True)
+class _FolderScan:
+    """What a node's first rank has found in the folders. It travels as JSON."""
 
-    Returns:
-        The class names; each class's files in both folders; `DataSets.class_error`; whether
-        `every_folder` changes the result; and `DataSets.warnings`.
-    """
+    classes: list[str]
+    files: dict[str, list[list[str]]]
+    """The files of each class, for the folders "train" and "test"."""
+    class_error: str
+    needs_every_folder: bool
+    """True if `data.every_folder` is set and changes the result."""
+    warnings: list[str]
+
+
+def _scan_class_folders(config: ImageFolder) -> _FolderScan:
+    """Scan the training and validation folders for classes and image files."""
     folders = config.find_data_files()
     folder = folders["train"]
     train, warnings = _list_images(folder, config.every_folder)
@@ -177,13 +187,15 @@ def _scan_class_folders(
             raise DataError(
                 f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
             )
-    files = [list(train.values()), [test.get(name, []) for name in classes if test]]
+    test_files = [test.get(name, []) for name in classes] if test else []
+    files = {"train": list(train.values()), "test": test_files}
     warnings += _check_tiff_sample(list(chain(*train.values(), *test.values())))
-    every = config.every_folder and any(
+    needs_every_folder = config.every_folder and any(
         _list_images(path, every=True)[0] != _list_images(path, every=False)[0]
         for path in folders.values()
     )
-    return classes, files, _diagnose_class_folders(folder, classes), every, warnings
+    class_error = _diagnose_class_folders(folder, classes)
+    return _FolderScan(classes, files, class_error, needs_every_folder, warnings)
 
 
 def _check_tiff_sample(files: Sequence[str]) -> list[str]:
@@ -236,8 +248,8 @@ def _describe_tiff_loss(file: str) -> str:
             return "has several pages, but only the first page can be read"
     n_bands = first.get("SamplesPerPixel", 1)
     n_colors = _COLOR_BANDS.get(first.get("PhotometricInterpretation", 0), 3)
-    has_alpha = any(first.get("ExtraSamples", ()))
-    if n_bands > n_colors + has_alpha:
+    n_alpha_bands = 1 if any(first.get("ExtraSamples", ())) else 0
+    if n_bands > n_colors + n_alpha_bands:
         return f"has {n_bands} bands, but only those of a gray or color picture can be read"
     bits = max(first.get("BitsPerSample", [1]))
     if n_colors > 1 and bits > 8:
@@ -272,7 +284,9 @@ def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[
 
 def describe_skipped_files(folder: Path, names: Sequence[str], suffixes: Sequence[str]) -> str:
     """Return a warning that names the files of a folder that are not read as images. Local."""
-    listed = ", ".join(names[:_MAX_WARNINGS]) + " and more" * (len(names) > _MAX_WARNINGS)
+    listed = ", ".join(names[:_MAX_WARNINGS])
+    if len(names) > _MAX_WARNINGS:
+        listed += " and more"
     return (
         f"{folder}: {len(names):,} file(s) are skipped: {listed}. Only {', '.join(suffixes)} are "
         "read; convert other images to one of these"
@@ -292,7 +306,9 @@ def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
     kinds = {"train": _TRAIN_NAMES, "test": _TEST_NAMES}
     parts = {key: [n for n in classes if n.lower() in names] for key, names in kinds.items()}
     named = [f'data.{key} name its folder "{hits[0]}"' for key, hits in parts.items() if hits]
-    if len(named) == 2 or sum(map(len, parts.values())) == len(classes):
+    has_both_splits = parts["train"] and parts["test"]
+    has_only_splits = len(parts["train"]) + len(parts["test"]) == len(classes)
+    if has_both_splits or has_only_splits:
         return (
             f"{folder} holds the parts of a dataset ({', '.join(chain(*parts.values()))}), which "
             f"would be taken for classes. Let {' and '.join(named)}"
@@ -457,10 +473,10 @@ def _to_8_bit(image: Any, file: str) -> Any:
     from PIL import Image
 
     if image.mode.startswith("I;16") or (image.mode == "I" and image.format in ("PNG", "PPM")):
-        return Image.fromarray((np.asarray(image) / 257).astype(np.uint8))
+        return Image.fromarray((np.asarray(image) / 257).astype(np.uint8))  # 65535 / 257 = 255
     if image.mode in ("I", "F"):
         raise DataError(
-            f"{file}: its pixels are 32-bit numbers, of which none is known to be black or white; "
+            f"{file}: its pixels are 32-bit numbers, whose range from black to white is unknown; "
             'convert the images to 8 or 16 bits, or use data.kind = "arrays"'
         )
     return image

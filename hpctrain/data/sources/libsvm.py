@@ -140,13 +140,17 @@ def _plan_libsvm_arrays(config: Libsvm) -> ArrayLoadPlan:
     rows = {"train": rows["train"][: config.limit_train], "test": rows["test"][: config.limit_test]}
     n_features = config.n_features or max(file.n_features for file, _ in files.values())
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
-    entries = {key: int(files[key][0].rows.nnz_per_row()[rows[key]].sum()) for key in rows}
+    entries = {}
+    for split, (file, _) in files.items():
+        entries[split] = int(file.rows.nnz_per_row()[rows[split]].sum())
     count = sum(map(len, rows.values()))
-    dense = 4 * count * n_features
-    sparse = 8 * (count + sum(entries.values()))
-    keep_sparse = sparse < dense and dense > _DENSE_BYTES
-    batches = _MIN_DENSE_ROWS * 4 * n_features
-    _check_free_memory(train.path, count, n_features, min(dense, sparse + batches))
+    row_bytes = 4 * n_features  # float32
+    dense_bytes = count * row_bytes
+    # A row has an int64 offset, and an entry has an int32 index and a float32 value.
+    sparse_bytes = 8 * (count + sum(entries.values()))
+    keep_sparse = sparse_bytes < dense_bytes and dense_bytes > _DENSE_BYTES
+    batch_bytes = _MIN_DENSE_ROWS * row_bytes
+    _check_free_memory(train.path, count, n_features, min(dense_bytes, sparse_bytes + batch_bytes))
     for split, chosen in rows.items():
         if keep_sparse:
             for part, dtype in _SPARSE.items():
@@ -197,7 +201,8 @@ def _copy_rows_as_sparse(rows: CsrMatrix, chosen: np.ndarray, arrays: list[np.nd
         part = rows.select_rows(chosen[start : start + _BLOCK_ROWS])
         ends[start : start + len(part.ends)] = done + part.ends
         entries = slice(done, done + len(part.indices))
-        indices[entries], values[entries] = part.indices, part.values
+        indices[entries] = part.indices
+        values[entries] = part.values
         done = entries.stop
 
 

@@ -47,12 +47,13 @@ class CsrMatrix:
 
     def select_rows(self, rows: np.ndarray) -> CsrMatrix:
         """Return a new sparse matrix with the given rows, in the given order. Local."""
-        rows = rows.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
+        rows = rows.astype(np.int64)  # `rows - 1` would wrap around for an unsigned 0
         starts = np.where(rows > 0, self.ends[rows - 1], 0)
         counts = self.ends[rows] - starts
         ends = np.cumsum(counts)
-        # Of each row the entries from its start on: a running number, moved to where it begins.
-        offsets = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
+        # An entry's old position is its new one, plus the distance by which its row has moved.
+        new_starts = ends - counts
+        offsets = np.arange(counts.sum()) + np.repeat(starts - new_starts, counts)
         return CsrMatrix(ends, self.indices[offsets], self.values[offsets])
 
     def write_to_dense(self, dense: np.ndarray) -> None:
@@ -124,7 +125,7 @@ def _parse_lines(
     # As checked, these are numbers between white space and colons: label, index, value, index ...
     flat = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
     entries = np.array(counts, np.int64)
-    before = np.cumsum(entries) - entries
+    before = np.cumsum(entries) - entries  # the number of entries in all earlier lines
     label_at = 2 * before + np.arange(len(entries))
     labels = flat[label_at]
     pairs = np.delete(flat, label_at).reshape(-1, 2)
@@ -134,7 +135,7 @@ def _parse_lines(
     if len(wrong := np.flatnonzero(np.abs(labels) > _FLOAT32_MAX)):
         label = _shorten_for_message(texts[wrong[0]].split()[0])
         raise DataError(f"{path}: line {numbers[wrong[0]]}: label {label} is too large for float32")
-    follows = np.ones(len(indices), bool)  # an entry of the same line
+    follows = np.ones(len(indices), bool)  # False for the first entry of each line
     follows[before[entries > 0]] = False
     end = first_index + (n_features or MAX_FEATURES)
     if n_features:

@@ -47,20 +47,24 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
     paths = config.find_data_files()
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
+    image_shapes: dict[str, tuple[int, ...]] = {}
     for split, limit in (("train", config.limit_train), ("test", config.limit_test)):
         images = _read_shape_from_header(paths[f"{split}_images"], (3, 4))
         labels = _read_shape_from_header(paths[f"{split}_labels"], (1,))
         if images[0] != labels[0]:
             raise DataError(
                 f"{paths[f'{split}_images']} has {images[0]} images, "
-                f"{paths[f'{split}_labels']} {labels[0]} labels; they are not of one set"
+                f"{paths[f'{split}_labels']} {labels[0]} labels; the numbers must be equal, "
+                "so check that both files belong to the same dataset"
             )
         image = (1, *images[1:]) if len(images) == 3 else images[1:]
         counts[split] = images[0]
         count = base.cap_sample_count(images[0], limit)
         shapes[f"{split}_images"] = ((count, *image), np.uint8)
         shapes[f"{split}_labels"] = ((count,), np.uint8)
-    train, test = (shapes[f"{split}_images"][0][1:] for split in _SPLITS)
+        image_shapes[split] = image
+    train = image_shapes["train"]
+    test = image_shapes["test"]
     if train != test:
         raise DataError(
             f"{paths['train_images']} has images of shape {train}, {paths['test_images']} of "
@@ -90,13 +94,14 @@ def _read_header(stream: DecompressingReader, dimensions: tuple[int, ...]) -> tu
     """Parse an IDX header and return the shape, leaving the stream at the first value."""
     magic = np.empty(4, np.uint8)
     stream.read_into(magic, "the magic number of an IDX file")
-    if magic[0] or magic[1] or magic[2] != _UINT8 or magic[3] not in dimensions:
+    n_dimensions = int(magic[3])
+    if magic[:3].tolist() != [0, 0, _UINT8] or n_dimensions not in dimensions:
         raise DataError(
             f"{stream.path}: starts with bytes {magic.tobytes().hex(' ')}; an IDX file of uint8 "
             f"with {' or '.join(map(str, dimensions))} dimension(s) starts with "
             f"{' or '.join(f'00 00 08 {n:02x}' for n in dimensions)}"
         )
-    sizes = np.empty(int(magic[3]), ">u4")
+    sizes = np.empty(n_dimensions, ">u4")
     stream.read_into(sizes, "the sizes in the header")
     shape = tuple(int(size) for size in sizes)
     if 0 in shape:
@@ -109,7 +114,8 @@ def _read_shape_from_header(path: Path, dimensions: tuple[int, ...]) -> tuple[in
     with DecompressingReader(path) as stream:
         shape = _read_header(stream, dimensions)
     plain_size = None if is_compressed(path) else path.stat().st_size
-    expected = 4 + 4 * len(shape) + math.prod(shape)
+    header_bytes = 4 + 4 * len(shape)
+    expected = header_bytes + math.prod(shape)
     if plain_size is not None and plain_size != expected:
         raise DataError(
             f"{path}: its header (shape {shape}) asks for {expected} bytes, the file has "

@@ -138,19 +138,20 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     held_out = data.index.get_level_values(0) == "test"
     if held_out.all() or (config.test and not held_out.any()):
         empty = files["train" if held_out.all() else "test"]
-        raise DataError(f"{empty}: has no rows{f' without empty cells; {dropped}' * bool(dropped)}")
+        cause = f" without empty cells; {dropped}" if dropped else ""
+        raise DataError(f"{empty}: has no rows{cause}")
     columns = [_parse_column(config, files, data[name], config.classes) for name in targets]
     spelled = spelled.reindex(data.index)
     targets_N, meta = _encode_targets(config, path, columns, ~held_out, spelled.get(targets[0]))
     meta["found"]["codes_as_numbers"] = config.codes_as_numbers and bool(codes)
-    real = meta["task"] == "regression"
+    is_regression = meta["task"] == "regression"
 
-    train, test = _split_rows(config, held_out, None if real else targets_N)
+    train, test = _split_rows(config, held_out, None if is_regression else targets_N)
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     parts = []
-    vocab = dict[str, list[str]]()
-    texts = dict[str, str]()
+    vocab: dict[str, list[str]] = {}
+    texts: dict[str, str] = {}
     n_inputs = len(inputs)
     by_value = []
     warnings = []
@@ -177,30 +178,39 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; in validation also {', '.join(new)[:80]}: 0 everywhere"
             if text := categorical.describe_unlisted_rows(name, column.iloc[train], vocab[name]):
-                warnings.append(text + _OLD_CODES * (config.codes_as_numbers and name in codes))
+                if config.codes_as_numbers and name in codes:
+                    text += _OLD_CODES
+                warnings.append(text)
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
             column = pandas.DataFrame({value: column == value for value in vocab[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
     inputs_ND, scale = _standardize_columns(config, "", np.concatenate(parts, axis=1), train)
     meta["found"] |= {"words": vocab} | scale
-    if real:
+    if is_regression:
         targets_N, scale = _standardize_columns(config, "target_", targets_N, train)
         meta["found"] |= scale
-    arrays = {
-        f"{split}_{part}": values[ids].astype(np.float32 if part == "inputs" or real else np.int64)
-        for split, ids in (("train", train), ("test", test))
-        for part, values in (("inputs", inputs_ND), ("targets", targets_N))
-    }
+    described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
+    meta |= {"input_columns": inputs, "matched_by_value": by_value}
+    meta["warnings"] = warnings[:_MAX_LISTED]
+    meta["columns"] = "; ".join(described[:_MAX_LISTED])
+    return _plan_table_arrays(inputs_ND, targets_N, {"train": train, "test": test}, meta)
+
+
+def _plan_table_arrays(
+    inputs_ND: np.ndarray, targets_N: np.ndarray, rows: dict[str, np.ndarray], meta: dict[str, Any]
+) -> ArrayLoadPlan:
+    """Return the plan that copies the `rows` of each split into shared memory."""
+    target_dtype = "float32" if meta["task"] == "regression" else "int64"
+    arrays: dict[str, np.ndarray] = {}
+    for split, indices in rows.items():
+        arrays[f"{split}_inputs"] = inputs_ND[indices].astype(np.float32)
+        arrays[f"{split}_targets"] = targets_N[indices].astype(target_dtype)
 
     def fill(shared: dict[str, np.ndarray]) -> dict[str, Any]:
         for name, values in arrays.items():
             shared[name][:] = values
         return {}
 
-    described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
-    meta |= {"input_columns": inputs, "matched_by_value": by_value}
-    meta["warnings"] = warnings[:_MAX_LISTED]
-    meta["columns"] = "; ".join(described[:_MAX_LISTED])
     return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
 
@@ -397,11 +407,12 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     rows = unusable.any(axis=1)
     if not rows.any():
         return data, ""
-    causes = " and ".join(
-        f"{kind} in {_join_at_most([f'{c} ({n:,})' for c, n in counts.items() if n], _MAX_LISTED)}"
-        for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
-        if counts.any()
-    )
+    findings = []
+    for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum())):
+        affected = [f"{name} ({count:,})" for name, count in counts.items() if count]
+        if affected:
+            findings.append(f"{kind} in {_join_at_most(affected, _MAX_LISTED)}")
+    causes = " and ".join(findings)
     hint = ""
     if config.options.get("keep_default_na", True) and empty[text_columns].any(axis=None):
         hint = f"; {_NA_WORDS}"
@@ -473,12 +484,14 @@ def _raise_mixed_type_column(
     name = texts.name
     distinct = sorted(texts.unique())
     listed = "..."
-    if is_few := len(distinct) <= min(_LISTED_CATEGORIES, len(texts) // 2):
+    is_few = len(distinct) <= min(_LISTED_CATEGORIES, len(texts) // 2)
+    if is_few:
         listed = ", ".join(json.dumps(text[:40], ensure_ascii=False) for text in distinct)
     codes_hint = f'data.words = {{ "{name}" = [{listed}] }} lists its categories; '
     if name in config.targets:
-        codes_hint = 'data.task = "classification" if these are classes; '
-        codes_hint *= config.task is None and bool(texts.str.fullmatch(_CODE).all())
+        codes_hint = ""
+        if config.task is None and texts.str.fullmatch(_CODE).all():
+            codes_hint = 'data.task = "classification" if these are classes; '
     if is_word.mean() > 0.5:
         odd = texts[~is_word].iloc[0]
         problem = f"among words. {_missing_value_hint(odd)}{codes_hint}"
@@ -488,7 +501,9 @@ def _raise_mixed_type_column(
         if is_few and is_number.any() and hint.startswith("Remove"):
             hint = ""  # 2A is probably a code, which that would merge with 2
         may_be_code = is_few or bool(is_number.any() and is_word.any())
-        problem = f"which is not a number. {codes_hint * may_be_code}{hint}"
+        if may_be_code:
+            hint = codes_hint + hint
+        problem = f"which is not a number. {hint}"
         if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
@@ -516,8 +531,10 @@ def number_format_hint(odd: str) -> str:
     if re.search(r"\d[\xa0\u202f\u2019]\d{3}", odd):  # pandas takes only ASCII for `thousands`
         return "Save the numbers without the separator between thousands; "
     if not re.fullmatch(r"[-+]?\d+[.,' ][\d.,' ]*", odd):
-        if (match := _WITH_UNIT.fullmatch(odd)) and (unit := match[1].strip() or match[2].strip()):
-            return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
+        if match := _WITH_UNIT.fullmatch(odd):
+            prefix, suffix = match.groups()
+            if unit := prefix.strip() or suffix.strip():
+                return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
         return _missing_value_hint(odd)
     marks = re.findall(r"\D", odd.lstrip("-+"))
     thousands = f'thousands = "{marks[0]}"'
@@ -548,10 +565,13 @@ def _encode_targets(
     values = columns[0].to_numpy()
     kinds, classes = np.unique(values, return_inverse=True)
     distinct = np.unique(values[is_train])
-    few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4)
-    few = few and not (text or (distinct % 1).any())
-    few |= bool(text or config.classes)
-    task = config.task or ("classification" if len(columns) == 1 and few else "regression")
+    if text or config.classes:
+        has_classes = True
+    else:
+        is_few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4)
+        has_classes = bool(is_few and (distinct % 1 == 0).all())
+    default_task = "classification" if len(columns) == 1 and has_classes else "regression"
+    task = config.task or default_task
     if task == "regression":
         if text:
             raise ConfigError(f"{path}: {text[0]} holds text, and a regression needs numbers")
@@ -562,7 +582,10 @@ def _encode_targets(
         meta = {"n_outputs": len(columns), "classes": [], "hint": hint, "found": {}}
         return values, meta | {"task": task}
     if len(columns) > 1:
-        raise ConfigError("data.targets: a classification has one column")
+        raise ConfigError(
+            f"data.targets names {len(columns)} columns, but a classification has one column; "
+            'name only one, or set data.task = "regression"'
+        )
     names = [str(kind) if text else f"{kind:.15g}" for kind in kinds]
     if spelled is not None and not text and spelled.dtype.kind != "f":
         names, classes = _name_classes_as_spelled(spelled, values, is_train, config.classes)
@@ -572,7 +595,9 @@ def _encode_targets(
             f"{MAX_CLASSES:,}; check data.targets and data.task"
         )
     if config.classes:
-        indices = {name: index for index, name in reversed([*enumerate(config.classes)])}
+        indices: dict[str, int] = {}
+        for index, name in enumerate(config.classes):
+            indices.setdefault(name, index)
         if new := [name for name in names if name not in indices]:
             raise DataError(
                 f"{path}: {columns[0].name} holds {new[0][:40]}, and data.classes are "
@@ -584,7 +609,8 @@ def _encode_targets(
         raise DataError(f"{path}: {columns[0].name} is {names[0]} in every row: nothing to learn")
     elif len(names) > len(values) // 2:
         raise DataError(
-            f"{path}: {columns[0].name} differs in nearly every row, so it has no classes"
+            f"{path}: {columns[0].name} differs in nearly every row, so it has no classes; check "
+            "data.targets and data.task"
         )
     hint = "" if text or config.task else 'numbers to predict? then data.task = "regression"'
     meta = {"n_outputs": len(names), "classes": names, "hint": hint}
@@ -628,7 +654,8 @@ def _standardize_columns(
         std_D[train_ND.min(0) == train_ND.max(0)] = 1.0  # which rounding may have made 1e-17
     if len(mean_D) != values_ND.shape[1]:
         raise ConfigError(
-            f"data.{prefix}mean has {len(mean_D)} values for {values_ND.shape[1]} columns"
+            f"data.{prefix}mean has {len(mean_D)} values for {values_ND.shape[1]} columns; give "
+            f"one for each, or remove it and data.{prefix}std to have them measured"
         )
     stats = {f"{prefix}mean": mean_D.tolist(), f"{prefix}std": std_D.tolist()}
     return (values_ND - mean_D) / std_D, stats

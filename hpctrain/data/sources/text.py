@@ -63,7 +63,8 @@ def _load_token_ids(config: Text, node: Communicator, seed: int) -> DataSets:
     texts = {}
     for key, shards in inspection["shards"].items():
         pattern = getattr(config, key)
-        folder = DataSearchPath.resolve(config.root).find_base_folder(pattern, shards[0][0])
+        first_name, *_ = shards[0]
+        folder = DataSearchPath.resolve(config.root).find_base_folder(pattern, first_name)
         files = [MappedTokenFile(folder / name, *layout) for name, *layout in shards]
         texts[key] = _JoinedFiles(Path(pattern), sum(file.count for file in files), files)
     datasets = {}
@@ -159,11 +160,15 @@ def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
 
 def _split_tokens(config: Text, train: _TextFile, test: _TextFile | None) -> dict[str, _TokenRange]:
     """Return the ranges of tokens for "train" and "test"."""
-    split_at = train.count if test else _validation_start_position(config, train)
-    start, end = (0, test.count) if test else (split_at, train.count)
+    if test:
+        return {
+            "train": _token_range(config, "train", train, 0, train.count),
+            "test": _token_range(config, "test", test, 0, test.count),
+        }
+    split_at = _validation_start_position(config, train)
     return {
         "train": _token_range(config, "train", train, 0, split_at),
-        "test": _token_range(config, "test", test or train, start, end),
+        "test": _token_range(config, "test", train, split_at, train.count),
     }
 
 

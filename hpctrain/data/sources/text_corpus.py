@@ -154,6 +154,7 @@ class TokenWindowDataset:
     vocabulary_size: int | None = None
 
     def __len__(self) -> int:
+        # The last target needs one more token, and the shift skips up to context - 1.
         spare = 1 if self.shift_seed is None else self.context
         return max(0, (len(self.tokens) - spare) // self.context)
 

@@ -71,7 +71,8 @@ def open_token_id_file(
     offset = _HEADER_BYTES if announced else 0
     count, rest = divmod(max(path.stat().st_size - offset, 0), wanted.itemsize)
     if announced:
-        _check_count_in_header(path, int.from_bytes(start[8:12], "little"), count)
+        announced_count = int.from_bytes(start[8:12], "little")  # the header's third int32
+        _check_count_in_header(path, announced_count, count)
     elif not quick or _is_suspect(start, wanted.itemsize, vocabulary_size):
         _check_width(path, wanted, vocabulary_size)
     if rest:
@@ -181,8 +182,9 @@ def _find_width(sample: bytes, given: int, vocabulary_size: int) -> int:
             # vocabulary above 256, which therefore says nothing about them.
             given_N = _view_as(sample, given)
             n_invalid = np.count_nonzero(given_N >= vocabulary_size)
-            is_evident = 2 * n_invalid > np.count_nonzero(given_N)
-            is_evident &= width > 1 or vocabulary_size <= 256
+            most_are_invalid = 2 * n_invalid > np.count_nonzero(given_N)
+            always_fits = width == 1 and vocabulary_size > 256
+            is_evident = most_are_invalid and not always_fits
         if is_evident:
             return width
     return given
@@ -191,7 +193,8 @@ def _find_width(sample: bytes, given: int, vocabulary_size: int) -> int:
 def _is_text(sample: bytes) -> bool:
     """Return True if varied bytes include no control character, as the low bytes of ids would."""
     pairs_N = _view_as(sample, 2)
-    is_varied = len(np.unique(pairs_N)) >= _MIN_EVIDENCE and len(np.unique(pairs_N >> 8)) >= 8
+    high_bytes_N = pairs_N >> 8
+    is_varied = len(np.unique(pairs_N)) >= _MIN_EVIDENCE and len(np.unique(high_bytes_N)) >= 8
     return is_varied and not _CONTROL_BYTE.search(sample)
 
 

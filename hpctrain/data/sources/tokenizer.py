@@ -101,8 +101,10 @@ def _iter_text_chunks(path: Path) -> Iterator[str]:
                     f"example with iconv -f LATIN1 -t UTF-8 {path.name} > new.txt"
                 ) from error
             end = len(text)
-            if following:
-                end = text.rfind("\n") + 1 or max(text.rfind(" "), 0) or end
+            if following and "\n" in text:
+                end = text.rfind("\n") + 1
+            elif following and text.rfind(" ") > 0:
+                end = text.rfind(" ")
             yield text[:end]
             rest = text[end:]
             block = following

@@ -51,7 +51,7 @@ def test_an_unknown_kind_lists_the_members():
         ({"kind": "idx", "mean": [0.5], "std": [0.0]}, "greater than 0"),
         ({"kind": "idx", "mean": [125.3], "std": [63.0]}, "divide mean and std by 255"),
         ({"kind": "synthetic", "outputs": 1}, "at least 2 classes"),
-        ({"kind": "synthetic", "task": "linear", "hidden": 3}, 'belongs to task = "mlp"'),
+        ({"kind": "synthetic", "task": "linear", "hidden": 3}, 'applies only to task = "mlp"'),
         ({"kind": "synthetic", "task": "linear", "partition": "dirichlet", "alpha": 1.0}, "none"),
         ({"kind": "no dots:make"}, "should match pattern"),
     ],

@@ -255,7 +255,7 @@ NAMED_ROWS = "name," + NAMES + "".join(f"{'n' * (n + 2)},{n}.5,{7 - n},{n}00\n" 
 )
 def test_a_totals_row_is_refused_in_a_small_table_of_names(last, tmp_path):
     fields = write_csv(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
-    with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, 7 keeps it"):
+    with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, and nrows = 7 keeps it"):
         load(NamedColumns(**fields))
     assert unscaled_rows(load(NamedColumns(**fields, options={"nrows": 6})))[-1] == pytest.approx(
         [5.5, 2, 500]
