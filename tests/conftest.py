@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.support import isolation, leaks
+from tests.support import isolation, leaks, stored_runs
 
 pytest_plugins = ["tests.warm_start.plugin"]
 
@@ -89,6 +89,7 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
 
 def pytest_unconfigure() -> None:
     isolation.clean_up()
+    stored_runs.clean_up()
 
 
 @pytest.hookimpl(wrapper=True)

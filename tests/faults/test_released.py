@@ -14,12 +14,11 @@ from tests.released.arithmetic import rounds_alike
 from tests.support.full_run import few_steps
 from tests.support.needs import needs_horovod
 from tests.support.recorded import losses
-
-RELEASED = ROOT / "tests" / "released"
+from tests.support.stored_runs import RELEASED, stored_path
 
 
 def test_a_released_run_resumes_without_horovod(jobs: Jobs):
-    run = shutil.copytree(RELEASED / "0.1.0/dense-sgd", jobs.folder / "run")
+    run = shutil.copytree(stored_path("0.1.0/dense-sgd"), jobs.folder / "run")
     assert 'dense_backend = "horovod"' in (run / "config.toml").read_text()
     absent = jobs.folder / "absent" / "horovod"
     absent.mkdir(parents=True)
@@ -38,7 +37,7 @@ def test_a_released_run_resumes_without_horovod(jobs: Jobs):
 
 @pytest.mark.parametrize("name", ["own-dense", "own-topk"])
 def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs, name):
-    run = shutil.copytree(RELEASED / "0.1.0-3dc830d" / name, jobs.folder / "run")
+    run = shutil.copytree(stored_path("0.1.0-3dc830d") / name, jobs.folder / "run")
     script = shutil.copy(RELEASED / "0.1.0-3dc830d/own.py.txt", jobs.folder / "own.py")
     started = [sys.executable, str(script), name.removeprefix("own-")]
     job = jobs.command(2, "run", "--out", str(run), "--", *started)

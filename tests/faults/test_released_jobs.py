@@ -20,8 +20,8 @@ from pbs_fake import Pbs
 from hpctrain.cli.main import run_command_line
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
+from tests.support.stored_runs import RELEASED, stored_path
 
-RELEASED = Path(__file__).parents[1] / "released"
 SCRIPT = "runs/job.job/job-001.sh"
 OWN = json.loads((RELEASED / "0.6.0/expected.json").read_text())["own_checkpoints"]
 """The command and the results of a job with `--checkpoints`, which are the same in 0.7.0."""
@@ -70,7 +70,7 @@ def run_with_pbs(fakes: FakePrograms, work: Path) -> tuple[int, str]:
 def test_a_released_job_script_trains_and_reads_the_result(
     release, scheduler, run, fakes, tmp_path
 ):
-    shutil.copytree(RELEASED / release / "jobs" / scheduler, tmp_path / "runs/job.job")
+    shutil.copytree(stored_path(release) / "jobs" / scheduler, tmp_path / "runs/job.job")
     code, output = run(fakes, tmp_path)
     assert code == 0, output
     assert "the launcher ended with 139, the run with 0" in output
@@ -83,11 +83,11 @@ def stopped_job(request: pytest.FixtureRequest, fakes: FakePrograms, tmp_path: P
     """The working directory of a job with `--checkpoints` that a release stopped after step 14."""
     release = RELEASED / request.param
     own = json.loads((release / "expected.json").read_text())["own_checkpoints"]
-    work = shutil.copytree(release / "own-checkpoints", tmp_path / "work")
+    work = shutil.copytree(stored_path(request.param) / "own-checkpoints", tmp_path / "work")
     shutil.copy(RELEASED / "0.6.0/program.py.txt", work / "program.py")
     for file in work.rglob("*.json"):
         file.write_text(file.read_text().replace("/project", str(work)))
-    for name, written_ns in own["written_ns"].items():  # git keeps no modification times
+    for name, written_ns in own["written_ns"].items():  # the archive keeps no modification times
         os.utime(work / name, ns=(written_ns, written_ns))
     fakes.add("python", f'#!/bin/bash\nexec {shlex.quote(sys.executable)} "$@"\n')
     fakes.add("srun", LAUNCHER)

@@ -11,10 +11,10 @@ from importlib.metadata import version
 
 import pytest
 
-from tests.faults.conftest import ROOT, Jobs
+from tests.faults.conftest import Jobs
 from tests.released.arithmetic import rounds_alike
+from tests.support.stored_runs import RELEASED, stored_path
 
-RELEASED = ROOT / "tests" / "released"
 RELEASES = {
     version: json.loads((RELEASED / version / "expected.json").read_text())
     for version in ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
@@ -29,7 +29,7 @@ def resume_and_compare(jobs: Jobs, name: str) -> None:
     libraries = LIBRARIES.get(name, [])
     release = RELEASES[RELEASE_OF[name]]
     folder = RELEASED / RELEASE_OF[name]
-    run = shutil.copytree(folder / name, jobs.folder / "run")
+    run = shutil.copytree(stored_path(RELEASE_OF[name]) / name, jobs.folder / "run")
     shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
     ranks = len(release["scripts"][name]["losses"])
     job = jobs.command(ranks, "run", "--ddp", "--out", str(run), "script.py", name)

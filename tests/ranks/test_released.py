@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import runpy
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -13,8 +12,7 @@ from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from tests.support.recorded import losses
-
-RELEASED = Path(__file__).parents[1] / "released"
+from tests.support.stored_runs import RELEASED, stored_path
 
 
 @pytest.mark.ranks(2)
@@ -27,7 +25,7 @@ def test_a_released_example_program_runs(comm, rank_tmp_path, monkeypatch, name)
 def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     run = rank_tmp_path / "run"
     if comm.rank == 0:
-        shutil.copytree(RELEASED / "0.1.0/dense-sgd", run)
+        shutil.copytree(stored_path("0.1.0/dense-sgd"), run)
     comm.barrier()
     run_training(
         ProcessGroupInfo(comm),

@@ -20,8 +20,8 @@ from tests.released.arithmetic import rounds_alike
 from tests.support.full_run import few_steps
 from tests.support.job_fakes import FakePrograms
 from tests.support.recorded import lines, losses
+from tests.support.stored_runs import RELEASED, stored_path
 
-RELEASED = Path(__file__).parents[1] / "released"
 FULL = EXAMPLES_DIR / "full.toml"
 
 
@@ -89,7 +89,7 @@ def test_a_run_of_the_file_without_micro_batch_resumes(
 def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(
     release, nodes, tmp_path, capfd
 ):
-    run = shutil.copytree(RELEASED / release / "full", tmp_path / "run")
+    run = shutil.copytree(stored_path(release) / "full", tmp_path / "run")
     expected = json.loads((RELEASED / release / "expected.json").read_text())
     released = expected["runs"]["full"]
     train(load_config(FULL, released["overrides"]), run, nodes, 2)
@@ -121,4 +121,4 @@ def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(
 )
 def test_only_the_replaced_example_is_ignored(run, example, overrides, keeps):
     requested = load_config(EXAMPLES_DIR / f"{example}.toml", overrides)
-    assert bool(replaced_example_warning(RELEASED / run, requested)) is keeps
+    assert bool(replaced_example_warning(stored_path(run), requested)) is keeps

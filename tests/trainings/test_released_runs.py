@@ -27,8 +27,8 @@ from hpctrain.transport.threads import run_threads
 from tests.released.arithmetic import rounds_alike
 from tests.released.array_file import write_array_file
 from tests.support.recorded import lines, losses
+from tests.support.stored_runs import RELEASED, stored_path
 
-RELEASED = Path(__file__).parents[1] / "released"
 EXPECTED = json.loads((RELEASED / "0.1.0/expected.json").read_text())
 RUNS = EXPECTED["runs"]
 LATER = RELEASED / "0.1.0-3dc830d"
@@ -69,7 +69,7 @@ STOPPED_AT = {
 @pytest.fixture
 def run(name: str, tmp_path: Path) -> Path:
     """A copy of the kept run folder."""
-    return shutil.copytree(RELEASED / "0.1.0" / name, tmp_path / "run")
+    return shutil.copytree(stored_path("0.1.0") / name, tmp_path / "run")
 
 
 @pytest.fixture
@@ -112,7 +112,7 @@ def test_at_the_same_world_size_losses_match_the_uninterrupted_run(name, run):
 
 @pytest.mark.parametrize("name", LATER_RUNS)
 def test_runs_of_the_later_commit_resume_as_if_never_stopped(name, tmp_path):
-    run = shutil.copytree(LATER / name, tmp_path / "run")
+    run = shutil.copytree(stored_path(LATER.name) / name, tmp_path / "run")
     expected = LATER_RUNS[name]["losses"]
     result = resume(run, 2)
     same = rounds_alike(LATER_EXPECTED)
@@ -121,7 +121,7 @@ def test_runs_of_the_later_commit_resume_as_if_never_stopped(name, tmp_path):
 
 @pytest.mark.parametrize("name", V020_EXPECTED["runs"])
 def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
-    run = shutil.copytree(V020 / name, tmp_path / "run")
+    run = shutil.copytree(stored_path("0.2.0") / name, tmp_path / "run")
     stopped, expected = (V020_EXPECTED["runs"][name][key] for key in ("stopped", "losses"))
     result = resume(run, 2)
     same = rounds_alike(V020_EXPECTED)
@@ -142,7 +142,7 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
 def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
     """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
     release = RELEASE_OF[name]
-    run = shutil.copytree(RELEASED / name, tmp_path / "run")
+    run = shutil.copytree(stored_path(name), tmp_path / "run")
     released = release["runs"][Path(name).name]
     expected = released["losses"]
     result = resume(run, released["ranks"], released.get("per_node", 2), overrides)
@@ -155,7 +155,7 @@ def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides
 @pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
 @pytest.mark.usefixtures("array_file")
 def test_status_and_export_read_a_folder_of_a_release(name, stopped, tmp_path, capsys):
-    run = shutil.copytree(RELEASED / name, tmp_path / "run")
+    run = shutil.copytree(stored_path(name), tmp_path / "run")
     assert run_command_line(["status", str(run)]) == 0
     assert re.search(rf"stopped \(attempt 1\).*step-{stopped:08d}", capsys.readouterr().out, re.S)
     assert run_command_line(["export", str(run)]) == 0, capsys.readouterr()
@@ -164,13 +164,13 @@ def test_status_and_export_read_a_folder_of_a_release(name, stopped, tmp_path, c
 
 def test_a_table_run_reads_its_training_file_with_the_same_encoding(tmp_path, monkeypatch):
     """The table has codes such as 01, which the release read as numbers or as categories."""
-    monkeypatch.chdir(V040 / "predictions")
-    config, run = load_config(V040 / "table" / "config.toml"), tmp_path / "run"
+    monkeypatch.chdir(stored_path("0.4.0/predictions"))
+    config, run = load_config(stored_path("0.4.0/table") / "config.toml"), tmp_path / "run"
     run_threads(
         1, lambda comm: run_training(ProcessGroupInfo(comm), config, TrainCommandOptions(out=run))
     )
     assert losses(run)
-    assert losses(run) == near(losses(V040 / "table"))
+    assert losses(run) == near(losses(stored_path("0.4.0/table")))
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -213,7 +213,7 @@ def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
 
 
 def test_calibration_starts_from_the_checkpoint(tmp_path):
-    run = shutil.copytree(RELEASED / "0.1.0/dense-adamw", tmp_path / "run")
+    run = shutil.copytree(stored_path("0.1.0/dense-adamw"), tmp_path / "run")
     config, request = (
         load_config(run / "config.toml"),
         CriticalBatchOptions(max_multiple=2, samples=96),
@@ -226,7 +226,7 @@ def test_calibration_starts_from_the_checkpoint(tmp_path):
 
 
 def test_released_batch_plans_are_replayed(tmp_path):
-    released = RELEASED / "0.1.0/goodput"
+    released = stored_path("0.1.0/goodput")
     batch = ["batch.kind=replay", "batch.batch_global=16", f"batch.plan={released}"]
     config = load_config(released / "config.toml", [*batch, "train.steps=32"])
     run = tmp_path / "run"
@@ -257,7 +257,7 @@ def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch
 
 
 def test_a_released_program_predicts():
-    given = {"run": V040 / "table", "table": V040 / "predictions/new.csv"}
+    given = {"run": stored_path("0.4.0/table"), "table": stored_path("0.4.0/predictions/new.csv")}
     rows = runpy.run_path(str(RELEASED / "programs/predicted.py.txt"), given)["rows"]
     table = csv.DictReader(given["table"].read_text("utf-8").splitlines())
     assert [row["material"] for row in rows] == [row["material"] for row in table]

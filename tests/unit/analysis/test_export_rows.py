@@ -19,8 +19,7 @@ from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import UsageError
 from hpctrain.runs.find_runs import unique_run_names
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
-
-RELEASED = Path(__file__).parents[2] / "released"
+from tests.support.stored_runs import all_stored_runs
 
 
 def configured(folder: Path, *, base: float = 0.1, attempt: int = 1, last: int = 20) -> Path:
@@ -108,9 +107,9 @@ def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
 
 
 def test_runs_of_releases_are_read_whole():
-    rows = hpctrain.read(RELEASED)
+    rows = hpctrain.read(all_stored_runs())
     runs = {row["run"] for row in rows}
-    files = list(RELEASED.rglob("metrics.jsonl"))
+    files = list(all_stored_runs().rglob("metrics.jsonl"))
     names = unique_run_names([file.parent for file in files])
     records = {name: file.read_text() for name, file in zip(names, files, strict=True)}
     assert runs == {name for name, text in records.items() if re.search('"(step|eval)", "', text)}

@@ -32,8 +32,8 @@ from hpctrain.trainer.trainer_builder import (
     build_or_resume_trainer,
 )
 from hpctrain.transport.threads import run_threads
+from tests.support.stored_runs import stored_path
 
-RELEASED = Path(__file__).parents[2] / "released" / "0.3.0"
 BY_NAME = {method.name: method for method in METHODS}
 GIGABIT = Network(NetworkLink(0.0, 1.25e8))
 LARGE = "--parameters 7e9 --step-time 2s --gpus-per-node 4 --nodes 4,64,1024"
@@ -258,7 +258,7 @@ def test_bad_input(arguments, message):
 
 @pytest.mark.parametrize(("run", "parameters"), [("full", 760), ("sync-sparseloco", 163)])
 def test_a_released_run_supplies_size_and_step_time(run, parameters):
-    report = json.loads(plan(f"{RELEASED / run} --link 1gbit --nodes 2 --json"))
+    report = json.loads(plan(f"{stored_path('0.3.0') / run} --link 1gbit --nodes 2 --json"))
     assert report["workload"]["parameters"] == parameters
     assert report["origins"]["step_s"] == "measured in the run"
 

@@ -29,7 +29,7 @@ from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.cluster.cluster import ROOT
+from tests.support.stored_runs import stored_path
 
 
 def train(folder, data, model=None, resume="never", **sections):
@@ -366,19 +366,19 @@ def test_the_probe_leaves_the_model_and_the_generators_as_they_were():
 
 
 def test_released_runs(tmp_path):
-    run = shutil.copytree(ROOT / "tests/released/0.3.0/diloco", tmp_path / "run")
+    run = shutil.copytree(stored_path("0.3.0/diloco"), tmp_path / "run")
     assert hpctrain.load(run)(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
     with pytest.raises(UsageError, match="has no best model"):
         hpctrain.load(run, weights="best")
     with pytest.raises(UsageError, match='This run has "digits"'):
         predict(run, "new.csv")
     with pytest.raises(UsageError, match="trained by a script"):
-        hpctrain.load(ROOT / "tests/released/0.3.0/exchange-topk")
+        hpctrain.load(stored_path("0.3.0/exchange-topk"))
 
 
 def test_a_released_table_run_predicts_what_its_release_did(tmp_path):
     """Its table has text, and codes such as 01 that are numbers in one column and not in others."""
-    released = ROOT / "tests/released/0.4.0"
+    released = stored_path("0.4.0")
     run = shutil.copytree(released / "table", tmp_path / "run")
     expected = pandas.read_csv(released / "predictions/predicted.csv")
     found = predict(run, released / "predictions/new.csv")

@@ -17,8 +17,7 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import jsonl, reverse_line_reader
 from tests.support.data_files import load
-
-RELEASED = Path(__file__).resolve().parents[2] / "released" / "0.1.0/topk"
+from tests.support.stored_runs import stored_path
 
 
 def refusal(monkeypatch, *argv):
@@ -44,7 +43,7 @@ def replace(path: Path, n_bytes: int | None) -> None:
     [("status", "status.json"), ("logs", "logs/*0.log"), ("export", "checkpoints/*/manifest.json")],
 )
 def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, monkeypatch):
-    run = shutil.copytree(RELEASED, tmp_path / "run")
+    run = shutil.copytree(stored_path("0.1.0/topk"), tmp_path / "run")
     for path in list(run.glob(pattern)):
         replace(path, n_bytes)
     assert message in refusal(monkeypatch, command, run)

@@ -10,8 +10,8 @@ import pytest
 import typer
 
 from hpctrain.cli.main import app, run_command_line
+from tests.support.stored_runs import RELEASED, stored_path
 
-RELEASED = Path(__file__).parents[2] / "released"
 LINES = (RELEASED / "commands.txt").read_text().splitlines()[1:]
 
 SITE = """
@@ -63,8 +63,8 @@ def test_no_option_of_a_command_is_gone(line):
 @pytest.mark.parametrize("line", AT_ONCE)
 def test_it_runs(line, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    shutil.copy(RELEASED / "0.1.0/dense-sgd" / "config.toml", "my.toml")
-    shutil.copytree(RELEASED / "0.1.0/dense-sgd", "runs/my")
+    shutil.copy(stored_path("0.1.0/dense-sgd") / "config.toml", "my.toml")
+    shutil.copytree(stored_path("0.1.0/dense-sgd"), "runs/my")
     Path("mycluster.toml").write_text(SITE)
     Path("train.py").touch()
     monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path))

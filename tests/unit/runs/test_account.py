@@ -4,7 +4,6 @@ import json
 import shutil
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
@@ -23,8 +22,7 @@ from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.node_hours import JobNodeUsage
 from hpctrain.transport.threads import run_threads
-
-RELEASED = Path(__file__).parents[2] / "released"
+from tests.support.stored_runs import all_stored_runs
 
 
 def write_attempt(run, claim, job, began_s, steps, outcome="", saved=(), **more):
@@ -159,7 +157,7 @@ def test_a_task_of_an_array_finds_the_time_of_its_submission(tmp_path, monkeypat
 
 
 def test_released_runs_show_what_they_recorded(tmp_path):
-    runs = [path.parent for path in RELEASED.rglob("config.toml")]
+    runs = [path.parent for path in all_stored_runs().rglob("config.toml")]
     runs = [run for run in runs if (run / "metrics.jsonl").exists()]
     with_accounts = [run for run in runs if run.parent.name in ("0.5.0", "0.6.0", "0.7.0")]
     assert with_accounts

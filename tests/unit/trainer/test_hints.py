@@ -28,6 +28,7 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.threads import run_threads
 from tests.cluster.cluster import ROOT
+from tests.support.stored_runs import stored_path
 
 DIGITS = str(ROOT / "configs/digits.toml")
 
@@ -111,7 +112,7 @@ def test_qsgd_follows_the_seed_unless_it_resumes_an_older_run():
 
 
 def test_a_run_that_was_killed_after_its_checkpoint_says_so(tmp_path, monkeypatch):
-    run = shutil.copytree(ROOT / "tests/released/0.3.0/full", tmp_path / "run")
+    run = shutil.copytree(stored_path("0.3.0/full"), tmp_path / "run")
     text = (run / "status.json").read_text()
     (run / "status.json").write_text(text.replace('"stopped"', '"running"'))
     monkeypatch.setattr("hpctrain.runs.status_text.is_running", lambda _: False)
