@@ -55,6 +55,10 @@ def test_conservation(check: Check, row: ExchangeCase, node_of: list[int]) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(OTHERS, ALL))
 def test_contract(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+    if check is exchanges.state_continues_bitwise and exchanges.depends_on_timing(row.config):
+        pytest.skip("this exchange decides by measured times, so two runs may differ")
+    if check is exchanges.sums_that_overflow_are_refused and (len(node_of) == 1 or not row.sums):
+        pytest.skip("nothing is summed, so nothing can overflow")
     run(check, row, node_of)
 
 
