@@ -7,6 +7,9 @@
 
 A resumed script draws its first batch again, so one batch is repeated and another is lost. Such a
 variable is found in the source: the loop body reads it before assigning it.
+
+An iterator such as `iter(torch.randperm(n))` is in no checkpoint either. A resumed script draws the
+same order again, and reads it from its start.
 """
 
 from __future__ import annotations
@@ -20,9 +23,16 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.custom_loop.checks.guard import never_raises
-from hpctrain.custom_loop.checks.loop_source import find_carried_variables, parse_frame_source
+from hpctrain.custom_loop.checks.loop_source import (
+    find_carried_variables,
+    look_up_variable,
+    parse_frame_source,
+)
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
+
+_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())), type(iter(np.empty(0))))
+"""The iterators over lists, tuples and arrays. A tensor's iterator is that of a tuple."""
 
 
 def warn_on_prefetched_batches(
@@ -37,8 +47,16 @@ def warn_on_prefetched_batches(
         frame: The script's frame, currently at the line of the `for` statement.
         warn: Takes the category and the text of the warning.
     """
-    names = _loop_carried_variables(frame)
+    loop = _find_loop(frame)
+    if loop is None:
+        yield from steps
+        return
+    names = _loop_carried_variables(loop)
+    iterators = _find_sequence_iterators(loop, frame)
     for done, step in enumerate(steps):
+        if done == 1 and iterators:
+            _warn_of_kept_iterators(iterators, frame, warn)
+            iterators.clear()  # they would keep their data alive
         if done == 1 and names and (data := _select_batches(names, frame)):
             warn(
                 "data",
@@ -60,13 +78,43 @@ def _has_nonscalar_tensor(value: Any) -> bool:
 
 
 @never_raises
-def _loop_carried_variables(frame: FrameType) -> list[str]:
-    """Return the variables whose values a `for` loop carries from one iteration to the next.
+def _loop_carried_variables(loop: ast.For) -> list[str]:
+    return find_carried_variables(loop)
 
-    The loop is the one at the frame's current line. Its body reads them before it assigns them.
-    """
+
+@never_raises
+def _find_loop(frame: FrameType) -> ast.For | None:
+    """Return the `for` loop whose header is at the frame's current line."""
     line = frame.f_lineno
     for node in ast.walk(parse_frame_source(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
-            return find_carried_variables(node)
-    return []
+            return node
+    return None
+
+
+@never_raises
+def _find_sequence_iterators(loop: ast.For, frame: FrameType) -> dict[ast.expr, object]:
+    """Return the iterators over sequences that a loop passes to `next`, by their variable."""
+    iterators: dict[ast.expr, object] = {}
+    for node in ast.walk(loop):
+        match node:
+            case ast.Call(ast.Name("next"), [variable, *_]):
+                value = look_up_variable(variable, frame, None)
+                if type(value) in _SEQUENCE_ITERATORS:
+                    iterators[variable] = value
+    return iterators
+
+
+@never_raises
+def _warn_of_kept_iterators(
+    iterators: dict[ast.expr, object], frame: FrameType, warn: Callable[[str, str], None]
+) -> None:
+    """Warn of the iterators from before the loop that its first step has not replaced."""
+    for variable, iterator in iterators.items():
+        if look_up_variable(variable, frame, None) is iterator:
+            warn(
+                "data",
+                f"the loop calls next({ast.unparse(variable)}), but no checkpoint holds the "
+                "position of this iterator, so a resumed run may repeat its first items. Index "
+                "the data by the step, as in order[step], or give track a DataLoader",
+            )

@@ -101,3 +101,18 @@ def test_tensors_carried_across_steps_are_reported(loop, names, capfd):
     loop()
     stderr = capfd.readouterr().err
     assert f"the loop carries {names} over" in stderr if names else not stderr
+
+
+@pytest.mark.parametrize("order", [torch.arange(3), np.arange(3), [0, 1, 2]])
+def test_only_an_iterator_over_a_sequence_that_outlives_a_step_gets_a_warning(order, capfd):
+    kept = iter(order)
+    renewed = iter(order)
+    generator = (index for index in order)  # as a tracked loader returns
+    for _ in steps(3):
+        renewed = iter(order)
+        next(kept)
+        next(renewed)
+        next(generator)
+    printed = capfd.readouterr().err
+    assert "next(kept)" in printed
+    assert printed.count("next(") == 1
