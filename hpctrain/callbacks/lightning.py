@@ -154,7 +154,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         state = self._state
         fetcher = trainer.fit_loop._data_fetcher
         loaders = fetcher.combined_loader.flattened
-        optimizer, *others = self._optimizers = list(trainer.optimizers)
+        self._optimizers = list(trainer.optimizers)
+        optimizer, *others = self._optimizers
         self._schedulers = _get_lr_schedulers(trainer) or self._schedulers
         state.restore_pruning_masks()
         objects: dict[str, Any] = {COMPONENT_NAME: state}
@@ -316,6 +317,7 @@ def _patch_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool)
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.
+        # So its hook is skipped once, by a stand-in that removes itself.
         callback.on_train_epoch_start = lambda *_: delattr(callback, "on_train_epoch_start")
     if isinstance(callback, lightning.callbacks.StochasticWeightAveraging):
         # Its on_train_end reads this, also in a run that was complete before.
@@ -384,10 +386,9 @@ def _check_no_weight_averaging(trainer: Any) -> None:
 def _is_last_batch_of_training(trainer: Any) -> bool:
     """Return True if the batch that has just ended reaches `max_steps` or `max_epochs`."""
     is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-    ends_epoch = trainer.fit_loop.epoch_loop.batch_progress.current.ready == (
-        trainer.num_training_batches
-    )
-    reaches_steps = 0 <= trainer.max_steps <= trainer.global_step
+    n_batches = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+    ends_epoch = n_batches == trainer.num_training_batches
+    reaches_steps = 0 <= trainer.max_steps <= trainer.global_step  # -1 means no limit
     return bool(reaches_steps or (is_last_epoch and (ends_epoch or trainer.is_last_batch)))
 
 

@@ -210,18 +210,21 @@ def _is_callback_without_state_dict(callback: Any) -> bool:
 
 def _get_epoch_metric_state(trainer: Any) -> dict[str, Any]:
     """Return the metrics that `self.log(..., on_epoch=True)` has accumulated in this epoch."""
-    return {
-        key: {
-            "arguments": {name: getattr(result.meta, name) for name in _LOG_ARGUMENTS}
-            | {"reduce_fx": result.meta.reduce_fx.__name__}
-            | {"add_dataloader_idx": result.meta.add_dataloader_idx},
-            "sync": (result.meta.sync.should, result.meta.sync.rank_zero_only),
+    state: dict[str, Any] = {}
+    for key, result in trainer.fit_loop.epoch_loop._results.items():
+        meta = result.meta
+        is_accumulating = result.is_tensor and meta.on_epoch and not result.has_reset
+        if not is_accumulating or meta.sync.group is not None:  # a process group cannot be stored
+            continue
+        arguments = {name: getattr(meta, name) for name in _LOG_ARGUMENTS}
+        arguments["reduce_fx"] = meta.reduce_fx.__name__
+        arguments["add_dataloader_idx"] = meta.add_dataloader_idx
+        state[key] = {
+            "arguments": arguments,
+            "sync": (meta.sync.should, meta.sync.rank_zero_only),
             "values": {name: getattr(result, name) for name in result._defaults},
         }
-        for key, result in trainer.fit_loop.epoch_loop._results.items()
-        if result.is_tensor and result.meta.on_epoch and not result.has_reset
-        if result.meta.sync.group is None  # a process group cannot be stored
-    }
+    return state
 
 
 def _load_epoch_metric_state(trainer: Any, sums: dict[str, Any]) -> None:
@@ -230,8 +233,9 @@ def _load_epoch_metric_state(trainer: Any, sums: dict[str, Any]) -> None:
     classes = sys.modules[type(results).__module__]
     trainer._logger_connector._first_loop_iter = False  # else the next batch would reset them
     for key, saved in sums.items():
-        meta, (should, rank_zero_only) = classes._Metadata(**saved["arguments"]), saved["sync"]
-        meta.sync = classes._Sync(trainer.strategy.reduce, should, rank_zero_only)
+        meta = classes._Metadata(**saved["arguments"])
+        should_sync, rank_zero_only = saved["sync"]
+        meta.sync = classes._Sync(trainer.strategy.reduce, should_sync, rank_zero_only)
         result = results[key] = classes._ResultMetric(meta, True)
         result._update_count = 1
         for name, value in saved["values"].items():

@@ -118,7 +118,9 @@ def track(
         return None
     stored = restore.load_checkpoint_scalars(lock.run.checkpoint.path)["trainer"]
     text = str(stored.counters["content"])
-    placeholders = [torch.zeros(2)] * text.count("{")  # for the tensors of callbacks, unused here
+    # The callbacks' tensors are not needed here. The text refers to each by a JSON object.
+    max_tensors = text.count("{")
+    placeholders = [torch.zeros(2)] * max_tensors
     state = _transformers.TrainerState(**deserialize(text, placeholders)["state"])
     state.save_to_json(str(Path(callback.resume_dir.name, _TRAINER_STATE_FILE)))
     callback.resume_step = state.global_step
@@ -250,7 +252,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         if state.global_step != self.resume_step:
             raise UsageError(
                 f"the Trainer begins after step {state.global_step}, and the run resumes after "
-                f"step {self.resume_step}: trainer.train(resume_from_checkpoint=track(trainer))"
+                f"step {self.resume_step}. Give it the result of track: "
+                "trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader = kwargs["train_dataloader"]
         n_accumulated = args.gradient_accumulation_steps
@@ -259,8 +262,10 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             return bool((tracked.batch - tracked.lookahead.num_held) % n_accumulated)
 
         schedule = scheduler = kwargs["lr_scheduler"]
-        is_trainers = self._trainer._created_lr_scheduler and isinstance(scheduler, LambdaLR)
-        if self._steps_per_epoch and is_trainers:
+        is_default_scheduler = self._trainer._created_lr_scheduler and isinstance(
+            scheduler, LambdaLR
+        )
+        if self._steps_per_epoch and is_default_scheduler:
             # The Trainer has made it for the new length, so it only has to follow the step count.
             def load_moved(saved: dict[str, Any]) -> None:
                 scheduler.load_state_dict(saved)
@@ -288,7 +293,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         (tracked,) = self._tracker.loaders
         if self._steps_per_epoch and _transformers.trainer_utils.has_length(loader):
             self._align_step_and_loader(args, state, tracked)
-            if is_trainers:  # after a loop's end, nothing need be restored a second time
+            if is_default_scheduler:  # after a loop's end, nothing need be restored a second time
                 scheduler.last_epoch = state.global_step
         if self._ended:
             self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new: do not undo it

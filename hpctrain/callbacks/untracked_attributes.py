@@ -26,6 +26,7 @@ from hpctrain.params.checksum import checksum_each_tensor
 _SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
 _MAX_ENTRIES = 10_000
+_MAX_NESTING = 4
 _MAX_BYTES = 16 << 20
 _MAX_SUBMODULE_BYTES = 64 << 10
 """Larger tensors in a submodule's attributes are caches or activations."""
@@ -45,6 +46,7 @@ class _WatchedObject:
     value: Any
     ignored: Collection[str]
     max_bytes: int
+    """The limit on the size of its tensors and arrays. With 0, only public scalars are saved."""
     remedy: str | None
     stateful: Collection[str] = ()
     """Attributes that hold an object with a known state, such as a generator or a scheduler."""
@@ -133,12 +135,13 @@ class AttributeCheckpointer:
         weights = self._model_data_pointers()
         for name, watched in self._watched.items():
             initial = self._initial[name]
-            changed = {
-                attribute: value
-                for attribute, value in watched.read_attributes().items()
-                if attribute not in initial
-                or self._attribute_checksum(value, watched, weights) != initial[attribute][0]
-            }
+            changed = {}
+            for attribute, value in watched.read_attributes().items():
+                if attribute in initial:
+                    initial_checksum, _ = initial[attribute]
+                    if self._attribute_checksum(value, watched, weights) == initial_checksum:
+                        continue
+                changed[attribute] = value
             sizes = {key: _serialized_size(value, weights) for key, value in changed.items()}
             if sum(sizes.values()) > watched.max_bytes:
                 if watched.remedy:
@@ -192,7 +195,7 @@ class AttributeCheckpointer:
             for name in torch_compat.non_persistent_buffers(module)
         }
         saved = (t for t in tensors if _is_dense_tensor(t) and id(t) not in transient)
-        return {t.data_ptr() for t in saved} - {0}
+        return {t.data_ptr() for t in saved} - {0}  # an empty tensor has the address 0
 
     def _attribute_checksum(
         self, value: Any, watched: _WatchedObject, weights: set[int], depth: int = 0
@@ -204,7 +207,7 @@ class AttributeCheckpointer:
         if type(value) in _SCALARS or isinstance(value, np.generic):
             return repr(value)
         if isinstance(value, _CONTAINERS):
-            if len(value) > _MAX_ENTRIES or depth > 4:
+            if len(value) > _MAX_ENTRIES or depth > _MAX_NESTING:
                 return id(value), len(value)
             entries = [*value, *value.values()] if isinstance(value, dict) else value
             return [self._attribute_checksum(item, watched, weights, depth + 1) for item in entries]
@@ -239,7 +242,7 @@ def _serialized_size(value: Any, weights: set[int], depth: int = 0) -> float:
         return _UNSAVABLE if is_weight else int(value.nbytes)
     # An attribute that is a dictionary is restored in place, and so may be of a subclass.
     is_plain = type(value) in _CONTAINERS or (not depth and isinstance(value, dict))
-    if not is_plain or len(value) > _MAX_ENTRIES or depth > 4:
+    if not is_plain or len(value) > _MAX_ENTRIES or depth > _MAX_NESTING:
         return _UNSAVABLE
     entries = [*value, *value.values()] if isinstance(value, dict) else value
     return sum(_serialized_size(entry, weights, depth + 1) for entry in entries)

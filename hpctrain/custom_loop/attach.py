@@ -137,10 +137,8 @@ def attach(
         layout = fsdp.build_fsdp_communicators(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
-    if coordinator and any(
-        (r.shard_comm is None) != (layout is None) for r in coordinator.reducers
-    ):
-        raise UsageError("either all attached models must be sharded by fully_shard, or none")
+    if coordinator:
+        _check_same_sharding(coordinator, is_sharded=layout is not None)
     record = CheckpointedModel(model, optimizer, scaler)
     with record.closed_on_error(), ExitStack() as on_error:
         if coordinator is None:
@@ -227,6 +225,13 @@ def share(
     return DistributedLoader(loader, comm, set_loss_weight, on_epoch_start, per_rank=per_rank)
 
 
+def _check_same_sharding(coordinator: BackwardCoordinator, *, is_sharded: bool) -> None:
+    for reducer in coordinator.reducers:
+        is_other_sharded = reducer.shard_comm is not None
+        if is_other_sharded != is_sharded:
+            raise UsageError("either all attached models must be sharded by fully_shard, or none")
+
+
 def _check_model_can_be_attached(
     model: nn.Module, coordinator: BackwardCoordinator | None, comm: Communicator, loss: str
 ) -> None:
@@ -243,8 +248,12 @@ def _check_model_can_be_attached(
     if coordinator is None:
         return
     if get_training_services(comm).resume_manager:
-        raise UsageError("sync.track saves the models that exist: attach all of them before it")
-    if coordinator.sums_grads != (loss == "sum"):
+        raise UsageError(
+            "hpctrain.attach was called after sync.track, which saves only the models that are "
+            "attached by then: attach all of them before it"
+        )
+    earlier_loss = "sum" if coordinator.sums_grads else "mean"
+    if loss != earlier_loss:
         raise UsageError(
             "one backward pass may reach several attached models, so their losses are all means or "
             'all sums: give every hpctrain.attach the same loss="mean" or loss="sum"'

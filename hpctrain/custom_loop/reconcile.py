@@ -88,6 +88,7 @@ def reconcile(
     optimizer = multi_optimizer.as_single_optimizer(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
+            "reconcile needs an optimizer as its second argument, because "
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "
             "Average(every=8)). Replace manual parameter updates by an optimizer, such as "
             "torch.optim.SGD(model.parameters(), lr=lr)"
@@ -154,8 +155,8 @@ class LocalSgdHandle(ReplicaHandle):
             record.cleanup.enter_context(forbid_ddp_wrapping(record.hooks))
             super().__init__(comm, record)
         self._restore_rng = seed_per_rank(comm)
-        self._observed: tuple[float, int] | None = None
-        """The loss sum and the samples that `observe` has reported for the running update."""
+        self._observed_samples: int | None = None
+        """The samples that `observe` has reported for the running update."""
         self._observes = False
         """True once the script has called `observe`; the losses of `record` are then ignored."""
 
@@ -189,7 +190,8 @@ class LocalSgdHandle(ReplicaHandle):
             samples: The number of samples from which this rank computed `loss`.
         """
         mean = float(loss.detach() if isinstance(loss, Tensor) else loss)
-        self._new_losses = self._observed = self._sum_over_shards(mean * samples, samples)
+        self._new_losses = self._sum_over_shards(mean * samples, samples)
+        _, self._observed_samples = self._new_losses
         self._observes = True
 
     def _sum_over_shards(self, loss_sum: float, samples: int) -> tuple[float, int]:
@@ -202,7 +204,7 @@ class LocalSgdHandle(ReplicaHandle):
         return not self._observes and self.has_samples and super()._takes_recorded_loss()
 
     def _take_loss(self) -> tuple[float, int]:
-        if self._has_empty_batch or (self._observed and not self._observed[1]):
+        if self._has_empty_batch or self._observed_samples == 0:
             return 0.0, 0
         if self._sync.election_period and not self._observes:
             self._new_losses = self._sum_over_shards(*self._new_losses)
@@ -210,7 +212,7 @@ class LocalSgdHandle(ReplicaHandle):
 
     def _after_update(self) -> None:
         super()._after_update()
-        self._observed = None
+        self._observed_samples = None
 
     def _remove_model_hooks(self, *, collective: bool) -> None:
         """Remove the hooks; with `collective`, leave the average of all replicas in the model."""
@@ -222,7 +224,7 @@ class LocalSgdHandle(ReplicaHandle):
     @property
     def _has_empty_batch(self) -> bool:
         """True if this replica has no samples in this step and so must not update. Local."""
-        no_samples = not self.has_samples or (self._observed is not None and not self._observed[1])
+        no_samples = not self.has_samples or self._observed_samples == 0
         return no_samples and not self._is_sharded
 
     def _skip_empty_batch(self, step: OptimizerStep) -> None:

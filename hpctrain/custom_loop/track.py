@@ -264,11 +264,10 @@ def open_loop_handle(
             add_ddp_methods(record, methods, ranks)
             kind = DdpReplicaHandle if methods.rules else LoopHandle
         if record.synchronizer:  # a wrapper, such as Lookahead, may keep a copy of the weights
-            for link in (
-                link for member in optimizers for link in _optimizer_wrapper_chain(member)
-            ):
-                if hasattr(link, "param_groups") and not _is_accelerate_wrapper(link):
-                    record.synchronizer.rules.guard.add_optimizer(link)
+            for member in optimizers:
+                for link in _optimizer_wrapper_chain(member):
+                    if hasattr(link, "param_groups") and not _is_accelerate_wrapper(link):
+                        record.synchronizer.rules.guard.add_optimizer(link)
         handle = kind(ranks, record)
     try:
         handle.called_model = model

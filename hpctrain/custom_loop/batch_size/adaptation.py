@@ -42,13 +42,13 @@ class AdaptiveBatchSize(DiversityMeasurement):
         model = loop.model
         self._policy, self._per_pass = fit_policy_to_loader(options.policy, loader, loop.comm.size)
         super().__init__(loop, options, loaders)
-        self._lr_scaling, self._reference_batch = options.lr_scaling, self._policy.batch_global
+        self._lr_scaling = options.lr_scaling
+        self._reference_batch = self._policy.batch_global
         """The initial batch size of the run's first job, for which the script's `lr` is meant."""
         self._n_replicas = model.replicas.n_replicas if model.replicas else 1
-        length = (loader.length if loader is not None else None) or 0
-        self._clock = TrainingClock(
-            length * self._per_pass or UNBOUNDED_SAMPLES, UNBOUNDED_SAMPLES, None
-        )
+        length = None if loader is None else loader.length
+        epoch_samples = length * self._per_pass if length else UNBOUNDED_SAMPLES
+        self._clock = TrainingClock(epoch_samples, UNBOUNDED_SAMPLES, None)
         self._controller = self._build_controller(self._policy)
         self._schedules = ScheduleFollower(loop.objects)
         self._peak_lr = 0.0
@@ -122,7 +122,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     def load_state(self, state: State) -> None:
         super().load_state(state)
-        counters, self._clock.step = state.counters, self._updates
+        counters = state.counters
+        self._clock.step = self._updates
         if "reference_batch" in counters:  # else the earlier job has only measured
             self._reference_batch = int(counters["reference_batch"] or 0)
             self._controller = self._build_controller(self._policy)
@@ -209,4 +210,6 @@ def _weigh_batch(loaders: list[PositionTrackingLoader]) -> float:
     loader = next((loader for loader in loaders if loader.is_iterating), loaders[0])
     if not loader.is_exhausted or loader.num_prefetched or not loader.global_batch_size:
         return 1.0
-    return min(loader.last_batch_samples / loader.global_batch_size, 1.0) or 1.0
+    if not loader.last_batch_samples:
+        return 1.0
+    return min(loader.last_batch_samples / loader.global_batch_size, 1.0)

@@ -48,7 +48,9 @@ class BatchOptions:
                 f'diversity= got {diversity!r:.60}. Give it True, or the metric: "euclidean" or '
                 '"optimizer"'
             )
-        metric = "euclidean" if diversity is True else diversity or ""
+        metric = diversity or ""
+        if diversity is True:
+            metric = "euclidean"
         if batch is None and lr_scaling is not None:
             raise UsageError("lr_scaling= has no effect without batch=; leave it out")
         if batch is not None:
@@ -56,10 +58,13 @@ class BatchOptions:
             _check_policy(batch, diversity, is_sharded=is_sharded)
             lr_scaling = _choose_lr_scaling(batch, lr_scaling, optimizer)
             wanted = "noise" in batch.needs or batch.measure == "on" or lr_scaling == "adascale"
-            metric = batch.metric if metric or wanted or batch.metric == "optimizer" else ""
+            if diversity or wanted or batch.metric == "optimizer":
+                metric = batch.metric
         if metric == "optimizer":
             _check_optimizer_metric(optimizer, is_sharded=is_sharded)
-        return cls(batch, lr_scaling or "none", metric) if batch or metric else None
+        if not batch and not metric:
+            return None
+        return cls(batch, lr_scaling or "none", metric)
 
 
 def fit_policy_to_loader(
@@ -78,7 +83,8 @@ def fit_policy_to_loader(
             f"micro_batch={policy.micro_batch} differs from the loader's batches, which have "
             f"{per_pass} samples on {ranks} rank(s) together. Leave micro_batch out"
         )
-    per_pass = per_pass or (policy.micro_batch or 0) * ranks
+    if not per_pass and policy.micro_batch:
+        per_pass = policy.micro_batch * ranks
     if not per_pass:
         raise UsageError(
             "batch= must know how many samples a backward pass has. Give track a loader with a "
@@ -144,8 +150,10 @@ def _choose_lr_scaling(policy: BatchTable, requested: Any, optimizer: Optimizer)
     if isinstance(policy, Diversity):
         return requested or "sqrt"
     is_sgd = all(isinstance(member, torch.optim.SGD) for member in unwrap_optimizers(optimizer))
-    for_sgd: LrScaling = "adascale" if "noise" in policy.needs else "linear"
-    return requested or (for_sgd if is_sgd else "sqrt")
+    default: LrScaling = "sqrt"
+    if is_sgd:
+        default = "adascale" if "noise" in policy.needs else "linear"
+    return requested or default
 
 
 def _check_optimizer_metric(optimizer: Optimizer, *, is_sharded: bool) -> None:

@@ -195,14 +195,15 @@ class DiversityMeasurement:
             totals.step_s += now_s - self._last_update_s
             totals.compute_s += compute_s
             totals.steps_timed += 1
-            totals.steps_profiled += profile_marks.distorts_times
+            if profile_marks.distorts_times:
+                totals.steps_profiled += 1
             totals.samples_timed += samples
         self._last_update_s = now_s
         if self._updates % self._reduce_every == 0:
-            self._swap_totals()
+            self._reduce_totals()
         self._begin_update()
 
-    def _swap_totals(self) -> None:
+    def _reduce_totals(self) -> None:
         """Read the previous all-reduce of the times and losses, and start the next. Collective."""
         if sums := self._message.wait_sum_allreduce():
             self._use_reduced_totals(sums)

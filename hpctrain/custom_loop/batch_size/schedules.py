@@ -45,7 +45,9 @@ class ScheduleFollower:
         """Each scheduler's step count at the previous batch."""
         self._advances: list[list[int]] = [[] for _ in self._schedulers]
         """The steps that each scheduler has made after each of the last two updates."""
-        self._epoch = self._n_batches = 0
+        self._epoch = 0
+        self._n_batches = 0
+        """The batches of the running update so far."""
 
     def catch_up(self, epoch: int, *, after_update: bool) -> None:
         """Step the schedulers for the previous batch, unless the loop has. Call it once per batch.
@@ -60,11 +62,13 @@ class ScheduleFollower:
             if after_update and epoch == self._epoch:
                 if not advances and advance == scheduler.last_epoch:  # the first update's batches
                     _step_scheduler(scheduler, advance * (self._n_batches - 1))
-                advances[:] = [*advances[-1:], advance]
+                advances.append(advance)
+                del advances[:-2]  # keep the last two
             elif not after_update and not advance:
                 _step_scheduler(scheduler, min(advances, default=0))
         self._positions = [scheduler.last_epoch for scheduler in self._schedulers]
-        self._epoch, self._n_batches = epoch, 1 if after_update else self._n_batches + 1
+        self._epoch = epoch
+        self._n_batches = 1 if after_update else self._n_batches + 1
 
     def state(self) -> State:
         """Return what is known about the schedulers, for a checkpoint."""

@@ -124,7 +124,8 @@ class CarriedNumbersCheck:
         restored: set[str] = set()
         for node in set(assignments).intersection(ast.walk(scope)):
             if node.lineno < loop.lineno and self._reads_saved_state(node, frame):
-                restored |= read_and_assigned_names(node)[1]
+                _, assigned = read_and_assigned_names(node)
+                restored |= assigned
         harmless = restored | _find_timers(assignments, frame)
 
         for name in find_carried_variables(loop, methods):
@@ -189,20 +190,14 @@ def _find_timers(assignments: Collection[ast.stmt], frame: FrameType) -> set[str
     """Return the variables that are computed from a clock, directly or through other variables."""
     timers: set[str] = set()
     for node in sorted(assignments, key=lambda node: node.lineno):
-        read, assigned = read_and_assigned_names(node)
-        pairs = [(assigned, read, ast.unparse(node))]
+        pairs: list[tuple[ast.AST, ast.AST]] = [(node, node)]
         match node:
             case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):  # total, start = 0, time()
-                pairs = [
-                    (
-                        read_and_assigned_names(target)[1],
-                        read_and_assigned_names(value)[0],
-                        ast.unparse(value),
-                    )
-                    for target, value in zip(targets, values, strict=False)
-                ]
-        for names, inputs, source in pairs:
-            if inputs & timers or _CLOCK_CALL.search(source):
+                pairs = list(zip(targets, values, strict=False))
+        for target, value in pairs:
+            _, names = read_and_assigned_names(target)
+            inputs, _ = read_and_assigned_names(value)
+            if inputs & timers or _CLOCK_CALL.search(ast.unparse(value)):
                 timers.update(name for name in names if _may_be_time(name, frame))
     return timers
 

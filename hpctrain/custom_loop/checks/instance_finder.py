@@ -22,7 +22,7 @@ class InstanceFinder:
     def find_new(self) -> list[Any]:
         """Return the instances that no earlier call has returned."""
         kinds = list(self._bases)
-        for kind in kinds:
+        for kind in kinds:  # the list grows, so this also reaches the subclasses of subclasses
             kinds.extend(kind.__subclasses__())
         # A search takes as long as a garbage collection. Each instance refers to its class, so
         # there is nothing new if the reference counts are the same and no known instance has died.
@@ -33,7 +33,9 @@ class InstanceFinder:
         # gc.freeze() hides objects from that search, and with an instance also its older class.
         # Asking gc.get_freeze_count() instead would walk through all frozen objects.
         visible = set(map(id, candidates))
-        if any(id(base.__mro__) not in visible for base in self._bases):
+        # A class's `__mro__` refers to it, so the search finds that tuple unless it is frozen.
+        is_frozen = any(id(base.__mro__) not in visible for base in self._bases)
+        if is_frozen:
             for frame, _ in traceback.walk_stack(sys._getframe(1)):
                 candidates += read_variables(frame).values()
         instances = (obj for obj in candidates if issubclass(type(obj), self._bases))

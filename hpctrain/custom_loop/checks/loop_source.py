@@ -70,7 +70,9 @@ def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) 
         flow.read_before_assignment |= read_by_header - loop_variables
     defined = flow.analyze_statements(loop.body, loop_variables)
     # The items and attributes of an object that the loop creates are new in each iteration.
-    new_objects = tuple(name + end for name in flow.assigned | loop_variables for end in ".[")
+    new_prefixes: tuple[str, ...] = ()
+    for name in flow.assigned | loop_variables:
+        new_prefixes += (f"{name}.", f"{name}[")
     carried = flow.read_before_assignment & flow.assigned
     updated: set[str] = set()
     reset: set[str] = set()  # one method may clear the sum that another one adds to
@@ -79,7 +81,7 @@ def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) 
         reset |= inner.analyze_statements(method.body, defined) - inner.read_before_assignment
         updated |= inner.read_before_assignment & inner.assigned
     carried.update(name for name in updated - reset if name.startswith("self."))
-    return sorted(name for name in carried if not name.startswith(new_objects))
+    return sorted(name for name in carried if not name.startswith(new_prefixes))
 
 
 def find_carried_shuffles(loop: Loop) -> list[ast.expr]:
@@ -93,7 +95,8 @@ def find_carried_shuffles(loop: Loop) -> list[ast.expr]:
             ):
                 shuffled.append(argument)
             case ast.stmt():
-                assigned |= read_and_assigned_names(node)[1]
+                _, targets = read_and_assigned_names(node)
+                assigned |= targets
     carried = []
     for argument in shuffled:
         read, _ = read_and_assigned_names(argument)
@@ -142,7 +145,10 @@ def read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:
     read: set[str] = set()
     assigned: set[str] = set()
     if isinstance(node, (ast.Name, ast.Attribute, ast.Subscript)):
-        (assigned if isinstance(node.ctx, ast.Store) else read).add(ast.unparse(node))
+        if isinstance(node.ctx, ast.Store):
+            assigned.add(ast.unparse(node))
+        else:
+            read.add(ast.unparse(node))
     if isinstance(node, ast.AugAssign):
         read.add(ast.unparse(node.target))
     for child in ast.iter_child_nodes(node):

@@ -69,9 +69,14 @@ def _walk_autograd_graph(nodes: list[Any], through: frozenset[str]) -> Iterator[
                 nodes += [parent for parent, _ in node.next_functions]
 
 
+def _first_input(node: Any) -> Any:
+    input_node, _ = node.next_functions[0]
+    return input_node
+
+
 def _is_batch_sum_node(node: Any) -> bool:
     """Return True if the autograd node appears to sum a per-sample value over the batch."""
-    adds = node.name() == "SumBackward0" and node.next_functions[0][0].name() not in _COMBINING_OPS
+    adds = node.name() == "SumBackward0" and _first_input(node).name() not in _COMBINING_OPS
     return adds or torch_compat.is_sum_reduction(node)
 
 
@@ -82,9 +87,10 @@ def _is_contrastive_loss_node(node: Any) -> bool:
     """
     if node.name() != "LogSoftmaxBackward0":
         return False
-    if len(set(torch_compat.autograd_node_output_shape(node))) != 1:
+    is_square = len(set(torch_compat.autograd_node_output_shape(node))) == 1
+    if not is_square:
         return False
-    product = _skip_autograd_nodes(node.next_functions[0][0], _TRANSPOSE_OR_SCALE_OPS)
+    product = _skip_autograd_nodes(_first_input(node), _TRANSPOSE_OR_SCALE_OPS)
     if product is None or product.name() != "MmBackward0":
         return False
     factors = [_skip_autograd_nodes(factor, _TRANSPOSE_OPS) for factor, _ in product.next_functions]
@@ -98,7 +104,7 @@ def _skip_autograd_nodes(node: Any, names: frozenset[str]) -> Any:
     At each node it follows the first input.
     """
     while node is not None and node.name() in names:
-        node = node.next_functions[0][0]
+        node = _first_input(node)
     return node
 
 

@@ -114,7 +114,8 @@ def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
     line = frame.f_lineno
     blocks = (n for n in ast.walk(tree) if isinstance(n, (ast.For, ast.While, ast.FunctionDef)))
     enclosing = [node for node in blocks if node.lineno <= line <= (node.end_lineno or 0)]
-    if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
+    loop = enclosing[-1] if enclosing else None
+    if not isinstance(loop, ast.For):
         return None
     scope = next((node for node in reversed(enclosing) if isinstance(node, ast.FunctionDef)), tree)
     calls = [node for stmt in loop.body for node in ast.walk(stmt) if isinstance(node, ast.Call)]
@@ -122,9 +123,12 @@ def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
     if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
         fetches = any(_callee_name(call) == "next" and call.lineno == line for call in calls)
         updates = any(_callee_name(call) == "step" for call in calls)
-        if fetches and updates and len(header) == 1 and _is_range_with_constant_start(header[0][1]):
+        if not fetches or not updates or len(header) != 1:
+            return None
+        _, iterable = header[0]
+        if _is_range_with_constant_start(iterable):
             return (
-                f"the loop over {ast.unparse(header[0][1])} begins again after a resume while the "
+                f"the loop over {ast.unparse(iterable)} begins again after a resume while the "
                 "data continues. Loop over track.steps(n) instead"
             )
         return None

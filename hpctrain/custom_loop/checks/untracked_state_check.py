@@ -28,6 +28,7 @@ from hpctrain.params.dtensor import local_shard
 from hpctrain.params.state_serialization import serialize
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
+_MAX_SEARCHED_ITEMS = 100
 _MAX_SEARCH_DEPTH = 4
 """Nesting depth to which tracked objects are searched, as for a scheduler inside a wrapper."""
 
@@ -161,7 +162,8 @@ class UnsavedStateChecker:
         """
         if threading.get_ident() != self._thread or optimizer in self._checked:
             return
-        if self._first_steps.setdefault(optimizer, step) == step:
+        first_step = self._first_steps.setdefault(optimizer, step)
+        if step == first_step:
             return
         self._checked.add(optimizer)
         saved = {id(parameter) for parameter in self._state.named_parameters().values()}
@@ -225,14 +227,13 @@ def _nested_stateful_objects(roots: Iterable[Any]) -> dict[int, Any]:
     for _ in range(_MAX_SEARCH_DEPTH):
         inner: list[Any] = []
         for value in level:
-            if by_id.setdefault(id(value), value) is not value:
-                continue
+            by_id[id(value)] = value
             if isinstance(value, nn.Module):
                 by_id |= {id(part): part for part in value.modules()}
             if isinstance(value, Mapping):
                 inner += value.values()
             elif isinstance(value, (list, tuple)):
-                inner += value[:100]
+                inner += value[:_MAX_SEARCHED_ITEMS]
             elif hasattr(value, "state_dict") or hasattr(value, "__dataclass_fields__"):
                 inner += getattr(value, "__dict__", {}).values()
         level = inner

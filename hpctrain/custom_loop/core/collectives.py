@@ -25,6 +25,9 @@ from hpctrain.params.memory_format import match_optimizer_state_strides
 from hpctrain.params.state_serialization import deserialize, serialize
 from hpctrain.transport.communicator import Communicator
 
+_NUMERIC_KINDS = ("b", "i", "u", "f", "c")
+"""NumPy's codes for booleans, signed and unsigned integers, floats and complex numbers."""
+
 
 def broadcast_object(comm: Communicator, value: Any, label: str, root: int = 0) -> Any:
     """Broadcast a nested value from rank `root` and return it on every rank. Collective.
@@ -96,10 +99,10 @@ def _to_tensor_with_inverse(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]
     if isinstance(value, Tensor):
         return value, lambda total: total
     kind = np.asarray(value).dtype.kind if isinstance(value, (Number, np.generic)) else ""
-    if kind and kind in "biufc":
+    if kind in _NUMERIC_KINDS:
         dtype = torch.complex128 if kind == "c" else torch.float64
         return torch.tensor(value, dtype=dtype, device="cpu"), lambda total: total.item()
-    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+    if isinstance(value, np.ndarray) and value.dtype.kind in _NUMERIC_KINDS:
         return torch.from_numpy(np.ascontiguousarray(value)), lambda total: total.numpy()
     raise UsageError(
         f"a sum or mean over ranks takes a number, a NumPy array or a tensor; got {value!r:.60}. "

@@ -21,7 +21,8 @@ def get_initial_working_dir(*, interactive: bool) -> Path:
     run. Without `hpctrain run`, this is the working directory at `import hpctrain` or at the fork
     that created this process, and in an `interactive` session, such as a notebook, the present one.
     """
-    return Path(os.environ.get(START_FOLDER_VAR) or (os.curdir if interactive else _AT_IMPORT))
+    default = os.curdir if interactive else _AT_IMPORT
+    return Path(os.environ.get(START_FOLDER_VAR) or default)
 
 
 def _capture_working_directory() -> None:

@@ -123,7 +123,9 @@ def list_ineffective_rules(
         by_rule: Each rank's group number under each rule.
     """
     for rule, group_of in zip(rules, by_rule, strict=True):
-        if len(set(zip(replica_of, group_of, strict=True))) == len(set(group_of)):
+        memberships = set(zip(replica_of, group_of, strict=True))
+        has_one_replica_per_group = len(memberships) == len(set(group_of))
+        if has_one_replica_per_group:
             yield (
                 f'{type(rule).__name__}(scope="{rule.scope}") does nothing here: each of its '
                 'groups has one replica. Widen the scope, as with scope="group" and '
@@ -173,7 +175,10 @@ def _check_rule_keys(rule: RuleTable) -> None:
     """Refuse keys that need what only the built-in trainer knows, such as the number of epochs."""
     problem = ""
     if rule.own_pace:
-        problem = "unit and asynchronous: ranks synchronize after a fixed number of optimizer steps"
+        problem = (
+            "unit and asynchronous: ranks synchronize after a fixed number of optimizer steps. "
+            "Leave both arguments out"
+        )
     elif rule.schedule:
         problem = "schedule, which counts epochs: give `every`"
     elif rule.momentum != "keep":

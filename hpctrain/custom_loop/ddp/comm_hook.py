@@ -136,7 +136,8 @@ class DdpGradientReducer(LoopExchange):
             ]
         if not torch_compat.ddp_comm_hooks(ddp):  # else an earlier training has registered it
             ddp.register_comm_hook(next(_HOOK_NUMBERS), exchange_bucket)
-        ((_, self._number),) = torch_compat.ddp_comm_hooks(ddp)
+        (hook_and_state,) = torch_compat.ddp_comm_hooks(ddp)
+        _, self._number = hook_and_state
         _REDUCERS[self._number] = self
 
     @torch.no_grad()
@@ -155,7 +156,7 @@ class DdpGradientReducer(LoopExchange):
             self.exchange.arm()
         self._buckets.append((bucket, future))
         for parameter, gradient_N in _split_bucket(bucket):
-            if self._has_overflowed(parameter):
+            if self._recheck_overflow(parameter):
                 gradient_N = torch.zeros_like(gradient_N)
             self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size, self.exchange)
             self._n_delivered += 1
@@ -224,13 +225,14 @@ class DdpGradientReducer(LoopExchange):
         return unused
 
     def _on_gradient(self, position: int, gradient: Tensor | None) -> None:
-        self._reached[position] |= gradient is not None
+        if gradient is not None:
+            self._reached[position] = 1
         self._update_hooks.gradients.on_gradient()
         self._read_overflow_if_unapplied()
-        self._has_overflowed(self.flat.parameters[position])  # before a new gradient is added
+        self._recheck_overflow(self.flat.parameters[position])  # before a new gradient is added
 
-    def _has_overflowed(self, parameter: nn.Parameter) -> bool:
-        """Return True if the loop has not cleared this gradient since an overflow. Local."""
+    def _recheck_overflow(self, parameter: nn.Parameter) -> bool:
+        """Forget an overflow that the loop has cleared, and return True if one remains. Local."""
         if parameter not in self._overflowed:
             return False
         if parameter.grad is None or not parameter.grad.isnan().any():

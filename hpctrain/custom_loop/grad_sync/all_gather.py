@@ -73,8 +73,11 @@ def _gather_row_counts(comm: Communicator, local: Any) -> list[int]:
         UsageError: On all ranks, if a value has no rows, or the row shapes or dtypes differ.
     """
     shape = list(local.shape) if isinstance(local, Tensor) else []
-    specs = comm.allgather_json([shape, f"{getattr(local, 'dtype', local)!s:.40}"])
-    if not all(shape for shape, _ in specs) or len({(*s[1:], kind) for s, kind in specs}) > 1:
+    dtype_or_value = str(getattr(local, "dtype", local))
+    specs = comm.allgather_json([shape, f"{dtype_or_value:.40}"])
+    all_have_rows = all(shape for shape, _ in specs)
+    row_formats = {(tuple(shape[1:]), dtype) for shape, dtype in specs}
+    if not all_have_rows or len(row_formats) > 1:
         raise UsageError(
             "sync.gather takes a tensor with a row for each sample, and the rows must have the "
             "same shape and dtype on all ranks; got "

@@ -31,8 +31,10 @@ from hpctrain.transport.communicator import Communicator
 _WEIGHTED_SLOT = len(SyncPoint)
 _SAMPLES_SLOT = len(SyncPoint) + 1
 """Positions in the int64 message of a rendezvous, after one slot for each `SyncPoint`."""
-_HASH_SLOT, _HASH_SQ_SLOT, _RNG_SLOT = range(_SAMPLES_SLOT + 1, _SAMPLES_SLOT + 4)
-_FLAGS_SLOT = _RNG_SLOT + 6
+_HASH_SLOT = _SAMPLES_SLOT + 1
+_HASH_SQ_SLOT = _HASH_SLOT + 1
+_RNG_SLOT = _HASH_SQ_SLOT + 1
+_FLAGS_SLOT = _RNG_SLOT + 6  # the shared RNG sends three checksums and their squares
 _CHECKED_PASSES = 3
 """Number of initial backward passes that are checked for duplicate batches and a summed loss."""
 
@@ -146,7 +148,8 @@ class BackwardCoordinator:
         The pair is (ranks, samples): 1, or 0 if gradients are summed, and its number of samples if
         losses are weighted by samples, else 0.
         """
-        return int(not self.sums_grads), self._samples or 0
+        ranks = 0 if self.sums_grads else 1
+        return ranks, self._samples or 0
 
     def add_to_sample_count(self, samples: int) -> None:
         """Add to this rank's count of samples, by which the summed gradients are divided. Local.
@@ -171,7 +174,10 @@ class BackwardCoordinator:
         """
         self.accumulating = enabled
         for reducer in self.reducers:
-            reducer.disable_grad_sync() if enabled else reducer.enable_grad_sync()
+            if enabled:
+                reducer.disable_grad_sync()
+            else:
+                reducer.enable_grad_sync()
 
     @torch.no_grad()
     def sync_ranks_at(self, point: SyncPoint) -> list[int]:
@@ -190,9 +196,11 @@ class BackwardCoordinator:
         # shared RNG's checksum and every model's gradient flags.
         message = np.zeros(_FLAGS_SLOT, dtype=np.int64)
         message[point] = 1
-        message[_HASH_SLOT], message[_HASH_SQ_SLOT] = self._grad_hash, self._grad_hash**2
+        message[_HASH_SLOT] = self._grad_hash
+        message[_HASH_SQ_SLOT] = self._grad_hash**2
         if point is SyncPoint.BACKWARD and self._samples is not None:
-            message[_WEIGHTED_SLOT], message[_SAMPLES_SLOT] = 1, self._samples
+            message[_WEIGHTED_SLOT] = 1
+            message[_SAMPLES_SLOT] = self._samples
         if self._shared_rng is not None:
             message[_RNG_SLOT:_FLAGS_SLOT] = self._shared_rng.checksums_to_allreduce()
         flags = [reducer.has_grad_flags() for reducer in self.reducers]
@@ -204,9 +212,10 @@ class BackwardCoordinator:
         same_shuffle = rng is None or rng.verify_checksums(checksums, self._comm.size)
         if not same_shuffle and not self.data_is_split:
             raise UsageError(
-                "the ranks have shuffled the data differently, and would take some samples twice: "
-                "before that a rank was seeded differently, or had shuffled something alone. Let "
-                "all do the same, or give that a generator of its own: DataLoader(generator=...)"
+                "the ranks have shuffled the data differently, and would take some samples twice. "
+                "Either their seeds differ, or one rank has made an extra shuffle. Use the same "
+                "seed on all ranks, and give an extra shuffle a generator of its own: "
+                "DataLoader(generator=...)"
             )
         arrivals: list[int] = message[: len(SyncPoint)].tolist()
         local_counts = self.local_rank_sample_counts() if point is SyncPoint.BACKWARD else (0, 0)
@@ -275,7 +284,8 @@ class BackwardCoordinator:
         self._graph_grads = {}
         if not graph:
             return
-        divisor = max(1, totals[1] or totals[0])
+        n_ranks, n_samples = totals
+        divisor = max(1, n_samples or n_ranks)
         hook = partial(self._before_double_backward, accumulated)
         second_order_gradients.make_grads_differentiable(graph, reached, divisor, self._comm, hook)
 
@@ -297,7 +307,9 @@ class BackwardCoordinator:
         size = self._comm.size
         self._grad_hash = 0
         # The hashes are all equal if their variance is zero.
-        self._identical_passes += size > 1 and hash_sum > 0 and size * squares == hash_sum**2
+        are_equal = size * squares == hash_sum**2
+        if size > 1 and hash_sum > 0 and are_equal:
+            self._identical_passes += 1
         always_equal = self._identical_passes == _CHECKED_PASSES == self.num_reductions
         if always_equal and self._comm.rank == 0:
             warn_user(
@@ -314,7 +326,8 @@ class BackwardCoordinator:
         mismatch = any(0 < message[place] < size for place in unanimous)
         if mismatch or 0 < message[SyncPoint.PARAM_CHECK] < size - joined:
             points = self._comm.allgather_bytes(bytes([point]))
-            names = [list(SyncPoint)[data[0]].description for data in points]
+            by_number = list(SyncPoint)
+            names = [by_number[number].description for (number,) in points]
             where = ", ".join(f"rank {rank} in {place}" for rank, place in enumerate(names))
             if message[SyncPoint.GATHER_BACKWARD] or message[SyncPoint.DOUBLE_BACKWARD]:
                 raise UsageError(

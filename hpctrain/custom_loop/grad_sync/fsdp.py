@@ -80,7 +80,7 @@ def build_fsdp_communicators(module: nn.Module, comm: Communicator) -> FsdpCommu
     if replica_comm.size * shard_comm.size != comm.size:
         raise UsageError(
             f"the ranks hold the model in groups of different sizes (this one in {shard_comm.size} "
-            f"parts, of {comm.size} ranks); start as many ranks on every node"
+            f"parts, of {comm.size} ranks); start the same number of ranks on every node"
         )
     return FsdpCommunicators(shard_comm, replica_comm, mesh.get_group())
 
@@ -108,7 +108,8 @@ class LocalShardModule:
             parent.register_parameter(name.rpartition(".")[2], mirror)
             self.sharded_params[mirror] = sharded
         for name, layer in model.named_modules():  # includes buffers assigned later
-            mirror_layer = _get_or_add_parent_module(self.module, f"{name}.".lstrip("."))
+            member_prefix = f"{name}." if name else ""
+            mirror_layer = _get_or_add_parent_module(self.module, member_prefix)
             torch_compat.share_module_buffers(layer, mirror_layer)
 
     @torch.no_grad()
@@ -217,7 +218,7 @@ class FsdpGradientReducer(GradientReducer):
         Local.
         """
         raise UsageError(
-            f"{len(parameters)} parameter(s) of this model of fully_shard were made after "
+            f"{len(parameters)} parameter(s) of this sharded model were made after "
             "hpctrain.attach; make them before fully_shard"
         )
 

@@ -94,8 +94,8 @@ class GradientReducer(LoopExchange):
     ) -> None:
         if hooks.scaler is not None and config.steps_late:
             raise UsageError(
-                f'exchange "{config.kind}" gives the gradients of an earlier pass, whose loss may '
-                "have had another scale, and at first none: a GradScaler cannot take them. Use "
+                f'exchange "{config.kind}" does not work with a GradScaler, because it gives the '
+                "gradients of an earlier pass, whose loss may have had another scale. Use "
                 "torch.autocast with bfloat16, which needs no scaler, or another exchange"
             )
         super().__init__(module, config, comm, hooks)
@@ -154,7 +154,7 @@ class GradientReducer(LoopExchange):
             # A hook of the parameter itself would also run in torch.autograd.grad.
             view = parameter.view_as(parameter)
             assert view.grad_fn is not None
-            node = view.grad_fn.next_functions[0][0]
+            node, _ = view.grad_fn.next_functions[0]
             assert node is not None
             parameter.requires_grad_(trainable)
             self._hooks.append(node.register_prehook(self._accumulate_grad_pre_hook))
@@ -210,7 +210,7 @@ class GradientReducer(LoopExchange):
             self._update_hooks.gradients.find_discarded()
             self._stash_gradients()
         before = self._samples
-        samples = totals[1]
+        _, samples = totals
         self._divisor = divisor = self._grad_mean_divisor(*totals)
         reached = {p for p, count in zip(self.parameters, grad_ranks, strict=True) if count}
         unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
@@ -314,7 +314,8 @@ class GradientReducer(LoopExchange):
         The result is a float32 scalar on the gradients' device.
         """
         extrema = [torch.stack(torch.aminmax(t)) for t in self._all_grad_tensors() if t.numel()]
-        return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
+        is_finite = torch.stack([pair.isfinite().all() for pair in extrema]).all()
+        return (~is_finite).float()
 
     def _all_grad_tensors(self) -> list[Tensor]:
         """Return dense tensors that together hold all gradient values of the model.
@@ -506,7 +507,9 @@ class GradientReducer(LoopExchange):
         If losses are weighted by samples, it counts all samples since the last optimizer step.
         Otherwise it is `ranks`. Local.
         """
-        return max(1, self._samples + samples if samples else ranks)
+        if samples:
+            return max(1, self._samples + samples)
+        return max(1, ranks)
 
     def _restore_stashed_grads(self, factor: float) -> None:
         """Add the gradients from before this backward pass, times `factor`, to the new ones.

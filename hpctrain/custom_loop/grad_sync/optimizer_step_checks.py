@@ -75,7 +75,8 @@ class NonFiniteGradGuard:
                 self._host_flag = AsyncHostCopy(self._found_inf)
             elif not self._reducer.grads_are_finite():
                 raise NonFinite(
-                    "a gradient is inf or NaN; nothing was updated. Lower the learning rate or clip"
+                    "a gradient is inf or NaN; nothing was updated. Lower the learning rate or "
+                    "clip the gradients"
                 )
         if self._found_inf is not None and step.is_given:
             vars(step.optimizer)["found_inf"] = self._found_inf  # as a GradScaler sets it
@@ -92,7 +93,7 @@ class NonFiniteGradGuard:
         if host_flag is not None and host_flag.wait_and_get_tensor():
             raise NonFinite(
                 "a gradient of the last update was inf or NaN; the GPU has skipped that update. "
-                "Lower the learning rate or clip"
+                "Lower the learning rate or clip the gradients"
             )
 
     def _can_skip_on_device(self) -> bool:

@@ -48,8 +48,9 @@ def forbid_ddp_wrapping(updates: UpdateHooks) -> ExitStack:
     model = updates.model
 
     def on_new_child(parent: nn.Module, name: str, child: nn.Module | None) -> None:
-        wraps = child is not None and _is_multi_rank_ddp(parent)
-        if wraps and child is not None and set(child.parameters()) & set(model.parameters()):
+        if child is None or not _is_multi_rank_ddp(parent):
+            return
+        if set(child.parameters()) & set(model.parameters()):
             raise UsageError(_DDP_ERROR_MESSAGE)
 
     hooks = ExitStack()

@@ -48,7 +48,8 @@ def load_error_feedback(exchange: Exchange, flat: FlatModel, residuals: Residual
         if placed.pieces:
             spans = placed.pieces.spans
             values = torch.zeros(placed.tensor.shape, dtype=flat.dtype, device="cpu")
-            share = total_P[_strided_range_indices(spans[: len(spans) - placed.pieces.spare])]
+            n_filled = len(spans) - placed.pieces.spare  # the spare spans at the end stay zero
+            share = total_P[_strided_range_indices(spans[:n_filled])]
             share /= placed.pieces.parties
             values[: len(share)] = share
             state.tensors[name] = replace(placed, tensor=values)

@@ -63,8 +63,8 @@ def make_grads_differentiable(
         checksum = combined_tensor_checksum(v for v in directions if v is not None)
         if not equal_on_all_ranks(comm, checksum):
             raise UsageError(
-                "the ranks differentiate their gradients in different directions, which gives "
-                "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"
+                "the ranks differentiate their gradients in different directions, but a Hessian-"
+                "vector product needs the same vector v on all ranks. Write v = sync.broadcast(v)"
             )
         gradients = [local_grads.get(p) for p in parameters]
         products = _hessian_vector_products(gradients, parameters, directions)

@@ -105,8 +105,9 @@ class GradSyncHandle(LoopHandle):
         if (shard_comm := self._reducer.shard_comm) is not None:
             if loss is None:
                 raise UsageError(
-                    "every rank passes through a model of fully_shard at every step; give a rank "
-                    "without samples the loss of any sample, and samples=0"
+                    "sync.backward got loss=None, but with fully_shard every rank must run the "
+                    "model at every step; give a rank without samples the loss of any sample, and "
+                    "samples=0"
                 )
             samples = int(allreduce_tensor(shard_comm, torch.tensor(samples, device="cpu")))
             weight *= shard_comm.size  # FSDP averages over these ranks
@@ -175,7 +176,10 @@ class GradSyncHandle(LoopHandle):
                 "scaler.step(optimizer)) or sync.step(), not both"
             )
         try:
-            self._optimizer.step(closure) if closure else self._optimizer.step()
+            if closure:
+                self._optimizer.step(closure)
+            else:
+                self._optimizer.step()
         finally:
             reducer.zero_grad()
 
@@ -216,7 +220,8 @@ class GradSyncHandle(LoopHandle):
         missed = self._coordinator.join()
         behind = [int(text) for text in self._reducer.comm.allgather_bytes(str(missed).encode())]
         if any(behind):
-            self._reducer.broadcast_model_state(behind.index(min(behind)))
+            last_to_finish = behind.index(min(behind))
+            self._reducer.broadcast_model_state(last_to_finish)
         self._finite_guard.raise_if_last_step_skipped()
 
     def _remove_model_hooks(self, *, collective: bool) -> None:
@@ -245,8 +250,11 @@ class GradSyncHandle(LoopHandle):
         if step.is_given and isinstance(step.loss, (torch.Tensor, float, int)):
             loss = step.loss.detach() if isinstance(step.loss, torch.Tensor) else step.loss
             weight = self._coordinator.last_weight
-            sums = self._coordinator.sums_grads
-            step.loss = self.sum(loss * (weight > 0)) if sums else self.mean(loss, weight)
+            if self._coordinator.sums_grads:
+                factor = 1 if weight > 0 else 0  # a padding batch adds nothing
+                step.loss = self.sum(loss * factor)
+            else:
+                step.loss = self.mean(loss, weight)
         searches_line = step.optimizer.defaults.get("line_search_fn") and step.evaluations > 1
         if not searches_line:  # that rejects a trial point whose loss overflows
             self._finite_guard.before_step(step)
@@ -254,8 +262,11 @@ class GradSyncHandle(LoopHandle):
     def _check_params_in_sync(self) -> None:
         """Compare the ranks' parameter checksums after updates 1, 2, 4, ..., then periodically."""
         self._updates += 1
-        periodic = self._updates % _MAX_CHECK_INTERVAL == 0
-        if not periodic and (self._updates > _MAX_CHECK_INTERVAL or self._updates.bit_count() > 1):
+        if self._updates < _MAX_CHECK_INTERVAL:
+            is_due = self._updates.bit_count() == 1  # a power of two
+        else:
+            is_due = self._updates % _MAX_CHECK_INTERVAL == 0
+        if not is_due:
             return
         comm = self._reducer.comm
         arrivals = self._coordinator.sync_ranks_at(SyncPoint.PARAM_CHECK)

@@ -342,7 +342,12 @@ class LoopHandle:
         if guard := self._context.abort_guard:
             # A weak reference, because the guard lives as long as the process.
             weak_check = WeakMethod(manager.dismiss_rerun_error)
-            guard.is_clean_exit = lambda error: (check := weak_check()) is not None and check(error)
+
+            def is_clean_exit(error: BaseException) -> bool:
+                check = weak_check()
+                return check is not None and check(error)
+
+            guard.is_clean_exit = is_clean_exit
         return manager
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
@@ -648,7 +653,10 @@ class SharedTrainingServices:
             self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None
         if self._watchdog:
-            self._watchdog.stop_without_waiting() if code else self._watchdog.close()
+            if code:
+                self._watchdog.stop_without_waiting()
+            else:
+                self._watchdog.close()
             self._watchdog = None
 
     def log_exit_after_join(self) -> None:

@@ -216,7 +216,8 @@ class ReplicaHandle(LoopHandle):
             UsageError: A rule reads the loss, and there is no such loss.
         """
         self._updates_without_loss += 1
-        if self._new_losses[1]:
+        _, new_weight = self._new_losses
+        if new_weight:
             self._latest_losses = self._new_losses
             self._new_losses = 0.0, 0
             self._updates_without_loss = 0
@@ -244,10 +245,12 @@ class ReplicaHandle(LoopHandle):
             listener()
         if self.rank == 0:
             for text in self._sync.rules.collect_warnings():
-                if (rule := text.partition(":")[0]) not in self._warned_rules:
+                rule, _, _ = text.partition(":")
+                if rule not in self._warned_rules:
                     self._warned_rules.add(rule)
                     manager = self._context.resume_manager
-                    if not (manager and manager.reporter.log_warning(text)):
+                    is_logged = manager is not None and manager.reporter.log_warning(text)
+                    if not is_logged:
                         warn_user(f"warning: {text}")
         self.watchdog.mark_progress(self._sync.step, "the loop")
 

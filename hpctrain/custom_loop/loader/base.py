@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 import threading
 import weakref
@@ -112,7 +113,7 @@ class PositionTrackingLoader(ABC):
     def global_batch_size(self) -> int | None:
         """The samples of a full batch on all ranks together; None if that is not fixed. Local."""
         size = self._fingerprint.batch_size
-        return size and size * self._batches_per_step
+        return None if size is None else size * self._batches_per_step
 
     def _wrapped_loader_length(self) -> int | None:
         """Return the length of the wrapped `DataLoader`, or None if it has none."""
@@ -139,7 +140,7 @@ class PositionTrackingLoader(ABC):
 
         Local.
         """
-        return -(-self._consumed // self._batches_per_step)
+        return math.ceil(self._consumed / self._batches_per_step)
 
     @property
     def first_batch(self) -> int:
@@ -246,7 +247,9 @@ class PositionTrackingLoader(ABC):
         if self.is_finished:
             return
         if self._passes_to_skip:
-            was_peek = bisect(self._peek_ranges, self.num_passes - self._passes_to_skip) % 2
+            skipped_pass = self.num_passes - self._passes_to_skip
+            # Starts and stops alternate, so an odd position lies inside a range.
+            was_peek = bisect(self._peek_ranges, skipped_pass) % 2 == 1
             self._passes_to_skip -= 1
             if not self._passes_to_skip and self.on_passes_skipped and self._is_loop_thread():
                 self.on_passes_skipped()
@@ -310,8 +313,8 @@ class PositionTrackingLoader(ABC):
         if self._consumed and not self.is_iterating and not self._is_resuming:
             if self.batch <= 1 + self.lookahead.depth:
                 self._peek_size = max(self._peek_size, self.batch)
-                if self._peek_ranges[-1:] == [self.num_passes]:
-                    self._peek_ranges.pop()
+                if self._peek_ranges and self._peek_ranges[-1] == self.num_passes:
+                    self._peek_ranges.pop()  # this peek extends the last range
                 else:
                     self._peek_ranges.append(self.num_passes)
                 self._peek_ranges.append(self.num_passes + 1)
@@ -374,8 +377,10 @@ class PositionTrackingLoader(ABC):
         """Count the current epoch as completed, and reset the batch position to 0."""
         self.num_passes = self.num_passes + 1
         self._consumed = 0
-        self.passes_in_iteration += self._counts_in_iteration
-        self._endless |= not self._counts_in_iteration
+        if self._counts_in_iteration:
+            self.passes_in_iteration += 1
+        else:
+            self._endless = True
         self._counts_in_iteration = True
         self._pass_start = None
         self._fingerprint.reset_sample_order()
@@ -383,7 +388,8 @@ class PositionTrackingLoader(ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
         held = self.num_prefetched + self.lookahead.num_held
-        untrained = (self._batch_in_use + held) * self._batches_per_step
+        in_use = 1 if self._batch_in_use else 0
+        untrained = (in_use + held) * self._batches_per_step
         is_inside_pass = self.is_iterating or self._is_resuming
         state = {
             "passes": self.num_passes,
@@ -396,7 +402,7 @@ class PositionTrackingLoader(ABC):
             "epochs": self._epochs.current_epochs if is_inside_pass else {},
             "endless": self._endless,
         }
-        if ahead := self.lookahead.states_to_repeat(self._batch_in_use):
+        if ahead := self.lookahead.states_to_repeat(in_use):
             state["ahead"] = ahead
         if self._peek_size > 1:
             state["look size"] = self._peek_size

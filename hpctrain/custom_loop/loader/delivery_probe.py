@@ -133,7 +133,8 @@ class DeliveryProbe:
         """Record a value that a function returns or yields, if it may be a batch."""
         code = frame.f_code
         is_next = code.co_name in _NEXT_METHODS and id(_owner(frame)) in self._fetcher_objects
-        if frame.f_back is None or not (is_next or code in self._fetchers) or _is_iterator(value):
+        passes_batches_on = is_next or code in self._fetchers
+        if frame.f_back is None or not passes_batches_on or _is_iterator(value):
             return
         counts = self._counts.setdefault(frame.f_back.f_code, [])
         if not counts and self._holds_newest_batch(value):
@@ -171,7 +172,8 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _owner(frame: FrameType) -> Any:
     """Return the object whose method a frame runs, or None."""
-    return frame.f_locals.get("self") if frame.f_code.co_varnames[:1] == ("self",) else None
+    is_method = frame.f_code.co_varnames[:1] == ("self",)
+    return frame.f_locals.get("self") if is_method else None
 
 
 def _is_iterator(value: Any) -> bool:
@@ -198,4 +200,4 @@ def _begins_training(frame: FrameType) -> bool:
 def _tensor_addresses(batch: Any) -> set[int]:
     tensors = (leaf for leaf in iter_leaves(batch) if type(leaf) is Tensor)
     dense = (t for t in tensors if t.layout == torch.strided and not t.is_nested)
-    return {tensor.data_ptr() for tensor in dense} - {0}
+    return {tensor.data_ptr() for tensor in dense} - {0}  # an empty tensor has the address 0

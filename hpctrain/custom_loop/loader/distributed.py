@@ -115,7 +115,9 @@ class DistributedLoader(PositionTrackingLoader):
     def __len__(self) -> int:
         """Return the number of global batches in an epoch."""
         assert self._wrapped.batch_sampler is not None
-        return -(-len(self._wrapped.batch_sampler) // self._batches_per_step)  # type: ignore[arg-type]
+        n_wrapped = len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
+        n_steps, rest = divmod(n_wrapped, self._batches_per_step)
+        return n_steps + 1 if rest else n_steps
 
     def _wrapped_loader_length(self) -> int | None:
         return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
@@ -225,8 +227,9 @@ class DistributedLoader(PositionTrackingLoader):
         The result can be restored at any world size.
         """
         rng = self._find_sampler_generator()
-        saved = self._pass_start
-        rng_state = rng.get_state() if rng is not None and saved is None else saved
+        rng_state = self._pass_start
+        if rng_state is None and rng is not None:
+            rng_state = rng.get_state()
         return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -235,7 +238,8 @@ class DistributedLoader(PositionTrackingLoader):
         older = {"done": state["passes"], "taken": state.get("batch", 0) * self._batches_per_step}
         # They store only the number of peeks before the first loop.
         peeks = state.get("looks", 0)
-        peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
+        if isinstance(peeks, int):
+            peeks = [0, peeks] if peeks else []
         super().load_state_dict(older | state | {"looks": peeks})
         self._seed = state["seed"]
         self._pass_start = state["sampler"]
@@ -260,7 +264,8 @@ class DistributedLoader(PositionTrackingLoader):
             start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
             if start == stop and not training:
                 continue
-            infos.append((stop - start, len(batch), (consumed, group[-1][:FINGERPRINT_INDICES])))
+            fingerprint = (consumed, group[-1][:FINGERPRINT_INDICES])
+            infos.append((stop - start, len(batch), fingerprint))
             # A rank without samples gets one padding sample of weight 0, to join all collectives.
             local = slice(start, stop) if start < stop else slice(0, 1)
             bits = per_sample_seeds(RngPurpose.AUGMENT, self._seed, self.num_passes, places[local])
@@ -272,7 +277,9 @@ class DistributedLoader(PositionTrackingLoader):
         A validation pass is broadcast all at once: ranks consume different numbers of its batches,
         and one that leaves early would miss a later broadcast.
         """
-        steps = _BROADCAST_BATCHES if training else max(_BROADCAST_BATCHES, (self.length or 0) + 1)
+        steps = _BROADCAST_BATCHES
+        if not training:
+            steps = max(steps, (self.length or 0) + 1)  # a block that is not full ends the pass
         size = steps * self._batches_per_step
         is_last = False
         batches = self._draw_batch_indices()
@@ -315,14 +322,15 @@ def _check_batches_splittable(loader: DataLoader[Any]) -> None:
         raise UsageError(f"share takes a torch DataLoader; got a {type(loader).__name__}")
     if isinstance(loader.dataset, IterableDataset):
         raise UsageError(
-            "an IterableDataset says neither how many samples it has nor which: let it yield every "
-            "hpctrain.size()-th one from hpctrain.rank() on, and use the loader as it is"
+            "share cannot split an IterableDataset, which has no indices. Use the loader without "
+            "share, and let the dataset yield only this rank's part: "
+            "islice(samples, hpctrain.rank(), None, hpctrain.size())"
         )
     inner = getattr(loader.batch_sampler, "sampler", None)
     if isinstance(loader.sampler, DistributedSampler) or isinstance(inner, DistributedSampler):
         raise UsageError(
-            "the loader's DistributedSampler divides the data already; leave it out (shuffle=True "
-            "does what it does), and share(loader) divides every batch"
+            "the loader's DistributedSampler divides the data already, and share(loader) would "
+            "divide it again; leave it out, and give the loader shuffle=True instead"
         )
     if loader.batch_sampler is None:
         raise UsageError("a loader with batch_size=None has no batches to divide; give it a size")

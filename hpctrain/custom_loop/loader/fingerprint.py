@@ -55,8 +55,10 @@ class LoaderChangeDetector:
         first batch.
         """
         last = None
-        if self.last_batch is not None and (indices := _first_sample_indices(self.last_batch[1])):
-            last = [self.last_batch[0], indices]
+        if self.last_batch is not None:
+            number, samples = self.last_batch
+            if indices := _first_sample_indices(samples):
+                last = [number, indices]
         return self._sizes | {"ranks": self.ranks, "last": last, "first": self._first_batch_hash}
 
     def batches_to_skip_on_resume(self, saved: dict[str, Any], consumed: int) -> int:
@@ -75,8 +77,11 @@ class LoaderChangeDetector:
             self._first_batch_hash = saved["first"]
             return consumed
         if "batch size" in changed:
-            at_end = consumed == saved["batches"] and now["batches"]
-            consumed = at_end or consumed * saved["batch size"] // now["batch size"]
+            n_batches = now["batches"]
+            if n_batches and consumed == saved["batches"]:  # a finished epoch stays finished
+                consumed = n_batches
+            else:
+                consumed = consumed * saved["batch size"] // now["batch size"]
         if not consumed:
             action = "The next epoch uses the loader as it is now"
         elif "batch size" in changed and "samples" not in changed:

@@ -109,7 +109,7 @@ class Lookahead:
         if probe.has_trained and (not self.depth or len(probe.counts) > 1):
             self._depth = self.depth
             self._is_measuring = False
-            if probe.counts[:1] == [1]:
+            if probe.counts and probe.counts[0] == 1:  # the first batch went straight to the loop
                 self._direct_readers.add(self._reader)
         elif probe.num_fetched >= _MAX_MEASURED_BATCHES:
             self._depth = self.depth if probe.counts else 0
@@ -125,7 +125,8 @@ class Lookahead:
             self._loop_state = self._get_random_state()
             self._set_random_state(self._to_repeat.popleft())
         self._states.append(self._get_random_state())
-        while not self._is_measuring and len(self._states) > self._depth + 2:
+        max_states = self._depth + 2  # the held batches, the one in use, and this fetch
+        while not self._is_measuring and len(self._states) > max_states:
             self._states.popleft()
         return is_repeated
 
@@ -175,7 +176,8 @@ class Lookahead:
 
     def states_to_repeat(self, in_use: int) -> list[dict[str, Any]]:
         """Return the random states of the held batches, and of `in_use` more, for a checkpoint."""
-        held = list(self._states)[-self.num_held - in_use :] if self.num_held else []
+        n_states = self.num_held + in_use
+        held = list(self._states)[-n_states:] if self.num_held else []
         return [*held, *self._to_repeat]
 
     def repeat(self, states: list[dict[str, Any]]) -> None:

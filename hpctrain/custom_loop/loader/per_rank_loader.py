@@ -44,8 +44,10 @@ def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
         iterator = iter(loader)
         # A generator starts the workers only when its first batch is requested.
         first = [next(iterator, _END)] if isinstance(iterator, Generator) else []
-    while (batch := first.pop() if first else next(iterator, _END)) is not _END:
+    batch = first.pop() if first else next(iterator, _END)
+    while batch is not _END:
         yield batch
+        batch = next(iterator, _END)
 
 
 def has_custom_iter_method(loader: DataLoader[Any]) -> bool:
@@ -101,7 +103,8 @@ class _SeededDataset(Dataset[Any]):
         if not self._may_use_rng:
             return self._load_samples([index for index, _ in requests])
         if self._loads_batches:
-            with temporary_seed(requests[0][1]):
+            _, first_seed = requests[0]
+            with temporary_seed(first_seed):
                 return self._load_samples([index for index, _ in requests])
         samples = []
         with temporary_seed(0) as seed:

@@ -91,7 +91,7 @@ class ResumableLoader(PositionTrackingLoader):
             with suppress(AttributeError, TypeError):
                 return int(self._loader.total_batch_size)
         size = self._fingerprint.batch_size
-        return size and size * self._size
+        return None if size is None else size * self._size
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Patch the script's `DataLoader` to count its batches and call `callback` before each.
@@ -100,7 +100,8 @@ class ResumableLoader(PositionTrackingLoader):
         """
         super().set_batch_callback(callback)
         while self._undo:
-            self._undo.pop()()
+            undo = self._undo.pop()
+            undo()
         if callback is None:
             # Break the cycle, so that the workers exit with the loader's last reference.
             self._loader = self._source = self._attributes = self._original_iter = None
@@ -184,7 +185,9 @@ class ResumableLoader(PositionTrackingLoader):
         while (batch := self._fetch_batch(batches, sampler_pass)) is not _END:
             number += 1
             if not self._yields_all_known:  # requests beyond the prefetch mean dropped batches
-                self._yields_all &= sampler_pass.num_requested - number == prefetched
+                requested_ahead = sampler_pass.num_requested - number
+                if requested_ahead != prefetched:
+                    self._yields_all = False
             if self._is_stream and number == 1:
                 self._fingerprint.check_first_batch(batch)
             samples = sampler_pass.pop_next_batch_size(batch)
@@ -390,11 +393,11 @@ def _unpickle_plain_loader(kind: Any, members: dict[str, Any]) -> Any:
 
 def _has_dataset_state(state: Any) -> bool:
     """Return True if a `StatefulDataLoader` state includes the state of its dataset."""
-    return isinstance(state, dict) and any(
-        (name in ("dataset_state", "dataset_iter_state") and value is not None)
-        or _has_dataset_state(value)
-        for name, value in state.items()
-    )
+    if not isinstance(state, dict):
+        return False
+    if state.get("dataset_state") is not None or state.get("dataset_iter_state") is not None:
+        return True
+    return any(map(_has_dataset_state, state.values()))
 
 
 def _peek_random_int(generator: torch.Generator) -> int:

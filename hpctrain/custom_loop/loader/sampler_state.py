@@ -28,7 +28,9 @@ from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex, tempora
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.params.state_serialization import serialize
+from hpctrain.params.stateful_objects import restore_object_state
 
+_UNSUPPORTED = object()
 _DATASET_ATTRS = frozenset({"dataset", "data_source"})
 _NESTED_ATTRS = frozenset({"sampler", "batch_sampler", "base_dataloader"})
 _Snapshot = dict[str, tuple[Any, bytes]]
@@ -63,12 +65,14 @@ class SamplerAttributeState:
         """Set the loader's and samplers' attributes to saved values, and reset all the others."""
         initial = {key: value for key, (value, _) in self._initial.items()}
         unsaved = self.changed_attributes().keys() - changed.keys()
-        for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
+        to_reset = {key: initial[key] for key in unsaved if key in initial}
+        for key, value in (changed | to_reset).items():
             path, _, name = key.rpartition(".")
             owner = self._owners[path]
             if isinstance(value, dict):
                 ((kind, state),) = value.items()
-                value = _restore_rng_state(kind, state, getattr(owner, name, None))
+                rng = getattr(owner, name, None) or _create_rng(kind, state)
+                value = restore_object_state(rng, state)
             setattr(owner, name, value)
 
     def has_owner(self, key: str) -> bool:
@@ -91,7 +95,10 @@ class SamplerAttributeState:
         snapshot = {}
         for path, owner in self._owners.items():
             for name, attribute in vars(owner).items():
-                if name not in _DATASET_ATTRS and (value := _copy_attribute(attribute)) is not ...:
+                if name in _DATASET_ATTRS:
+                    continue
+                value = _copy_attribute(attribute)
+                if value is not _UNSUPPORTED:
                     key = f"{path}.{name}"
                     try:
                         text, tensors = serialize(value, key)
@@ -102,7 +109,7 @@ class SamplerAttributeState:
 
 
 def _copy_attribute(value: Any) -> Any:
-    """Return a savable copy of an attribute: {kind: state} for an RNG, `...` if unsupported."""
+    """Return a savable copy of an attribute, or `_UNSUPPORTED`. An RNG gives {kind: state}."""
     if isinstance(value, torch.Generator):
         return {"torch": value.get_state()}
     if isinstance(value, random.Random):
@@ -115,27 +122,19 @@ def _copy_attribute(value: Any) -> Any:
         return value.copy()
     if isinstance(value, Tensor):
         return value.clone()
-    return value if isinstance(value, (type(None), bool, int, float, str)) else ...
+    return value if isinstance(value, (type(None), bool, int, float, str)) else _UNSUPPORTED
 
 
-def _restore_rng_state(kind: str, state: Any, rng: Any) -> Any:
-    """Load a saved state into a torch, Python or NumPy random generator, and return it.
-
-    A new generator is created if `rng` is None.
-    """
+def _create_rng(kind: str, state: Any) -> Any:
+    """Return a new random generator that can load a state from `_copy_attribute`."""
     if kind == "torch":
-        rng = rng or torch.Generator()
-        rng.set_state(state)
-    elif kind == "python":
-        rng = rng or random.Random()  # noqa: S311
-        rng.setstate(state)
-    elif kind == "numpy":
-        rng = rng or np.random.Generator(getattr(np.random, state["bit_generator"])())
-        rng.bit_generator.state = state
-    else:
-        rng = rng or np.random.RandomState()  # noqa: NPY002
-        rng.set_state(state)
-    return rng
+        return torch.Generator()
+    if kind == "python":
+        return random.Random()  # noqa: S311
+    if kind == "numpy":
+        bit_generator_class = getattr(np.random, state["bit_generator"])
+        return np.random.Generator(bit_generator_class())
+    return np.random.RandomState()  # noqa: NPY002
 
 
 _SEED_BLOCK_SIZE = 1024
@@ -196,7 +195,7 @@ class ResumableSamplerIterator(Iterator[Any]):
 
     def start_at_resume_position(self, sampler: Any) -> ResumableSamplerIterator:
         """Start iterating over `sampler` at the resume position, and return this iterator."""
-        batches = chain(sampler) if self._lazy else iter(sampler)
+        batches = chain(sampler) if self._lazy else iter(sampler)  # `chain` delays the `iter`
         if not _shuffles_at_epoch_start(sampler):
             # The first batch is drawn from the loop's RNG, as it is without hpctrain.
             rest = draw_batches_in_seeded_chunks(batches, _SAMPLER_BLOCK_SIZE, self._order_seed)

@@ -33,7 +33,11 @@ class UnevenLoaderLengthCheck:
         all_lengths = comm.allgather_json({name: loader.length for name, loader in loaders.items()})
         for name, loader in loaders.items():
             lengths = [by_name.get(name) for by_name in all_lengths]
-            if None in lengths or (shortest := min(lengths)) == (longest := max(lengths)):
+            if None in lengths:
+                continue
+            shortest = min(lengths)
+            longest = max(lengths)
+            if shortest == longest:
                 continue
             text = (
                 f"{name} has {shortest} batches on rank {lengths.index(shortest)} and {longest} on "

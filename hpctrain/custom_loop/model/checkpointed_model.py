@@ -141,7 +141,8 @@ class CheckpointedModel:
         """Description of how the ranks synchronize gradients or parameters, for env.json."""
         names = self.synchronizer.rules.sync_rule_names if self.synchronizer else []
         if self._reducer:
-            names.insert(0, ("" if self.is_attached else "DDP with ") + self._reducer.algorithm)
+            prefix = "" if self.is_attached else "DDP with "
+            names.insert(0, prefix + self._reducer.algorithm)
         return ", ".join(names) or "the script's own"
 
     @property
@@ -171,7 +172,8 @@ class CheckpointedModel:
         """Return the state of the model, its exchange and its rules, by component. Collective."""
         from hpctrain.params.module_state import get_module_state  # `attach` alone does not need it
 
-        rules = self.synchronizer and self.synchronizer.state()  # first: it may complete a round
+        # The rules come first, because they may complete a round.
+        rules = self.synchronizer.state() if self.synchronizer else None
         parts = {f"model.{name}": get_module_state(self.user_model)}
         if self.flat:
             parts[f"model.{name}"].counters |= self.flat.layout
@@ -239,7 +241,8 @@ def _model_wrapper_chain(model: Any) -> list[Any]:
             model = model.module
         else:
             model = torch_compat.child_dict(model).get(torch_compat.COMPILE_WRAPPER_CHILD)
-        layers += [model] * (model is not None)
+        if model is not None:
+            layers.append(model)
     return layers
 
 

@@ -59,8 +59,10 @@ def choose_exchange_config(
     on_host = all(parameter.device.type == "cpu" for parameter in model.parameters())
     config = requested or Dense(dense_backend="mpi" if on_host else "auto")
     names = {type(member).__name__ for member in unwrap_optimizers(optimizer)}
+    # SGD's settings apply only if all optimizers are SGD. `max` picks one name on all ranks alike.
+    optimizer_name = max(names - {"SGD"}, default="SGD")
     try:
-        config = cast("ExchangeConfig", config.for_loop(max(names - {"SGD"}, default="SGD")))
+        config = cast("ExchangeConfig", config.for_loop(optimizer_name))
     except ValueError as error:
         raise UsageError(str(error)) from None
     uses_lbfgs = any(isinstance(o, torch.optim.LBFGS) for o in unwrap_optimizers(optimizer))
@@ -125,7 +127,7 @@ class LoopExchange:
         self._scopes = scopes
         self._checks_momentum = False
         """True on the job's rank 0, until it has warned of plain top-k in front of Adam."""
-        self._names_groups = scopes is not None and scopes.groups != "node"
+        self._has_custom_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
         whole_parameters = map(self._script_parameter, model.parameters())  # shards differ by rank
@@ -192,8 +194,8 @@ class LoopExchange:
         before = self._bucket_sizing
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
-        may_lose_leaders = self._names_groups and self._bucket_sizing.version != before.version
-        scopes = self._scopes and self._scopes.resumed_from(saved.counters)
+        may_lose_leaders = self._has_custom_groups and self._bucket_sizing.version != before.version
+        scopes = self._scopes.resumed_from(saved.counters) if self._scopes else None
         regroups = may_lose_leaders or scopes is not self._scopes
         self._scopes = scopes
         built_config = self._effective_config
@@ -263,14 +265,15 @@ class LoopExchange:
         if self._may_use_adam_rule and isinstance(self.exchange, Exchange):
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self._adam_rule is not None
-            self._checks_momentum = (self._scopes or self.comm).rank == 0
+            rank_in_job = self._scopes.rank if self._scopes else self.comm.rank
+            self._checks_momentum = rank_in_job == 0
         self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
                 warn_user(f"warning: {caution}")
             # The script does not show another backend, or what became of its groups.
             has_other_backend = self._config.for_device(on_cpu=context.on_host) is not self._config
-            if has_other_backend or (self._names_groups and self._config.scope == "world"):
+            if has_other_backend or (self._has_custom_groups and self._config.scope == "world"):
                 warn_user(f"exchange: {self.algorithm}")
         self.has_residual = has_residual(self.exchange)
         """True if the exchange carries a residual from one pass to the next."""
@@ -425,6 +428,7 @@ class LoopExchange:
         """
         self.exchange.forget()
         self._rollback = ResidualRollback(self.exchange, self.flat.slices)
-        (self.clipping or self.exchange).load_state(without_bucket_sizing(state))
+        residual_owner = self.clipping or self.exchange
+        residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self._adam_rule is not None
         self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)

@@ -91,7 +91,7 @@ class ResidualRollback:
     def without_unapplied(self, snapshot: State) -> State:
         """Return the exchange's snapshot as if all pending gradients had been discarded."""
         if self._saved:
-            snapshot = snapshot.times(1.0)
+            snapshot = snapshot.times(1.0)  # a copy, which the next line changes
             self._write_saved(snapshot, self._saved)
         return snapshot
 

@@ -56,7 +56,8 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
         if hashes[comm.rank] in hashes[: comm.rank]:
             # Derive the seed from this library's state only: the others may be unseeded.
             bits = int.from_bytes(hashes[comm.rank], "little")
-            set_seed(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
+            (rank_seed,) = np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)
+            set_seed(int(rank_seed))
     unpatch = patch_rng_functions()
     ACTIVE_RNG.shared = RankSyncedRng(shared_state)
 
@@ -116,7 +117,8 @@ class SameRngInOptimizerStep:
 
     def _use_shared_rng(self, step: OptimizerStep) -> None:
         """Save torch's global RNG state, and replace it with one that is equal on all ranks."""
-        if (shared := ACTIVE_RNG.shared) is None or self._is_shared or not step.is_given:
+        shared = ACTIVE_RNG.shared
+        if shared is None or self._is_shared or not step.is_given:
             return
         self._is_shared = True
         gpus = []
@@ -158,7 +160,8 @@ class LoopRngState(RngState):
         The latter can be restored at any world size. Local.
         """
         state = super().state()
-        if shared := GLOBAL_RNGS if self._single_rank else ACTIVE_RNG.shared:
+        shared = GLOBAL_RNGS if self._single_rank else ACTIVE_RNG.shared
+        if shared:
             state.tensors |= {f"equal.{name}": Placed(t) for name, t in shared.state().items()}
         return state
 

@@ -94,8 +94,11 @@ class StepObserver:
     def pop_compute_seconds(self) -> float:
         """Return the seconds of the forward and backward passes timed since the last call."""
         seconds = 0.0
-        while self._timed_passes and self._stopwatch.has_passed(self._timed_passes[0][1]):
-            start, end = self._timed_passes.popleft()
+        while self._timed_passes:
+            start, end = self._timed_passes[0]
+            if not self._stopwatch.has_passed(end):
+                break
+            self._timed_passes.popleft()
             seconds += self._stopwatch.seconds_between(start, end)
         return seconds
 
@@ -136,13 +139,17 @@ class StepObserver:
         """After an update, pass on the latest step whose time is known."""
         if self._stopwatch.is_capturing_graph():
             return
-        self._has_trained |= self._end is None  # the hooks have seen no gradient
+        if self._end is None:  # the hooks have seen no gradient
+            self._has_trained = True
         if self._start is not None and self._end is not None:
             self._timed_steps.append((self._start, self._end, self._batch_size))
         own_s = None
         samples = 0.0
         # A GPU is some steps behind the host, and reading an unfinished step would wait for it.
-        while self._timed_steps and self._stopwatch.has_passed(self._timed_steps[0][1]):
+        while self._timed_steps:
+            _, oldest_end, _ = self._timed_steps[0]
+            if not self._stopwatch.has_passed(oldest_end):
+                break
             start, end, samples = self._timed_steps.popleft()
             own_s = self._stopwatch.seconds_between(start, end)
         self._read_gpu_losses(wait=False)
@@ -150,8 +157,11 @@ class StepObserver:
         self.restart_timer()
 
     def _read_gpu_losses(self, *, wait: bool) -> None:
-        while self._losses and (wait or self._losses[0][1].test()):
-            step, copy, samples = self._losses.popleft()
+        while self._losses:
+            step, copy, samples = self._losses[0]
+            if not wait and not copy.test():
+                break
+            self._losses.popleft()
             self._monitor.record_loss(step, copy.wait_and_get_tensor().item(), samples)
 
     def _record_moment(self) -> Moment | None:

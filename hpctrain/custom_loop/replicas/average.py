@@ -205,7 +205,9 @@ def find_unequal(comm: Communicator, tensors: list[Tensor]) -> list[Tensor]:
 
     Each is reduced on its device to a checksum, a random linear form of its bits modulo 2^64.
     """
-    length = min(max((_values(tensor).numel() for tensor in tensors), default=0) * 2, _MAX_CHUNK)
+    largest = max((_values(tensor).numel() for tensor in tensors), default=0)
+    length = min(2 * largest, _MAX_CHUNK)  # an element has up to two 32-bit words
+    # The factors are odd, so that a product modulo 2^64 loses no bit.
     factors = torch.from_numpy(np.random.default_rng(0).integers(1 << 62, size=length) | 1)
     sums = np.zeros(len(tensors), np.int64)
     for index, tensor in enumerate(tensors):
@@ -218,9 +220,12 @@ def find_unequal(comm: Communicator, tensors: list[Tensor]) -> list[Tensor]:
         for chunk in values_N.view(word).split(_MAX_CHUNK):
             total = total * factors[0] + (chunk * factors[: len(chunk)]).sum()
         sums[index] = int(total)
+    # Inverting the bits reverses the order, so one all-reduce finds the maxima and the minima.
     extremes = np.concatenate([sums, ~sums])
     comm.allreduce(extremes, "max")
-    differs = extremes[: len(sums)] != ~extremes[len(sums) :]
+    maxima = extremes[: len(sums)]
+    minima = ~extremes[len(sums) :]
+    differs = maxima != minima
     return [tensor for tensor, flag in zip(tensors, differs, strict=True) if flag]
 
 
@@ -277,15 +282,19 @@ def _adopt_largest_buffers(comm: Communicator, model: nn.Module, slots: _BufferS
         UsageError: The ranks have registered different buffers.
     """
     buffers = _buffers_in(slots)
+    absent = [-1]  # smaller than any real shape
     shapes = {
-        name: list(buffers[name].shape) if name in buffers else [-1] for name in sorted(slots)
+        name: list(buffers[name].shape) if name in buffers else absent for name in sorted(slots)
     }
     if equal_on_all_ranks(comm, hash_tensors([], str(shapes))):
         return
     by_rank = comm.allgather_json(shapes)
-    if partial := {name for other in by_rank for name in other.keys() ^ by_rank[0].keys()}:
+    unshared: set[str] = set()
+    for other in by_rank:
+        unshared |= other.keys() ^ by_rank[0].keys()
+    if unshared:
         raise UsageError(
-            f'only some ranks have the buffer "{min(partial)}", so the replicas cannot be '
+            f'only some ranks have the buffer "{min(unshared)}", so the replicas cannot be '
             'averaged. Register it on all ranks, if only as None, or set buffers="own"'
         )
     for name, shape in shapes.items():
@@ -293,7 +302,8 @@ def _adopt_largest_buffers(comm: Communicator, model: nn.Module, slots: _BufferS
             root = int(np.argmax([math.prod(other[name]) for other in by_rank]))
             largest = broadcast_object(comm, buffers.get(name), name, root)
             device = buffers.get(name, next(model.parameters())).device
-            setattr(*slots[name], largest.to(device).contiguous())
+            module, attribute = slots[name]
+            setattr(module, attribute, largest.to(device).contiguous())
 
 
 def _broadcast_extra_state(comm: Communicator, model: nn.Module, undo: ExitStack | None) -> None:

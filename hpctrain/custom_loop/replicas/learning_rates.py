@@ -14,6 +14,7 @@ from hpctrain.errors import warn_user
 from hpctrain.state import State
 from hpctrain.sync.replica_group import ReplicaGroup
 
+_MIN_COMPARISON_INTERVAL = 4
 _STEADY_UPDATES = 3
 """Updates for which the rates must have been constant to be compared. A schedule may lag by a few
 steps on a replica whose `GradScaler` has skipped them.
@@ -69,7 +70,8 @@ class ReplicaLearningRates:
         """
         if members.size == 1 or step < self._next_comparison:
             return
-        self._next_comparison = step + max(4, step // 50)
+        self._next_comparison = step + max(_MIN_COMPARISON_INTERVAL, step // 50)  # 2 % more steps
+        # The maximum of a negated value gives its minimum.
         extremes = np.array([self._total, -self._total, -self._steady_updates], np.float64)
         members.max(extremes)
         highest, lowest, steady_updates = np.abs(extremes)

@@ -120,7 +120,7 @@ class ReplicaSynchronizer:
         by_rule = self.rules.sync_group_indices
         warnings = [*sync_scaling_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
         warnings += filter(None, (rule.caution("iid") for rule in rules))
-        if comm.rank == 0 and not (shard_comm and shard_comm.rank):
+        if self._is_first_rank:
             for warning in warnings:
                 warn_user(f"warning: {warning}")
         self._norm: GradientNormTracker | None = None
@@ -281,6 +281,11 @@ class ReplicaSynchronizer:
         run(self._step_info)
         self.elapsed_s += time.monotonic() - began_s
 
+    @property
+    def _is_first_rank(self) -> bool:
+        has_first_shard = self._shard_comm is None or self._shard_comm.rank == 0
+        return self._comm.rank == 0 and has_first_shard
+
     def _checksum_weights(self) -> list[str]:
         return checksum_each_tensor(map(local_shard, self._positions))
 
@@ -305,7 +310,8 @@ class ReplicaSynchronizer:
         self._initial_weights = None
         all_have_set = all(self._comm.allgather_json(bool(initial)))
         agreed = all_have_set and not find_unequal(self._comm, initial)
-        if not any(self._shard_comm.allgather_json(agreed) if self._shard_comm else [agreed]):
+        agreed_by_shard = self._shard_comm.allgather_json(agreed) if self._shard_comm else [agreed]
+        if not any(agreed_by_shard):
             return
         with self.temporarily_averaged(), self._flat.borrow_parameters():  # for equal buffers
             if agreed:
@@ -317,8 +323,7 @@ class ReplicaSynchronizer:
     def _restart_sharded_rules(self, saved: State) -> State:
         """Replace the tensors that a sharded model loses at another world size. Collective."""
         self.rules.rebuild()
-        is_first = self._comm.rank == 0 and not (self._shard_comm and self._shard_comm.rank)
-        if self.rules.keeps_weights and is_first:
+        if self.rules.keeps_weights and self._is_first_rank:
             warn_user(
                 "the sharded model resumes on another number of ranks, so the rules start again "
                 "from its averaged weights, without their residuals and outer momentum"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from fractions import Fraction
@@ -60,7 +61,8 @@ class EpochScale:
         """Return True if a length has changed by the same factor as an epoch's batches."""
         # Scripts round the length itself, or with gradient accumulation an epoch's steps.
         resolution = min(old, steps_per_epoch, _MAX_RESOLUTION)
-        return abs(new / old - self.stretch) * resolution <= 1 + self.stretch
+        deviation_steps = abs(new / old - self.stretch) * resolution
+        return deviation_steps <= 1 + self.stretch  # one new step and one old step
 
     def steps_per_epoch(self, step: int) -> float:
         """Estimate the steps per epoch of a counter that was at `step` at the checkpoint."""
@@ -103,9 +105,12 @@ class EpochScale:
 
     def _broadcast_comparison(self, comm: Communicator) -> None:
         """Adopt rank 0's results, since unequal loaders would move the ranks apart. Collective."""
-        fractions = (self.stretch, self.repeated, self.repeated_epochs)
-        self.epochs, *texts = comm.broadcast_json([self.epochs, *map(str, fractions)])
-        self.stretch, self.repeated, self.repeated_epochs = map(Fraction, texts)
+        own = [self.epochs, str(self.stretch), str(self.repeated), str(self.repeated_epochs)]
+        epochs, stretch, repeated, repeated_epochs = comm.broadcast_json(own)
+        self.epochs = epochs
+        self.stretch = Fraction(stretch)
+        self.repeated = Fraction(repeated)
+        self.repeated_epochs = Fraction(repeated_epochs)
 
 
 def _loader_sizes(
@@ -117,4 +122,4 @@ def _loader_sizes(
     if not isinstance(loader, DistributedLoader):
         return state["taken"], length, size * ranks
     merged = ranks if loader.per_rank else 1  # its state counts the wrapped loader's batches
-    return state["taken"] // merged, -(-length // merged), size * merged
+    return state["taken"] // merged, math.ceil(Fraction(length, merged)), size * merged

@@ -61,8 +61,10 @@ class GradAccumulationMonitor:
         self._has_updated = True
         if step != self._updated_at_step:
             now_s = time.monotonic()
-            took_s = now_s - self._updated_at_s if step > self._updated_at_step + 1 else 0.0
-            self._intervals_s = self._intervals_s[1], took_s
+            has_accumulated = step > self._updated_at_step + 1
+            took_s = now_s - self._updated_at_s if has_accumulated else 0.0
+            _, previous_s = self._intervals_s
+            self._intervals_s = (previous_s, took_s)
             self._updated_at_step = step
             self._updated_at_s = now_s
 
@@ -83,9 +85,11 @@ class GradAccumulationMonitor:
         sample = [p for model in self._models for p in evenly_spaced_parameters(model.optimizer)]
         self._checksums = checksum_each_tensor(map(local_shard, sample))
         changed = sum(old != new for old, new in zip(previous, self._checksums, strict=False))
-        if previous and not has_updated and 2 * changed > len(previous):
+        most_have_changed = 2 * changed > len(previous)
+        if most_have_changed and not has_updated:
             return False  # the loop updates the parameters by hand
-        self._waited_updates += has_updated and bool(previous)
+        if has_updated and previous:
+            self._waited_updates += 1
         return True
 
     def start_stop_timer(self) -> None:

@@ -211,11 +211,13 @@ class LoopCheckpoints:
         self._joined = None
         has_changed = None  # stays None on a rank that has trained in this job
         if joined and self._saved_point == self._position.resume_point:
-            has_changed = joined[1] != self._checksum()
+            _, restored_checksum = joined
+            has_changed = restored_checksum != self._checksum()
         changes = self._comm.allgather_json(has_changed)
         if joined is None or None in changes or not any(changes):
             return False
-        self._restore(joined[0], at_batch=True)
+        parts, _ = joined
+        self._restore(parts, at_batch=True)
         self.has_unsaved_update = False
         return True
 
@@ -238,11 +240,9 @@ class LoopCheckpoints:
         size = extrapolate_size(parts, self._comm.size).plus(self._methods_size)
         is_compact = checkpointer.config.compact
         log.info("%s", size.describe(is_compact=is_compact))
-        if (
-            self._comm.rank == 0
-            and not is_compact
-            and (advice := size.advice("track(compact=True)"))
-        ):
+        if self._comm.rank != 0 or is_compact:
+            return
+        if advice := size.advice("track(compact=True)"):
             warn_user(advice)
 
     def start(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:

@@ -82,7 +82,8 @@ class ResumableLoopCounters:
         loop = self.next_loop
         if loop <= self._resume_loop:
             old_end = self.step_ends.get(str(loop), 0)
-            first = int(start == 1)  # any other start is progress, and scales with the end
+            # A loop counts from 0 or 1. Any other start is progress, and scales with the end.
+            first = 1 if start == 1 else 0
             done = convert(self._indices[loop] - first, old_end - first, end - first)
             self._indices[loop] = first + done
         self.step_ends[str(loop)] = end
@@ -106,11 +107,13 @@ class ResumableLoopCounters:
                 try:
                     yield index
                 finally:
-                    self.n_iterations += self.next_loop == loop + 1
+                    if self.next_loop == loop + 1:  # no loop began inside this iteration
+                        self.n_iterations += 1
         finally:
             self._set_loop_index(loop, max(start, end))
             self.depth -= 1
-            self.is_last_iteration &= not is_outermost
+            if is_outermost:
+                self.is_last_iteration = False
 
     def count_epoch(self, *, idle: bool) -> None:
         """Record the end of an epoch, which is `idle` if it has read no tracked loader."""

@@ -59,9 +59,8 @@ class LoopIndexConverter:
             moved = end
         elif follows and is_nested and self._has_loader:
             # Rounding up keeps the loop from running past its loader's end.
-            moved = max(
-                math.ceil((Fraction(index, old_end) - self._scale.repeated_epochs) * end), 0
-            )
+            fraction_done = Fraction(index, old_end) - self._scale.repeated_epochs
+            moved = max(math.ceil(fraction_done * end), 0)
         elif follows and (is_nested or schedules_follow):
             # An outer loop moves only with its schedule, or the two would end apart.
             moved = self._scale.convert_step(index, old_end, end)

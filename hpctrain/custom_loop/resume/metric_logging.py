@@ -29,6 +29,10 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _TOP_LEVEL_METRICS = ("loss", "accuracy")
 """Metrics with a top-level field in a metrics row; all others are nested under `metrics`."""
+_NEW_NAMES_FLAG = (0, 0)
+_BYTES_ROW = 1
+_FIRST_METRIC_ROW = 2
+"""Positions in the message of `MetricLogger._start_allreduce`."""
 _GPU_LAG_STEPS = 2
 """A window's values are read so many steps after it closes, when the GPU has computed them."""
 
@@ -111,7 +115,9 @@ class MetricLogger:
         self._in_flight: tuple[_MetricsWindow, np.ndarray, AsyncOpHandle] | None = None
         self._last_row: tuple[int, dict[str, float]] = -1, {}
         self._first_step = progress.step + 1
-        self._window_start = progress.step, progress.samples, time.monotonic()
+        self._window_start_step = progress.step
+        self._window_start_samples = progress.samples
+        self._window_start_s = time.monotonic()
         self._samples = progress.samples
         self._batch = 0
         self._bytes = self._bytes_sent()
@@ -151,9 +157,11 @@ class MetricLogger:
             epoch: Any value that changes when a new epoch begins.
             complete: False if more values may follow for this step, as after an epoch's last batch.
         """
-        self._store_step_metrics(progress, lr).ends_epoch |= epoch != self._epoch
+        row = self._store_step_metrics(progress, lr)
+        if epoch != self._epoch:
+            row.ends_epoch = True
         self._epoch = epoch
-        is_first = progress.step == self._first_step > self._window_start[0]
+        is_first = progress.step == self._first_step and progress.step > self._window_start_step
         if complete and (self._trigger.should_fire(progress.step) or is_first):
             self._start_allreduce()
             self._closed_window = self._close_metrics_window(progress)
@@ -161,7 +169,7 @@ class MetricLogger:
             self._finish_allreduce()  # all ranks have started it, so this does not wait long
         elif self._in_flight and self._comm.rank == 0:
             window, message, handle = self._in_flight
-            if handle.test() and not message[0, 0]:
+            if handle.test() and not message[_NEW_NAMES_FLAG]:
                 self._write_reduced_metrics(window, message, [])
         if self._closed_window:
             self._closed_window.lag_steps -= 1
@@ -172,7 +180,7 @@ class MetricLogger:
         """All-reduce and write all metrics recorded so far. Collective."""
         self._store_step_metrics(progress, lr)
         self._start_allreduce()
-        has_steps = progress.step > self._window_start[0]
+        has_steps = progress.step > self._window_start_step
         has_data = has_steps or any(row.sums for row in self._rows.values())
         if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
             self._closed_window = self._close_metrics_window(progress)
@@ -188,7 +196,7 @@ class MetricLogger:
         self._batch = max(self._batch, progress.samples - self._samples)
         self._samples = progress.samples
         snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
-        index = min(progress.step - self._window_start[0], self._every)
+        index = min(progress.step - self._window_start_step, self._every)
         row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
         row.progress = snapshot
         row.lr = lr
@@ -204,9 +212,9 @@ class MetricLogger:
         step = progress.step
         samples = progress.samples
         now_s = time.monotonic()
-        n_steps = max(step - self._window_start[0], 1)
-        elapsed_s = now_s - self._window_start[2]
-        n_samples = samples - self._window_start[1]
+        n_steps = max(step - self._window_start_step, 1)
+        elapsed_s = now_s - self._window_start_s
+        n_samples = samples - self._window_start_samples
         fields = {
             "step_s": elapsed_s / n_steps,
             "samples_per_s": n_samples / elapsed_s if n_samples else None,
@@ -219,7 +227,9 @@ class MetricLogger:
         window = _MetricsWindow(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
         self._rows = {}
         self._batch = 0
-        self._window_start = (step, samples, now_s)
+        self._window_start_step = step
+        self._window_start_samples = samples
+        self._window_start_s = now_s
         totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
         if tensors := [total for total in totals if isinstance(total, Tensor)]:
             stacked = torch.stack([t.to(tensors[0].device) for t in tensors])
@@ -246,7 +256,8 @@ class MetricLogger:
             sums = row.sums
             row.sums = {}
             for name, (total, weight) in sums.items():
-                pair = next(copied) if isinstance(total, Tensor) else total, weight
+                host_total = next(copied) if isinstance(total, Tensor) else total
+                pair = (host_total, weight)
                 if name in columns:
                     table[index, columns[name]] = pair
                 else:
@@ -260,12 +271,14 @@ class MetricLogger:
         """Wait for the running all-reduce of metrics, if any, and write the result. Collective."""
         if self._in_flight is None:
             return
-        (window, message, handle), self._in_flight = self._in_flight, None
+        window, message, handle = self._in_flight
+        self._in_flight = None
         handle.wait()
-        new = self._allgather_new_metrics(window) if message[0, 0] else []
+        new = self._allgather_new_metrics(window) if message[_NEW_NAMES_FLAG] else []
         if self._comm.rank == 0:
             self._write_reduced_metrics(window, message, new)
-        self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
+        new_names = {name for _, sums in new for name in sums}
+        self._names = sorted(new_names.union(self._names))
 
     def _allgather_new_metrics(self, window: _MetricsWindow) -> list[tuple[int, WeightedSums]]:
         """All-gather the metrics logged under names that not all ranks know yet. Collective.
@@ -276,12 +289,15 @@ class MetricLogger:
         local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
         gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
         admit = self._all_names.sanitize_or_reject
-        new = [
-            (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
-            for rows, _ in gathered
-            for index, sums in rows
-        ]
-        for warnings in [*(warnings for _, warnings in gathered), self._all_names.pop_warnings()]:
+        new: list[tuple[int, WeightedSums]] = []
+        all_warnings = []
+        for rows, warnings in gathered:
+            all_warnings.append(warnings)
+            for index, sums in rows:
+                admitted = {name: pair for name, pair in sums.items() if admit(name) is not None}
+                new.append((index, admitted))
+        all_warnings.append(self._all_names.pop_warnings())
+        for warnings in all_warnings:
             for limit in sorted(warnings.keys() - self._exceeded_limits):
                 self._exceeded_limits.add(limit)
                 self._logger.warn(window.rows[min(window.rows)].progress, warnings[limit])
@@ -299,28 +315,32 @@ class MetricLogger:
         window.is_written = True
         rows = window.rows
         last = max(window.rows)
-        table: Any = message[2:].reshape(self._every + 1, -1, 2).tolist()
+        table: Any = message[_FIRST_METRIC_ROW:].reshape(self._every + 1, -1, 2).tolist()
         known: list[WeightedSums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
         reduced: dict[int, WeightedSums] = {index: {} for index in rows}
         for index, sums in [*enumerate(known), *new]:
-            weighted = {name: pair for name, pair in sums.items() if pair[1]}
+            weighted = {name: (total, weight) for name, (total, weight) in sums.items() if weight}
             _add_weighted_sums(reduced.get(index, reduced[last]), weighted)
         names_by_step = [set(sums) for index, sums in reduced.items() if index]
         at_every_step = set.intersection(*names_by_step) if names_by_step else set()
-        intra, inter = (round(count / window.n_steps) for count in message[1])
+        intra, inter = (round(count / window.n_steps) for count in message[_BYTES_ROW])
         fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
         since_row: WeightedSums = {}
         for index, row in rows.items():
             _add_weighted_sums(since_row, reduced[index])
-            is_boundary = row.ends_epoch or not index or bool(since_row.keys() - at_every_step)
-            if (is_boundary and since_row) or index == last > 0:
+            is_of_previous_window = index == 0
+            has_occasional_metric = bool(since_row.keys() - at_every_step)
+            is_boundary = row.ends_epoch or is_of_previous_window or has_occasional_metric
+            ends_window = index == last and last > 0
+            if (is_boundary and since_row) or ends_window:
                 self._write_row(row, since_row, fields)
                 since_row = {}
 
     def _write_row(self, row: _StepMetrics, sums: WeightedSums, fields: Mapping[str, Any]) -> None:
         means = {name: total / weight for name, (total, weight) in sums.items()}
-        if row.progress.step == self._last_row[0]:  # such as an evaluation after the last save
-            means = self._last_row[1] | means
+        last_step, last_means = self._last_row
+        if row.progress.step == last_step:  # such as an evaluation after the last save
+            means = last_means | means
         self._last_row = row.progress.step, dict(means)
         columns = {name: means.pop(name, None) for name in _TOP_LEVEL_METRICS} | dict(fields)
         self._logger.log_custom_loop_step(row.progress, **columns, lr=row.lr, metrics=means or None)
@@ -334,4 +354,5 @@ class MetricLogger:
 def _add_weighted_sums(sums: WeightedSums, addends: WeightedSums) -> None:
     for name, (total, weight) in addends.items():
         before, weights = sums.get(name, (None, 0.0))
-        sums[name] = total if before is None else before + total, weight + weights
+        new_total = total if before is None else before + total
+        sums[name] = (new_total, weight + weights)

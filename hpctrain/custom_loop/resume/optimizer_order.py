@@ -44,8 +44,13 @@ def match_by_name(
         elif id(named[name]) in held:
             places.setdefault(id(named[name]), []).append(position)
         else:
-            raise ConfigError(f"it trained {name.partition('/')[2]}, and now trains another")
-    return [(places.get(id(parameter)) or unnamed).pop(0) for parameter in parameters]
+            _, _, short_name = name.partition("/")
+            raise ConfigError(f"it trained {short_name}, and now trains another parameter instead")
+    positions = []
+    for parameter in parameters:
+        candidates = places.get(id(parameter)) or unnamed
+        positions.append(candidates.pop(0))
+    return positions
 
 
 def reorder_state_dict(state: Any, optimizer: Any, positions: Sequence[int]) -> Any:

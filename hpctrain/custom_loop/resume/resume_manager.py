@@ -119,7 +119,8 @@ class ResumeManager:
         self.observer: StepObserver | None = None
         """Times the steps, which must not include the waiting at a batch boundary."""
         with ExitStack() as on_error:
-            self.measurement = build_measurement and build_measurement([*self.loaders.values()])
+            loaders = list(self.loaders.values())
+            self.measurement = build_measurement(loaders) if build_measurement else None
             """Measures the gradient diversity, and may choose the batch size; None if not asked."""
             if self.measurement:
                 on_error.callback(self.measurement.close, collective=False)
@@ -230,7 +231,8 @@ class ResumeManager:
             stops: If True, the script may be stopped before each iteration, even if it has a
                 tracked loader.
         """
-        self.position.counts_epochs |= not stops and not self.position.loops.depth
+        if not stops and not self.position.loops.depth:
+            self.position.counts_epochs = True
         for loader in self.loaders.values():
             loader.loop_thread = threading.get_ident()
         if stops:
@@ -263,7 +265,8 @@ class ResumeManager:
             finally:
                 replay.discard(mark)
             # Plain steps must not pay for a mark. A step with an inner loop is like an epoch.
-            has_inner_loop |= loops.next_loop > loop + 1
+            if loops.next_loop > loop + 1:
+                has_inner_loop = True
             needs_mark = has_inner_loop or not stops
             if self.loaders and not stops:
                 self._record_epoch_end(idle=n_boundaries == self._stops.n_polls)

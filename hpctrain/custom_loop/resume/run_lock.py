@@ -54,7 +54,8 @@ class RunDirectoryLock:
         used = _USED_FOLDERS.setdefault(comm, [])
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
         earlier = [name for launcher_folder, name in used if launcher_folder == root]
-        lacks_name = own is None and bool(earlier if root else used)
+        has_trained_before = bool(earlier) if root else bool(used)
+        lacks_name = own is None and has_trained_before
         if (lacks_name or own in earlier) and not interactive:
             raise UsageError(
                 "this script trains several times, and a run folder holds one training. Name a "
@@ -74,7 +75,8 @@ class RunDirectoryLock:
                 first = outs[0] if outs else None
                 with sharing_errors(comm):  # the others wait in `open_and_lock_run_folder`
                     folder = choose_training_folder(folder, own or "", first, outs)
-        folder = folder and relative_to_cwd(folder)
+        if folder is not None:
+            folder = relative_to_cwd(folder)
         runs_dir = relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper)
         self.run = self.exit_stack.enter_context(locked_run)
@@ -84,7 +86,7 @@ class RunDirectoryLock:
 
     def release_unused(self) -> None:
         """Unlock a folder in which no training has started, so that the script can try again."""
-        self._used[self._n_earlier :] = []
+        del self._used[self._n_earlier :]
         self.exit_stack.close()
 
 

@@ -69,7 +69,8 @@ class RunReporter:
         """End a step's metrics; `complete` is False after an epoch's last batch. Collective."""
         position = self._position
         passes = next((first.num_passes for first in position.loaders.values()), 0)
-        epoch = position.loops.first_loop_index * position.counts_epochs, passes
+        loop_epoch = position.loops.first_loop_index if position.counts_epochs else 0
+        epoch = (loop_epoch, passes)  # a change of either begins a new epoch
         self.metrics.finish_step_metrics(position, self._last_lr, epoch, complete=complete)
 
     def flush(self) -> None:
@@ -108,5 +109,9 @@ class RunReporter:
 
     def _method_metrics(self) -> dict[str, Any]:
         """Return the statistics of hpctrain's methods for a row of the metrics file. Local."""
-        fields = {k: v for model in reversed(self._models) for k, v in model.step_metrics().items()}
-        return fields | (self._measurement.collect_metrics() if self._measurement else {})
+        fields: dict[str, Any] = {}
+        for model in reversed(self._models):  # the first model's values take precedence
+            fields |= model.step_metrics()
+        if self._measurement:
+            fields |= self._measurement.collect_metrics()
+        return fields

@@ -66,6 +66,7 @@ class ScheduleMover:
         """Prepare a schedule's move if its length has followed the loader's; warn if unknown."""
         step = schedule.step
         is_one_cycle = isinstance(schedule.scheduler, OneCycleLR)
+        knows_lengths = all(schedule.lengths)
         saved = torch_compat.schedule_lengths(schedule.scheduler)
         pairs = zip(saved, schedule.lengths, strict=False)
         changed = [(old, new) for old, new in pairs if old and new and old != new]
@@ -74,8 +75,8 @@ class ScheduleMover:
             follows = self._scale.follows_world_size(old, new, self._scale.steps_per_epoch(step))
         else:
             # Rounding may hide a small change, and one repeated step would make this class raise.
-            follows = is_one_cycle and all(schedule.lengths)
-            follows &= abs(1 - self._scale.stretch) * self._scale.steps_per_epoch(step) < 1
+            change_per_epoch = abs(1 - self._scale.stretch) * self._scale.steps_per_epoch(step)
+            follows = is_one_cycle and knows_lengths and change_per_epoch < 1
         if follows:
             new_step = self._scale.convert_step(step, old, new)
             if step == old and not is_one_cycle:  # it has ended, as that of an earlier stage has
@@ -84,7 +85,8 @@ class ScheduleMover:
             self._report(
                 f"{name} was at step {step} of {old}, and continues at step {new_step} of {new}"
             )
-        if step and ((changed and not follows) or not all(schedule.lengths)):
+        has_unexplained_change = bool(changed) and not follows
+        if step and (has_unexplained_change or not knows_lengths):
             self._has_unmoved_schedule = True
             if self._scale.loop_decides:
                 return

@@ -101,7 +101,8 @@ class ScriptCheckpointState:
         self.loaders = {n: o for n, o in saved.items() if isinstance(o, PositionTrackingLoader)}
         generators = {n: o for n, o in self.objects.items() if isinstance(o, wrappers.RNG_TYPES)}
         for loader in self.loaders.values():
-            loader.lookahead.rng, loader.lookahead.generators = rng, generators
+            loader.lookahead.rng = rng
+            loader.lookahead.generators = generators
         self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
@@ -257,11 +258,16 @@ class ScriptCheckpointState:
         """
         missing = current.keys() - stored.keys()
         surplus = stored.keys() - current.keys()
-        if surplus or not missing <= self.objects.keys() - self.loaders.keys():
+        may_be_added = self.objects.keys() - self.loaders.keys()
+        if surplus or missing - may_be_added:
+            differences = []
+            if missing:
+                differences.append(f"lacks {sorted(missing)}, which the script gives")
+            if surplus:
+                differences.append(f"holds {sorted(surplus)}, which the script does not give")
             raise ConfigError(
-                f"{checkpoint}: lacks {sorted(missing) or 'nothing'}, and has besides "
-                f"{sorted(surplus) or 'nothing'}. Give track the objects, the exchange and the "
-                "rules that the run was started with, or another folder"
+                f"{checkpoint}: {', and '.join(differences)}. Give track the objects, the exchange "
+                "and the rules that the run was started with, or another folder"
             )
         for name in sorted(missing):
             self._warnings.warn(
@@ -300,7 +306,8 @@ class ScriptCheckpointState:
                 state_by_position.refuse(parts, self.modules, parameters, self._reordering)
         optimizers = self._optimizer_adapters
         for name, adapter in self.adapters.items():
-            if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
+            is_restored_loader = at_batch and name in self.loaders
+            if name in parts and name not in optimizers and not is_restored_loader:
                 with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
         # This follows the other objects, whose load hooks may change a model.
@@ -322,7 +329,9 @@ class ScriptCheckpointState:
         for name, optimizer in self._optimizer_adapters.items():
             # The script may still add the missing groups itself, at the start of the epoch.
             if name in parts and (at_batch or not optimizer.lacks_param_groups(parts[name])):
-                with _wrap_restore_errors(checkpoint, "the optimizer" if "." in name else name):
+                is_internal_name = "." in name  # such as "optimizer.0"
+                label = "the optimizer" if is_internal_name else name
+                with _wrap_restore_errors(checkpoint, label):
                     optimizer.load_state(parts[name])
         for opt in self.optimizers:
             match_optimizer_state_strides(opt)
@@ -383,7 +392,9 @@ def _check_ranks_save_same_objects(comm: Communicator, names: list[str]) -> None
     Otherwise the checkpoint could not be resumed.
     """
     by_rank = comm.allgather_json(names)
-    if rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None):
+    differing = [rank for rank, other in enumerate(by_rank) if other != by_rank[0]]
+    if differing:
+        rank = differing[0]
         raise UsageError(
             f"rank 0 gives track {by_rank[0]}, and rank {rank} gives {by_rank[rank]}. All ranks "
             "must give the same names. Put what only one rank has into a dictionary, which may "
@@ -416,5 +427,8 @@ def _sharded_replica_index(comm: Communicator, parameter: Any) -> tuple[int, int
 
     Collective.
     """
-    slots = comm.allgather_json(shard_mesh_coordinates(parameter))
-    return slots[: comm.rank].count(slots[comm.rank]), max(map(slots.count, slots))
+    shard_of_rank = comm.allgather_json(shard_mesh_coordinates(parameter))
+    own_shard = shard_of_rank[comm.rank]
+    n_earlier_copies = shard_of_rank[: comm.rank].count(own_shard)
+    n_copies = max(shard_of_rank.count(shard) for shard in shard_of_rank)
+    return n_earlier_copies, n_copies

@@ -88,11 +88,12 @@ class InitialSettingsSnapshot:
             changed = [key for key in changed if key not in in_groups]
             differences = [f"{key} was {before[key]} and is now {now[key]}" for key in changed]
             if differences:
-                rest = len(differences) - _MAX_SHOWN
+                shown = "; ".join(differences[:_MAX_SHOWN])
+                if len(differences) > _MAX_SHOWN:
+                    shown += f"; and {len(differences) - _MAX_SHOWN} more"
                 self._warnings.warn(
                     "changed",
-                    f"{name} is set up differently than in the run's first job: "
-                    f"{'; '.join(differences[:_MAX_SHOWN])}{f'; and {rest} more' * (rest > 0)}. "
+                    f"{name} is set up differently than in the run's first job: {shown}. "
                     "The checkpoint's settings replace the script's. To train with the new ones, "
                     "set them inside the loop or begin another run",
                 )
@@ -129,7 +130,8 @@ class InitialSettingsSnapshot:
         for name, flag in json.loads(record.get("requires_grad", "{}")).items():
             if name in named and named[name].requires_grad != flag:
                 named[name].requires_grad_(flag)
-                unfrozen += [named[name]] * flag
+                if flag:
+                    unfrozen.append(named[name])
         return unfrozen
 
 
@@ -158,7 +160,8 @@ def _display_name(state: ScriptCheckpointState, optimizer_name: str) -> str:
 
 def _default_key(key: str) -> str:
     """Return the path of a group's setting in `defaults`: "defaults.lr" for a group's "lr"."""
-    return f"defaults.{key.partition('.')[2].removeprefix('initial_')}"
+    _, _, setting = key.partition(".")
+    return f"defaults.{setting.removeprefix('initial_')}"
 
 
 def _initial_param_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:

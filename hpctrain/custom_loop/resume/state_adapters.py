@@ -126,9 +126,12 @@ class StateDictCheckpointer:
             stored = state.tensors[str(index)]
             old = live[index] if len(live) == count else None
             sharded = self._sharded_by_shape[shapes[index]] if index in shapes else None
-            device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
-            if (like := old if sharded is None else sharded) is not None and not like.is_cpu:
-                device = like.device
+            counterpart = old if sharded is None else sharded
+            device: Any = "cpu"
+            if counterpart is not None and not counterpart.is_cpu:
+                device = counterpart.device
+            elif self._gpu is not None and str(index) in on_gpu:
+                device = self._gpu
             target = old if self._restore_in_place else None
             tensor = _copy_checkpoint_tensor(stored, device, target)
             tensors.append(tensor if sharded is None else dtensor_like(sharded, tensor))

@@ -18,6 +18,7 @@ def fingerprint_states(states: Collection[State]) -> object:
     on_cpu = sorted((t for t in tensors if t.is_cpu), key=lambda tensor: tensor.nbytes)
     # A GPU's tensors stay in this thread, whose stream has written them.
     on_gpu = [tensor for tensor in tensors if not tensor.is_cpu]
+    # Two threads take every second tensor by size, which gives them about equal work.
     other_half = run_in_background(lambda: combined_tensor_checksum(on_cpu[1::2]))
     checksum = combined_tensor_checksum(on_cpu[::2] + on_gpu) + other_half.result()
     layouts = [(tensor.device, tensor.stride()) for tensor in tensors]

@@ -42,9 +42,10 @@ class UpdateCounter:
         self._has_ended_in_batch = False
         """True if an update has ended in this batch, so that an unexpected step can join it."""
         self._keys: WeakKeyDictionary[Optimizer, int | None] = WeakKeyDictionary()
-        self._keys.update({member: -1 - index for index, member in enumerate(hooks.given)})
+        given_keys = {member: -number for number, member in enumerate(hooks.given, start=1)}
+        self._keys.update(given_keys)
         self._update = 0
-        self._history = {-1 - index: (0, 1) for index in range(len(hooks.given))}
+        self._history = {-number: (0, 1) for number in range(1, len(hooks.given) + 1)}
         """The update of each optimizer's last step, and the interval before it, by its key."""
 
     def is_counted(self, optimizer: Optimizer) -> bool:
@@ -69,8 +70,10 @@ class UpdateCounter:
             return
         last, _ = self._history.get(key, (0, 0))
         if last != self._update:  # else it wraps the optimizer that has just stepped
-            self._history[key] = self._update, self._update - last if last else 1
-        if self.counts_every_step or self._update not in map(sum, self._history.values()):
+            interval = self._update - last if last else 1
+            self._history[key] = (self._update, interval)
+        expected_updates = map(sum, self._history.values())  # the last update plus the interval
+        if self.counts_every_step or self._update not in expected_updates:
             self.end_update()
 
     def end_update(self) -> None:

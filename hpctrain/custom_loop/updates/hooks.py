@@ -175,7 +175,8 @@ class UpdateHooks:
             self._end_failed_step(step)
         self._cleanup.close()
         while self._hooks:
-            for hook in self._hooks.popitem()[1]:
+            _, hooks = self._hooks.popitem()
+            for hook in hooks:
                 hook.remove()
         self._listeners.clear()
         self.gradients.close()
@@ -340,4 +341,5 @@ def _move_hook(handle: RemovableHandle, *, last: bool) -> None:
 def _may_call_base_step(optimizer: Optimizer) -> bool:
     """Return True if the optimizer overrides a `step`, so that torch may run its hooks twice."""
     classes = [cls for cls in type(optimizer).__mro__ if cls is not Optimizer]
-    return len({inspect.unwrap(vars(cls)["step"]) for cls in classes if "step" in vars(cls)}) > 1
+    step_methods = {inspect.unwrap(vars(cls)["step"]) for cls in classes if "step" in vars(cls)}
+    return len(step_methods) > 1

@@ -82,7 +82,8 @@ class UnappliedGradDetector:
 
     def _is_unapplied(self, parameter: Tensor) -> bool:
         stamp = self._applied.get(parameter)
-        return not (stamp and stamp.matches(parameter.grad) or have_zero_gradients([parameter]))
+        is_applied = stamp is not None and stamp.matches(parameter.grad)
+        return not is_applied and not have_zero_gradients([parameter])
 
     def _record_training_forward(self, *_: object) -> None:
         if torch.is_grad_enabled():
@@ -91,12 +92,14 @@ class UnappliedGradDetector:
                 self._gradients.find_discarded()
 
     def _on_discard(self, parameters: Set[Tensor]) -> None:
-        self._was_discarded |= self._watched in parameters
+        if self._watched in parameters:
+            self._was_discarded = True
 
     def _on_update(self, step: OptimizerStep) -> None:
         if step.optimizer is self._optimizer:
             self._ran_forward = False
-            self._has_stepped |= self._watched is not None
+            if self._watched is not None:
+                self._has_stepped = True
             self._watched = None
             self._gradient_hook.close()
             sampled = self._sample_parameters()
@@ -110,7 +113,8 @@ def evenly_spaced_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     """
     params = [p for p in optimizer_params(optimizer) if p.requires_grad]
     params = [p for p in params if p.grad is not None] or params
-    return params[:: max(1, len(params) // _NUM_SAMPLED_PARAMS)]
+    stride = max(1, len(params) // _NUM_SAMPLED_PARAMS)
+    return params[::stride]
 
 
 def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
