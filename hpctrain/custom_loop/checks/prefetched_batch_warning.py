@@ -48,11 +48,8 @@ def warn_on_prefetched_batches(
         warn: Takes the category and the text of the warning.
     """
     loop = _find_loop(frame)
-    if loop is None:
-        yield from steps
-        return
-    names = _loop_carried_variables(loop)
-    iterators = _find_sequence_iterators(loop, frame)
+    names = _loop_carried_variables(loop) if loop else None
+    iterators = _find_sequence_iterators(loop, frame) if loop else None
     for done, step in enumerate(steps):
         if done == 1 and iterators:
             _warn_of_kept_iterators(iterators, frame, warn)

@@ -117,20 +117,11 @@ class ReplicaSynchronizer:
             self.rules = build_rules(scopes)
         for member in multi_optimizer.unwrap_optimizers(optimizer):
             self.rules.guard.add_optimizer(member)
-        by_rule = self.rules.sync_group_indices
-        warnings = [*sync_scaling_warnings(rules, comm.topology, replicas.replica_of_rank, by_rule)]
-        warnings += filter(None, (rule.caution("iid") for rule in rules))
-        if self._is_first_rank:
-            for warning in warnings:
-                warn_user(f"warning: {warning}")
+        self._warn_of_settings(rules, replicas)
         self._norm: GradientNormTracker | None = None
         if not has_scaler and any(rule.may_have_need("reads_gradient_norm") for rule in rules):
             self._norm = GradientNormTracker(p for p in model.parameters() if p.requires_grad)
-        needs_rebuild = any(rule.may_have_need("needs_rebuild") for rule in rules)
-        if self._positions and (self.rules.keeps_weights or needs_rebuild):
-            vector_P = None if isinstance(flat, FsdpShards) or flat.has_bfloat16 else flat.params_P
-            self.rules.watcher = WeightWatcher(list(self._positions), len(rules), vector_P)
-            self._initial_checksums = self._checksum_weights()
+        self._watch_weights_if_needed(rules)
         self._initial_weights: list[torch.Tensor] | None = None
         """Host copies of the weights before the first step; empty if the script has set none."""
         own_buffers = bool(rules) and rules[-1].buffers == "own"
@@ -147,6 +138,23 @@ class ReplicaSynchronizer:
         self.elapsed_s = 0.0
         """Seconds that this rank has spent in the rules."""
         self._start_s = time.monotonic()
+
+    def _warn_of_settings(self, rules: Sequence[RuleTable], replicas: ReplicaLayout) -> None:
+        by_rule = self.rules.sync_group_indices
+        topology = self._comm.topology
+        warnings = list(sync_scaling_warnings(rules, topology, replicas.replica_of_rank, by_rule))
+        warnings += filter(None, (rule.caution("iid") for rule in rules))
+        if self._is_first_rank:
+            for warning in warnings:
+                warn_user(f"warning: {warning}")
+
+    def _watch_weights_if_needed(self, rules: Sequence[RuleTable]) -> None:
+        flat = self._flat
+        needs_rebuild = any(rule.may_have_need("needs_rebuild") for rule in rules)
+        if self._positions and (self.rules.keeps_weights or needs_rebuild):
+            vector_P = None if isinstance(flat, FsdpShards) or flat.has_bfloat16 else flat.params_P
+            self.rules.watcher = WeightWatcher(list(self._positions), len(rules), vector_P)
+            self._initial_checksums = self._checksum_weights()
 
     def check_parameters_known(self, optimizer: Optimizer) -> None:
         """Raise `UsageError` if an optimizer trains parameters that no rule knows. Local."""
