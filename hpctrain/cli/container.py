@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -117,7 +116,10 @@ def _detect_host_mpi() -> MpiFamilyName:
     from hpctrain.launch.hybrid_container_mpi import detect_mpi_family, parse_mpi_family
     from hpctrain.launch.job_mpi import query_mpi_library
 
-    family = detect_mpi_family("mpirun") if shutil.which("mpirun") else None
+    try:
+        family = detect_mpi_family("mpirun")
+    except BackendError:
+        family = None  # a build needs no working launcher
     family = family or parse_mpi_family(query_mpi_library(os.environ))
     if family is None:
         print_to_stderr("warning: the MPI of this host is unknown, so the image gets --mpi openmpi")

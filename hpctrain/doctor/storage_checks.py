@@ -153,9 +153,9 @@ def _wait_until_file_visible(path: Path) -> bool:
     deadline_s = time.monotonic() + _VISIBILITY_TIMEOUT_S
     while True:
         try:
+            os.listdir(path.parent)  # makes NFS refresh its cache from the server
             if path.stat().st_size == _BIG_BYTES:
                 return True
-            os.listdir(path.parent)  # makes NFS refresh its cache from the server
         except OSError:
             pass
         if time.monotonic() > deadline_s:

@@ -123,6 +123,13 @@ def test_an_image_gets_the_hosts_family_by_default(build, capfd):
     assert "hpctrain-mpich.def" in capfd.readouterr().err
 
 
+def test_an_image_gets_the_librarys_family_if_mpirun_cannot_start(build, fakes, capfd):
+    build(MPICH)
+    fakes.add("mpirun", "#!/no/such/shell")
+    assert run_command_line(["container", "build", "a.sif", "--dry-run"]) == 0
+    assert "hpctrain-mpich.def" in capfd.readouterr().err
+
+
 def test_a_pbs_job_finds_the_modules_of_the_submitting_shell(build, fakes, monkeypatch):
     monkeypatch.setenv("LD_LIBRARY_PATH", "/mpi lib")
     monkeypatch.setenv("PYTHONPATH", "/torch")
