@@ -36,7 +36,8 @@ MOVED = {
     "compress.quantiser": "compress.quantizer",
     "compress.slice_routes": "transport.multi_leader.slice_routes",
     "compress.sparse_codec": "compress.topk.sparse_codec",
-    "compress.sparse_codec_gpu": "compress.topk.sparse_codec_gpu",
+    "compress.sparse_codec_gpu": "compress.topk.sparse_codec_batched",
+    "compress.topk.sparse_codec_gpu": "compress.topk.sparse_codec_batched",
     "compress.topk_by_chunk": "compress.topk.by_chunk",
     "compress.topk_select": "compress.topk.select",
     "compress.topk_select_gpu": "compress.topk.select_gpu",
@@ -120,6 +121,7 @@ MOVED = {
     "exchange.topk.kinds": "exchange.config",
     "exchange.topk.shards": "exchange.topk.gradient_shards",
     "exchange.topk.sparse": "exchange.topk.sparse_allgather",
+    "exchange.topk.sparse_collectives_gpu": "exchange.topk.sparse_collectives_batched",
     "exchange.topk.tuned": "exchange.config",
     "exchange.tuned": "exchange.config",
     "forms": "noise.estimator_choice",
@@ -211,6 +213,9 @@ MOVED = {
     "compress.int4:quantize_chunks": "compress.int4.codec:quantize_chunks",
     "compress.quantizer:Quantiser": "compress.quantizer:Quantizer",
     "compress.topk.error_feedback:Vector": "compress.residual_buffers:Vector",
+    "compress.topk.sparse_codec_batched:GpuSparseCodec": (
+        "compress.topk.sparse_codec_batched:BatchedSparseCodec"
+    ),
     "exchange.build_context:ExchangeTable": "exchange.config:ExchangeTable",
     "exchange.compressed_base:Parts": "exchange.compressed_base:VectorSegmentPacker",
     "exchange.config:Quantise": "exchange.config:Quantize",
@@ -220,6 +225,12 @@ MOVED = {
     "exchange.quantize:QuantiseExchange": "exchange.quantize:QuantizeExchange",
     "exchange.topk.gradient_shards:N_PHASE_COMMS": "exchange.compression_groups:N_PHASE_COMMS",
     "exchange.topk.sparse_allgather:Gather": "exchange.topk.sparse_allgather:SparseAllgather",
+    "exchange.topk.sparse_collectives_batched:GpuSparseCollective": (
+        "exchange.topk.sparse_collectives_batched:BatchedSparseCollective"
+    ),
+    "exchange.topk.sparse_collectives_batched:GpuSparseReduceScatter": (
+        "exchange.topk.sparse_collectives_batched:BatchedSparseReduceScatter"
+    ),
     "exchange:Exchange": "exchange.base:Exchange",
     "exchange:Quantise": "exchange:Quantize",
     "launch.job_script:Parts": "launch.job_script:SchedulerBashSnippets",

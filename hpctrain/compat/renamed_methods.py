@@ -1,4 +1,4 @@
-"""Keeps users' rules, exchanges and regularizers working under the method names of release 0.3.0.
+"""Keeps users' rules, exchanges and regularizers working under the method names of past releases.
 
 Every class that defines a method under one of its two names gets the other as an alias. Both names
 therefore resolve alike at each level of a class hierarchy, in overrides and in `super()` calls.
@@ -6,8 +6,9 @@ therefore resolve alike at each level of a class hierarchy, in overrides and in 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, TypeVar
+from collections.abc import Container, Mapping
+from types import SimpleNamespace
+from typing import Any, ClassVar, TypeVar
 
 RENAMED = {
     "held": "record_sync_round",
@@ -18,41 +19,98 @@ RENAMED = {
     "remark": "warning_to_log",
     "tally": "metrics_to_log",
 }
-"""The current name of each renamed method or attribute, by its released name."""
+"""The current name of each renamed method or attribute, by its name in release 0.3.0."""
+
+# These names of release 0.7.0 are common words, so they apply only to the class that had them.
+_RENAMED_ROLLBACK = {
+    "forget": "drop_residual_snapshot",
+    "remember": "take_residual_snapshot",
+    "undo": "roll_back_residual",
+}
+RENAMED_IN_EXCHANGES = {
+    **RENAMED,
+    **_RENAMED_ROLLBACK,
+    "current": "awaited_bucket_index",
+    "look_ahead": "shift_parameters",
+    "look_back": "restore_shifted_parameters",
+    "spread": "all_gather_parameters",
+}
+RENAMED_IN_SPARSE_COLLECTIVES = {
+    **_RENAMED_ROLLBACK,
+    "load_pending": "load_unforwarded_sums",
+    "pending": "unforwarded_sums",
+    "refuse": "revert_step",
+    "release": "flush_unforwarded_sums",
+}
+
+_ASSIGNED_DURING_TRAINING = ("current", "awaited_bucket_index")
+"""The attributes whose alias must follow later assignments, so that a copy will not do."""
 
 _Method = TypeVar("_Method")
 
 
 class AcceptsReleasedNames:
-    """Base class whose subclasses may define and call the methods of `RENAMED` by either name."""
+    """Base class whose subclasses may define and call renamed methods by either name."""
+
+    _renamed_methods: ClassVar[Mapping[str, str]] = RENAMED
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        _alias_in_hierarchy(cls)
+        _alias_in_hierarchy(cls, cls._renamed_methods)
 
 
-def alias_renamed_methods(method: _Method) -> _Method:
+def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED) -> _Method:
     """Give both names to what a configuration's `build` has returned, and return it. Local.
 
     This covers a class that only implements a protocol, and attributes that are set on the object.
     """
-    _alias_in_hierarchy(type(method))
+    _alias_in_hierarchy(type(method), renamed)
     attributes = getattr(method, "__dict__", {})
-    attributes.update(_missing_aliases(attributes))
+    for alias, name in _missing_aliases(attributes, renamed).items():
+        attributes[alias] = attributes[name]
+    for old, new in renamed.items():
+        if not hasattr(method, new) and hasattr(method, old):  # only `__getattr__` provides it
+            attributes[new] = getattr(method, old)
     return method
 
 
-def _alias_in_hierarchy(cls: type) -> None:
+def alias_exchange_names(exchange: _Method) -> _Method:
+    """Do what `alias_renamed_methods` does, for an exchange of any base class. Local."""
+    cls: Any = type(exchange)
+    is_only_on_object = "current" in dir(exchange) and not hasattr(cls, "current")
+    if is_only_on_object and cls is not SimpleNamespace:  # a built-in type cannot be changed
+        cls.current = -1  # only an attribute of the class gets an alias that follows assignments
+    return alias_renamed_methods(exchange, RENAMED_IN_EXCHANGES)
+
+
+def _alias_in_hierarchy(cls: type, renamed: Mapping[str, str]) -> None:
     for owner in cls.__mro__:
-        for name, value in _missing_aliases(vars(owner)).items():
-            setattr(owner, name, value)
+        for alias, name in _missing_aliases(vars(owner), renamed).items():
+            value = vars(owner)[name]
+            if name in _ASSIGNED_DURING_TRAINING and isinstance(value, int):
+                value = _forward_to_attribute(name, default=value)
+            setattr(owner, alias, value)
 
 
-def _missing_aliases(namespace: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what `namespace` defines under only one of its two names, by the other name."""
-    return {
-        alias: namespace[name]
-        for old, new in RENAMED.items()
-        for name, alias in ((old, new), (new, old))
-        if name in namespace and alias not in namespace
-    }
+def _forward_to_attribute(name: str, default: int) -> property:
+    """Return a property that reads and writes an object's own attribute `name`."""
+
+    def read(instance: object) -> Any:
+        # Looking up `name` itself would recurse through a subclass's property that calls `super()`.
+        return getattr(instance, "__dict__", {}).get(name, default)
+
+    def write(instance: object, value: int) -> None:
+        vars(instance)[name] = value
+
+    return property(read, write)
+
+
+def _missing_aliases(defined: Container[str], renamed: Mapping[str, str]) -> dict[str, str]:
+    """Return the defined name by the missing one, for each pair of which only one is defined."""
+    aliases = {}
+    for old, new in renamed.items():
+        if old in defined and new not in defined:
+            aliases[new] = old
+        elif new in defined and old not in defined:
+            aliases[old] = new
+    return aliases

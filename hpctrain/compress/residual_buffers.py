@@ -16,7 +16,7 @@ class ResidualBuffers(Generic[Vector]):
     The residual can be rolled back to a snapshot without being copied.
 
     Without momentum, each step writes the next residual into another buffer. Two buffers alternate;
-    a third is allocated when `undo` has to go back more than one step.
+    a third is allocated when `roll_back_residual` has to go back more than one step.
     """
 
     residual_N: Vector
@@ -26,33 +26,33 @@ class ResidualBuffers(Generic[Vector]):
     _buffers: list[Vector]
     """The alternating residual buffers; empty with momentum or without a residual."""
     _snapshot: tuple[Vector, Any] | None = None
-    """The residual and its squared norm that `undo` restores."""
+    """The residual and its squared norm that `roll_back_residual` restores."""
 
     @property
     def snapshot_residual_N(self) -> Vector:
         """The error-feedback residual at the last snapshot, or the current one if there is none.
 
-        This is the value that `undo` would restore.
+        This is the value that a rollback would restore.
         """
         if self._snapshot is None:
             return self.residual_N
         residual_N, _ = self._snapshot
         return residual_N
 
-    def remember(self) -> None:
-        """Snapshot the error-feedback residual, so that `undo` can roll later steps back.
+    def take_residual_snapshot(self) -> None:
+        """Snapshot the error-feedback residual, for `roll_back_residual`.
 
         An existing snapshot is kept. This works only without momentum.
         """
         if self._snapshot is None:
             self._snapshot = self.residual_N, self._residual_sq
 
-    def undo(self) -> None:
-        """Roll the error-feedback residual back to the snapshot that `remember` took, if any."""
+    def roll_back_residual(self) -> None:
+        """Roll the error-feedback residual back to its snapshot, if any."""
         if self._snapshot is not None:
             self.residual_N, self._residual_sq = self._snapshot
 
-    def forget(self) -> None:
+    def drop_residual_snapshot(self) -> None:
         """Drop the snapshot of the error-feedback residual; later steps can no longer be undone."""
         self._snapshot = None
 

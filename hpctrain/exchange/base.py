@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Literal
 
-from hpctrain.compat.renamed_methods import AcceptsReleasedNames
+from hpctrain.compat.renamed_methods import RENAMED_IN_EXCHANGES, AcceptsReleasedNames
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
@@ -23,9 +23,9 @@ class Exchange(AcceptsReleasedNames):
     """Base class of the methods that sum gradients across ranks, such as all-reduce or top-k.
 
     A step calls `arm`, the last backward pass, `finish`, `apply`, and then the optimizer's step.
-    The built-in trainer also calls `look_ahead` before the step's backward passes and `look_back`
-    after them. A subclass overrides only the methods that it needs. The base class communicates
-    nothing: every gradient stays on its rank.
+    The built-in trainer also calls `shift_parameters` before the step's backward passes and
+    `restore_shifted_parameters` after them. A subclass overrides only the methods that it needs.
+    The base class communicates nothing: every gradient stays on its rank.
     """
 
     gives: Literal["gradient", "update"] = "gradient"
@@ -49,9 +49,10 @@ class Exchange(AcceptsReleasedNames):
     parameter_without_adam: str = ""
     """The name of a compressed parameter for whose sake top-k has to do without that rule."""
     _snapshot: State | None = None
+    _renamed_methods = RENAMED_IN_EXCHANGES
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1.
 
         The watchdog thread reads it to report where a job hangs.
@@ -65,15 +66,15 @@ class Exchange(AcceptsReleasedNames):
             positions: The indices of the parameters whose first moment in Adam can be reached.
         """
 
-    def look_ahead(self) -> None:
+    def shift_parameters(self) -> None:
         """Hook that may temporarily shift the weights before a step's forward passes. Collective.
 
-        The gradient is then computed at the shifted weights, and `look_back` restores them. Top-k
-        with AdamW shifts them by updates that it has not sent yet.
+        The gradient is then computed at the shifted weights, and `restore_shifted_parameters`
+        restores them. Top-k with AdamW shifts them by updates that it has not sent yet.
         """
 
-    def look_back(self) -> None:
-        """Restore the weights, bit for bit, after their temporary shift by `look_ahead`. Local.
+    def restore_shifted_parameters(self) -> None:
+        """Restore the weights, bit for bit, after `shift_parameters`. Local.
 
         It is called between the step's last backward pass and `finish`.
         """
@@ -145,7 +146,7 @@ class Exchange(AcceptsReleasedNames):
         """
         return {}
 
-    def spread(self) -> None:
+    def all_gather_parameters(self) -> None:
         """All-gather the parameter shards after a sharded optimizer's step. Collective."""
 
     def metrics_to_log(self) -> dict[str, float]:
@@ -165,28 +166,26 @@ class Exchange(AcceptsReleasedNames):
         """Return the state to checkpoint, such as error-feedback residuals."""
         return State()
 
-    def remember(self) -> None:
+    def take_residual_snapshot(self) -> None:
         """Snapshot the gradient compressor's error-feedback state, for a later rollback. Local.
 
-        If the gradients of the following steps are discarded, `undo` returns to the snapshot. An
-        existing snapshot is kept.
+        If the gradients of the following steps are discarded, `roll_back_residual` returns to the
+        snapshot. An existing snapshot is kept.
         """
         if self._snapshot is None:
             self._snapshot = self.state().times(1.0)  # the product is a copy
 
-    def undo(self) -> None:
+    def roll_back_residual(self) -> None:
         """Roll the error-feedback state back to its snapshot, after gradients were discarded.
 
-        The snapshot is the one that `remember` took. Local.
-
-        This also drops the snapshot, and does nothing without one.
+        This also drops the snapshot, and does nothing without one. Local.
         """
         if self._snapshot is not None:
             self.load_state(self._snapshot)
-        self.forget()
+        self.drop_residual_snapshot()
 
-    def forget(self) -> None:
-        """Drop the snapshot of the error-feedback state that `remember` took for a rollback.
+    def drop_residual_snapshot(self) -> None:
+        """Drop the snapshot of the error-feedback state.
 
         The steps since then can no longer be undone. Local.
         """
@@ -195,7 +194,7 @@ class Exchange(AcceptsReleasedNames):
     def committed_state(self) -> State:
         """Return the error-feedback state to checkpoint, without steps that may still be undone.
 
-        That is the snapshot taken by `remember` if there is one, or else `state()`. Local.
+        That is the snapshot if there is one, or else `state()`. Local.
         """
         return self._snapshot or self.state()
 

@@ -84,7 +84,7 @@ class BucketPipeline:
         device: torch.device | None = None,
         stream: torch.cuda.Stream | None = None,
     ) -> None:
-        self.current = -1
+        self.awaited_bucket_index = -1
         """Index of the oldest unfinished bucket, or -1."""
         self._device = device
         self._stream = stream
@@ -206,8 +206,8 @@ class BucketPipeline:
         yield from task
 
     def _start_task(self, index: int, task: BucketTask) -> None:
-        # The task's first phase runs right here and may block, so `current` is set before it.
-        self.current = self._active[0].index if self._active else index
+        # The task's first phase runs right here and may block, so the index is set before it.
+        self.awaited_bucket_index = self._active[0].index if self._active else index
         self._active.append(_BucketCommunication(index, task))
         self._drop_finished_tasks()
 
@@ -251,4 +251,4 @@ class BucketPipeline:
 
     def _drop_finished_tasks(self) -> None:
         self._active = [task for task in self._active if task.handle is not None]
-        self.current = self._active[0].index if self._active else -1
+        self.awaited_bucket_index = self._active[0].index if self._active else -1

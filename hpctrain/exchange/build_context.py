@@ -41,7 +41,7 @@ class ExchangeContext:
     before it enters a residual. It yields handles until all ranks have started backward.
     """
     moved: bool = False
-    """True if the parameters may be temporarily shifted until a step's backward passes end."""
+    """The value of `may_perturb_parameters`, under its released argument name."""
     run_sizing: BucketSizing | None = None
     """What the run's buckets are sized for; None stands for the present ranks and device."""
     group: int | None = None
@@ -86,6 +86,11 @@ class ExchangeContext:
     def bucket_sizing(self) -> BucketSizing:
         """Gives the default size of gradient buckets, which a resumed run keeps."""
         return self.run_sizing or BucketSizing(self.comm.size, not self.on_host)
+
+    @property
+    def may_perturb_parameters(self) -> bool:
+        """True if a regularizer may shift the parameters until a step's backward passes end."""
+        return self.moved
 
     @property
     def on_host(self) -> bool:

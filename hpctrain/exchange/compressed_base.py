@@ -34,7 +34,7 @@ class CompressedExchange(Exchange):
         ConfigError: the model is not float32.
     """
 
-    current = -1
+    awaited_bucket_index = -1
 
     def __init__(self, kind: str, flat: FlatModel, comm: Communicator) -> None:
         check_float32_model(kind, flat)

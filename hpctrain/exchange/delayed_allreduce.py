@@ -41,7 +41,7 @@ class DelayedAllreduceExchange(Exchange):
         delay: The delay in steps.
     """
 
-    current = -1
+    awaited_bucket_index = -1
 
     def __init__(self, flat: FlatModel, comm: Communicator, delay: int) -> None:
         self._flat = flat
@@ -66,7 +66,7 @@ class DelayedAllreduceExchange(Exchange):
         """
         self._flat.adopt_gradients()
         self._sum_is_due = len(self._in_flight) == self._delay
-        self.current = 0
+        self.awaited_bucket_index = 0
         largest = np.array([_max_magnitude(self._flat.grads_P)])
         self._comm.allreduce(largest)
         finite = bool(largest[0] < torch.finfo(self._flat.grads_P.dtype).max)
@@ -74,7 +74,7 @@ class DelayedAllreduceExchange(Exchange):
             _, handle = self._in_flight[0]
             if handle is not None:
                 handle.wait()
-        self.current = -1
+        self.awaited_bucket_index = -1
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:

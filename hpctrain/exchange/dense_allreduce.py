@@ -176,7 +176,7 @@ class DenseExchange(Exchange):
             self.algorithm = "none: one rank"
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
         if not self._reducer:
             return -1
@@ -257,27 +257,27 @@ class DenseExchange(Exchange):
         if self._residual is not None:
             self._residual.copy_residual_from(state.tensors["residual"].tensor)
 
-    def remember(self) -> None:
-        """Snapshot the stored quantization error, so that `undo` can roll later steps back. Local.
+    def take_residual_snapshot(self) -> None:
+        """Snapshot the stored quantization error, for `roll_back_residual`. Local.
 
         Nothing is copied.
         """
         if self._residual is not None:
-            self._residual.remember()
+            self._residual.take_residual_snapshot()
 
-    def undo(self) -> None:
-        """Roll the stored quantization error back to the snapshot that `remember` took. Local.
+    def roll_back_residual(self) -> None:
+        """Roll the stored quantization error back to its snapshot. Local.
 
         The snapshot is then dropped.
         """
         if self._residual is not None:
-            self._residual.undo()
-            self._residual.forget()
+            self._residual.roll_back_residual()
+            self._residual.drop_residual_snapshot()
 
-    def forget(self) -> None:
+    def drop_residual_snapshot(self) -> None:
         """Drop the rollback snapshot of the stored quantization error, if there is one. Local."""
         if self._residual is not None:
-            self._residual.forget()
+            self._residual.drop_residual_snapshot()
 
     def state(self) -> State:
         """Return the quantization error that error feedback has stored, for a checkpoint. Local.
@@ -373,7 +373,7 @@ class ShardedGradExchange(DenseExchange):
         self._local_slices = sorted(local, key=lambda region: region.start)
         self.shard = ParameterShard(self._local_slices, comm)
 
-    def spread(self) -> None:
+    def all_gather_parameters(self) -> None:
         """All-gather every rank's shard of the updated parameters. Collective."""
         if self._scatter_reducer is not None:
             self._scatter_reducer.all_gather(self._params)

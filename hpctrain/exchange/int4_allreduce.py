@@ -162,7 +162,7 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
 
         It is set to zero if the checkpoint comes from training without quantization.
         """
-        self.forget()
+        self.drop_residual_snapshot()
         self.residual_N.zero_()
         if state.tensors:
             live = self.state()
@@ -240,7 +240,7 @@ class QuantizedReducer(QuantizationResidual):
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce this rank is waiting for, or -1 if none."""
-        return self._pipeline.current
+        return self._pipeline.awaited_bucket_index
 
     def start_bucket_reduce(self, index: int, bucket: Tensor) -> None:
         """Start the quantized all-reduce of one bucket, in the ranks' common order. Collective."""

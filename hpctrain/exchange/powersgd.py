@@ -146,9 +146,9 @@ class PowerSgdExchange(CompressedExchange):
 
     def _allreduce(self, index: int, vector: Tensor) -> None:
         """All-reduce a vector in place, through host memory if it is on a GPU. Collective."""
-        self.current = index
+        self.awaited_bucket_index = index
         host = vector.cpu()
         self._comm.allreduce(host.numpy())
         if host is not vector:
             vector.copy_(host)
-        self.current = -1
+        self.awaited_bucket_index = -1

@@ -108,9 +108,9 @@ class QuantizeExchange(CompressedExchange):
             self._comm.iallreduce(self._dense_buffer.numpy()),
             self._comm.iallgather(self._message, self._messages),
         ]
-        for self.current, handle in enumerate(handles):
+        for self.awaited_bucket_index, handle in enumerate(handles):
             handle.wait()
-        self.current = -1
+        self.awaited_bucket_index = -1
         # All ranks take the same branch: they read the same header and the same messages.
         if not self._read_finite_flag_and_norm(self._dense_buffer):
             return False

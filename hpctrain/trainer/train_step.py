@@ -89,7 +89,7 @@ class StepRunner(ABC):
         """
         ctx = self._ctx
         ctx.flat.zero_grad()
-        ctx.exchange.look_ahead()
+        ctx.exchange.shift_parameters()
         ctx.regularizers.perturb_parameters(
             ctx.clock.local_step, partial(accumulate_gradients, ctx, batch)
         )
@@ -113,7 +113,7 @@ class StepRunner(ABC):
         ctx.measurement.end_backward(batch, loss_sums)
         # Both changes of the parameters are undone in reverse order, before the update.
         ctx.regularizers.restore_parameters()
-        ctx.exchange.look_back()
+        ctx.exchange.restore_shifted_parameters()
         ctx.timer.end_phase("compute")
         if ctx.anomalies:
             ctx.anomalies.end_own_work()
@@ -132,7 +132,7 @@ class StepRunner(ABC):
         ctx.regularizers.add_regularizer_gradients(ctx.clock.local_step, batch.batch_replica)
         norm = ctx.optimizer.step(lr, batch.batch_replica, norm_sq, unused)
         ctx.clipping.record_gradient_clipping(norm, ctx.config.optimiser.clip_norm)
-        ctx.exchange.spread()  # all-gathers the parameters of a sharded optimizer
+        ctx.exchange.all_gather_parameters()
         ctx.timer.end_phase("compute")
 
     def _start_stats_allreduce(self, samples: int) -> None:

@@ -154,7 +154,9 @@ def build_or_resume_trainer(
         trainer = Trainer(ctx)
         exchange = ctx.exchange
         watchdog.set_buckets_and_async_mode(
-            exchange.bucket_names, lambda: exchange.current, asynchronous=run.is_asynchronous
+            exchange.bucket_names,
+            lambda: exchange.awaited_bucket_index,
+            asynchronous=run.is_asynchronous,
         )
         _resume_from_checkpoint(trainer, keeper)
         clock = ctx.clock

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer import OptimizerConfig, Sgd
@@ -79,7 +80,7 @@ class ExchangeRig:
         )
         scopes = RankGroupResolver(comm, row.groups) if row.groups else None
         context = ExchangeContext(self.flat, comm, reducers, row.optimiser, scopes=scopes)
-        self.exchange = row.config.build(context)
+        self.exchange = alias_exchange_names(row.config.build(context))
         self.n = self.flat.n_params
         self.initial_P = self.params()
         self.output_P = np.zeros(self.n)
@@ -111,16 +112,16 @@ class ExchangeRig:
         self.flat.zero_grad()
         if set_to_none:
             self.flat.module.zero_grad(set_to_none=True)
-        self.exchange.look_ahead()
+        self.exchange.shift_parameters()
         if not grads:
             self.exchange.arm(lr)
         for number, grad_P in enumerate(grads, start=1):
             if number == len(grads):
                 self.exchange.arm(lr)
             self.backward(grad_P, skip)
-        self.exchange.look_back()
+        self.exchange.restore_shifted_parameters()
         finite = self.exchange.finish()
-        assert self.exchange.current == -1
+        assert self.exchange.awaited_bucket_index == -1
         unknown = self.exchange.apply(keep=finite if keep is None else keep)
         self.arrived = len(unknown) < len(self.flat.parameters)
         has_gradient = self.exchange.gives == "gradient" and self.arrived

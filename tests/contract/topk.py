@@ -129,7 +129,7 @@ def updates_plus_residual_follow_adamw(comm: Communicator, row: ExchangeCase) ->
 
 
 def assert_look_ahead_shift(rig: ExchangeRig, groups: list[list[int]]) -> None:
-    """`look_ahead` shifts by half the group's residual times the groups, and is fully undone."""
+    """The shift is half the group's residual times the groups, and is fully undone."""
     waiting = np.zeros((len(groups), rig.n))
     local = next(number for number, ranks in enumerate(groups) if rig.comm.rank in ranks)
     placed = rig.exchange.state().tensors["residual"]
@@ -141,10 +141,10 @@ def assert_look_ahead_shift(rig: ExchangeRig, groups: list[list[int]]) -> None:
         at += len(where)
     rig.comm.allreduce(waiting.reshape(-1))
     before_P = rig.params()
-    rig.exchange.look_ahead()
+    rig.exchange.shift_parameters()
     expected_P = before_P - 0.5 * len(groups) * waiting[local]
     assert_close(rig.params(), expected_P)
-    rig.exchange.look_back()
+    rig.exchange.restore_shifted_parameters()
     assert rig.params().tobytes() == before_P.tobytes()
 
 

@@ -12,8 +12,8 @@ size), M the number of compression groups (nodes or ranks), and c <= 1 the clipp
 
 The residual and the velocity only change in `commit_step`, so a step in which any group saw inf or
 NaN has no effect. Without momentum, acc is computed in a second buffer, which then becomes the
-residual, and `undo` returns to the first. With momentum, there are two velocity buffers instead,
-and acc is computed in the memory of g and copied. This takes 2 or 3 vectors.
+residual, and `roll_back_residual` returns to the first. With momentum, there are two velocity
+buffers instead, and acc is computed in the memory of g and copied. This takes 2 or 3 vectors.
 
 The residual is in units of the parameter update, because lr multiplies the gradient before it is
 added. This follows Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over groups
@@ -381,8 +381,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     def residual_and_momentum(self) -> tuple[Tensor, Tensor]:
         """Return the error-feedback residual (N,) and the momentum buffer (N,) for a checkpoint.
 
-        The residual is the one that `undo` would restore. The velocity is empty without momentum.
-        Both may alias live memory.
+        The residual is the one that a rollback would restore. The velocity is empty without
+        momentum. Both may alias live memory.
         """
         residual_N = self.snapshot_residual_N
         if not len(residual_N):  # a checkpoint also covers the shards that are always dense

@@ -303,7 +303,7 @@ def split_into_slots(
 def seal_messages(
     messages_MB: np.ndarray, step: int, bucket: int, header: SparseMessageHeader
 ) -> None:
-    """Complete the headers of (messages, bytes) that `GpuSparseCodec` has encoded. Local."""
+    """Complete the headers of (messages, bytes) that `BatchedSparseCodec` has encoded. Local."""
     words = messages_MB.view(np.uint32)
     words[:, _STEP] = step & 0xFFFFFFFF
     words[:, _BUCKET] = bucket

@@ -6,7 +6,7 @@ direction of node m, which is its gradient under plain SGD:
     acc_m      <- residual_m + lr * d_m     ErrorFeedback.compute_accumulator_block
     sent_m     <- TopK(acc_m)               TopkSelector.select_topk
     residual_m <- acc_m - sent_m            ErrorFeedback.subtract_sent_values
-    update     <- sum over m of sent_m      SparseAllgather.exchange gathers the terms
+    update     <- sum over m of sent_m      SparseCollective.exchange gathers the terms
     w          <- w - update                SummedUpdateWriter.write_sparse_values
 
 The residual is the paper's error. The paper takes the mean over the nodes; here the sum is right,
@@ -26,7 +26,7 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     sparse_allgather.py           algorithm = "gather"
     sparse_reduce_scatter.py      the collective "owner"
     disjoint_partition_topk.py    the collective "exclusive"
-    sparse_collectives_gpu.py     the same three, with their arithmetic on a GPU
+    sparse_collectives_batched.py the same three on matrices of messages, for GPUs and leaders
     slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
     group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change in front of Adam

@@ -7,7 +7,7 @@ shared memory, where all ranks of the group read them. Each rank's part of that 
 
     its gradient (on CPUs) | a row of statistics per bucket | an inbox and a residual per bucket
 
-The residuals lie there only if the other ranks read them, for `TopkExchange.look_ahead`.
+The residuals lie there only if the other ranks read them, for `TopkExchange.shift_parameters`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import torch
 
+from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, alias_renamed_methods
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.error_feedback_gpu import (
@@ -37,7 +38,10 @@ from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective, SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
-from hpctrain.exchange.topk.sparse_collectives_gpu import GPU_COLLECTIVES, GpuSparseCollective
+from hpctrain.exchange.topk.sparse_collectives_batched import (
+    GPU_COLLECTIVES,
+    BatchedSparseCollective,
+)
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
@@ -174,7 +178,7 @@ class GradientShard:
         """
         total, finite = feedback.dense_accumulator()
         if self.sparse is not None:
-            self.sparse.release(total)
+            self.sparse.flush_unforwarded_sums(total)
         if comm.size > 1:
             if routes:
                 yield from routes.allreduce(total, tag=bucket)
@@ -189,11 +193,11 @@ class GradientShard:
         assert isinstance(self.feedback, GpuErrorFeedback)
         total_N = grads_P[self.layout.start : self.layout.stop]
         total_N.copy_(self.feedback.device_accumulator())
-        if isinstance(self.sparse, GpuSparseCollective):
-            self.sparse.release_to_tensor(total_N)
+        if isinstance(self.sparse, BatchedSparseCollective):
+            self.sparse.flush_sums_to_tensor(total_N)
         elif self.sparse is not None:  # a user's collective keeps its residual on the host
             self.sum_N[:] = 0.0
-            self.sparse.release(self.sum_N)
+            self.sparse.flush_unforwarded_sums(self.sum_N)
             total_N.add_(numpy_to_device(self.sum_N, total_N.device))
 
 
@@ -426,7 +430,7 @@ class TopkGradientShards:
             if shard.feedback.second_moment:
                 second_moments.append(shard.feedback.second_moment.exp_avg_sq_N)
             if shard.sparse is not None:
-                pending, pending_spans = shard.sparse.pending(shard.layout.start)
+                pending, pending_spans = shard.sparse.unforwarded_sums(shard.layout.start)
                 owner_residuals.append(_as_tensor(pending).to(residual.device))
                 owner_spans.extend(pending_spans)
 
@@ -477,7 +481,7 @@ class TopkGradientShards:
         # `state` has appended the sparse collectives' own residuals to the same vector.
         for shard in shards:
             if shard.sparse is not None:
-                residual_start += shard.sparse.load_pending(residuals[residual_start:])
+                residual_start += shard.sparse.load_unforwarded_sums(residuals[residual_start:])
 
     def _load_adam_state(self, state: State, shards: Sequence[GradientShard]) -> None:
         """Restore AdamW's step counts, and the second moments of this rank's shards. Local."""
@@ -732,7 +736,7 @@ class TopkGradientShards:
         if self._leaders:
             return SliceLeaderCollective(*arguments, self._flat.grads_P.device, self._leaders)
         if self._on_host or collective not in GPU_COLLECTIVES:
-            return collective(*arguments)
+            return alias_renamed_methods(collective(*arguments), RENAMED_IN_SPARSE_COLLECTIVES)
         return GPU_COLLECTIVES[collective](*arguments, self._flat.grads_P.device)
 
     def _build_error_feedback(

@@ -29,10 +29,10 @@ from hpctrain.compress.topk.select import SparseEntries, TopkSelector, trim_to_t
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_in_rows
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
-from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
+from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.exchange.topk.sparse_collectives_gpu import (
-    GpuSparseReduceScatter,
+from hpctrain.exchange.topk.sparse_collectives_batched import (
+    BatchedSparseReduceScatter,
     MessageRounds,
     add_in_fixed_order,
 )
@@ -82,7 +82,7 @@ class SliceLeaders:
         return per_other_group * (self.n_groups - 1)
 
 
-class SliceLeaderCollective(GpuSparseReduceScatter):
+class SliceLeaderCollective(BatchedSparseReduceScatter):
     """Sums one shard's top-k elements through the slice leaders, on a CPU or a GPU.
 
     Both devices treat the messages as the rows of a matrix, and only select differently.
@@ -122,7 +122,7 @@ class SliceLeaderCollective(GpuSparseReduceScatter):
         residual_LN = self._residual_N.view(len(routes.led), -1)
 
         def sum_and_select(
-            residual: Tensor, slices: Sequence[int], received: np.ndarray, codec: GpuSparseCodec
+            residual: Tensor, slices: Sequence[int], received: np.ndarray, codec: BatchedSparseCodec
         ) -> Generator[AsyncOpHandle, None, np.ndarray]:
             """Add messages to rows of the residual, and move each row's largest to a message."""
             rounds.validate(received, codec)

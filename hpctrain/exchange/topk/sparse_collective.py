@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, AcceptsReleasedNames
 from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
@@ -46,15 +47,15 @@ class CombinedHeader:
         )
 
 
-class SparseCollective(ABC):
+class SparseCollective(AcceptsReleasedNames, ABC):
     """Base class of the algorithms that sum top-k sparsified gradients across nodes or ranks.
 
     An instance handles one shard, a contiguous part of a gradient bucket.
 
     A group is a node or a rank that selects its own elements; one rank of each takes part.
 
-    The methods from `pending` on serve collectives such as "owner", which select again from a
-    partial sum and so have a residual of their own. The all-gather needs none of them.
+    The methods from `unforwarded_sums` on serve collectives such as "owner", which select again
+    from a partial sum and so have a residual of their own. The all-gather needs none of them.
 
     Args:
         n: Number of elements in the shard.
@@ -64,6 +65,8 @@ class SparseCollective(ABC):
             largest k that `set_count` will get.
         me: This group's index; None on a rank that only reads the results.
     """
+
+    _renamed_methods = RENAMED_IN_SPARSE_COLLECTIVES
 
     def __init__(
         self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
@@ -126,35 +129,35 @@ class SparseCollective(ABC):
         The values are to be subtracted at those indices. No index repeats within one pair.
         """
 
-    def pending(self, start: int) -> tuple[np.ndarray | Tensor, tuple[StridedRange, ...]]:
+    def unforwarded_sums(self, start: int) -> tuple[np.ndarray | Tensor, tuple[StridedRange, ...]]:
         """Return gradient values that this rank has received but not yet forwarded. Local.
 
         They are the collective's own residual, and come with their ranges in the flat vector, for a
         checkpoint. By default there are none.
 
-        This is any residual outside the error feedback, as `undo` would leave it.
+        This is any residual outside the error feedback, as a rollback would leave it.
 
         Args:
             start: Offset of the shard in the flat vector.
         """
         return np.empty(0, np.float32), ()
 
-    def load_pending(self, saved_N: Tensor) -> int:
-        """Restore the values of `pending` from the start of a vector; return their count. Local."""
-        held_N, _ = self.pending(0)
+    def load_unforwarded_sums(self, saved_N: Tensor) -> int:
+        """Restore `unforwarded_sums` from the start of a vector; return their count. Local."""
+        held_N, _ = self.unforwarded_sums(0)
         if isinstance(held_N, np.ndarray):
             held_N = torch.from_numpy(held_N)
         held_N.copy_(saved_N[: len(held_N)])
         return len(held_N)
 
-    def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
+    def flush_unforwarded_sums(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
         """Move gradient values that were received but not yet forwarded into `total_N`. Local.
 
         It is called before a dense all-reduce, so that they are sent with it. By default there are
         none.
         """
 
-    def refuse(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
+    def revert_step(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
         """Undo this step's changes to the gradient values held for later forwarding. Local.
 
         It is called for a skipped step, and for parameters that received no gradient.
@@ -162,17 +165,17 @@ class SparseCollective(ABC):
         Only the slices `parts` are reverted, or the entire shard if that is None.
         """
 
-    def remember(self) -> None:  # noqa: B027 - optional
-        """Snapshot the gradient values held for later forwarding, so `undo` can restore them.
+    def take_residual_snapshot(self) -> None:  # noqa: B027 - optional
+        """Snapshot the gradient values held for later forwarding, for a rollback.
 
         The default does nothing, for algorithms that hold no such values. Local.
         """
 
-    def undo(self) -> None:  # noqa: B027 - optional
+    def roll_back_residual(self) -> None:  # noqa: B027 - optional
         """Roll the gradient values held for later forwarding back to their snapshot. Local.
 
-        The snapshot is the one that `remember` took. By default there are no such values.
+        By default there are no such values.
         """
 
-    def forget(self) -> None:  # noqa: B027 - optional
+    def drop_residual_snapshot(self) -> None:  # noqa: B027 - optional
         """Drop the rollback snapshot of the gradient values held for later forwarding. Local."""

@@ -51,7 +51,7 @@ class SparseReduceScatter(SparseCollective):
         """The received sums that this owner has not forwarded, indexed within its partition."""
         self._undo_log: list[tuple[np.ndarray, np.ndarray]] = []
         """Indices and previous values of each change to the owner's residual, in this step or since
-        `remember`.
+        `take_residual_snapshot`.
         """
         self._step_log_start = 0
         self._has_snapshot = False
@@ -134,11 +134,11 @@ class SparseReduceScatter(SparseCollective):
             _, positions, values = slot.decode(step, bucket)
             yield self.partition.local_to_global_indices(part, positions), values
 
-    def pending(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
+    def unforwarded_sums(self, start: int) -> tuple[np.ndarray, tuple[StridedRange, ...]]:
         """Return the gradient sums that this rank has received but not yet forwarded. Local.
 
-        They come with their ranges in the flat vector, for a checkpoint, and are as `undo` would
-        leave them. The array aliases live memory unless there are changes to undo.
+        They come with their ranges in the flat vector, for a checkpoint, and are as a rollback
+        would leave them. The array aliases live memory unless there are changes to undo.
         """
         pending_N = self.owner_residual_N
         if self._rank is None or not len(pending_N):
@@ -148,7 +148,7 @@ class SparseReduceScatter(SparseCollective):
             _revert_changes(pending_N, self._undo_log)
         return pending_N, (self.partition.part_range(self._rank, start),)
 
-    def release(self, total_N: np.ndarray) -> None:
+    def flush_unforwarded_sums(self, total_N: np.ndarray) -> None:
         """Move the gradient sums that were received but not yet forwarded into `total_N`. Local.
 
         It is called before a dense all-reduce, so that they are sent with it.
@@ -160,7 +160,7 @@ class SparseReduceScatter(SparseCollective):
         total_N[self.partition.local_to_global_indices(self._rank, positions)] += values
         self._add_to_unforwarded_sums(positions, -values)
 
-    def refuse(self, parts: Sequence[slice] | None = None) -> None:
+    def revert_step(self, parts: Sequence[slice] | None = None) -> None:
         """Undo this step's changes to the gradient sums that are held for later forwarding. Local.
 
         This is for a skipped step, or, within the slices `parts`, for unused parameters.
@@ -177,26 +177,26 @@ class SparseReduceScatter(SparseCollective):
                 chosen = (indices >= part.start) & (indices < part.stop)
                 self.owner_residual_N[positions[chosen]] = values[chosen]
 
-    def remember(self) -> None:
+    def take_residual_snapshot(self) -> None:
         """Set a rollback point for the gradient sums that were received but not yet forwarded.
 
-        Later changes to them are logged, so that `undo` can revert discarded steps. Local.
+        Later changes to them are logged, so that a rollback can revert discarded steps. Local.
         """
         self._undo_log = []
         self._has_snapshot = True
 
-    def undo(self) -> None:
+    def roll_back_residual(self) -> None:
         """Roll the gradient sums that were received but not yet forwarded back to a saved point.
 
-        All changes since `remember` are reverted. Local.
+        All changes since `take_residual_snapshot` are reverted. Local.
         """
         _revert_changes(self.owner_residual_N, self._undo_log)
         self._undo_log = []
 
-    def forget(self) -> None:
+    def drop_residual_snapshot(self) -> None:
         """Drop the rollback point of the gradient sums that are held for later forwarding. Local.
 
-        The changes since `remember` become final.
+        The changes since `take_residual_snapshot` become final.
         """
         self._has_snapshot = False
 

@@ -2,9 +2,12 @@
 
     arm                 chooses k, before the backward pass
     _on_bucket_ready    starts a bucket's task, or defers it to `finish` (Horovod, clipping)
-    _exchange_shard     in that task, selects and sends (`SparseAllgather.exchange`)
+    _exchange_shard     in that task, selects and sends (`SparseCollective.exchange`)
     finish              waits for all tasks
     apply               stores the new residuals, and subtracts the sum from the weights
+
+With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
+it is one of `gradient_shards.KINDS`, or its GPU version.
 
 The formulas, and the terms group, bucket and shard, are in this package's `__init__.py`.
 """
@@ -35,7 +38,7 @@ from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_s
 from hpctrain.exchange.topk.gradient_shards import GradientShard, TopkGradientShards
 from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
+from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
 from hpctrain.optimizer import AdamW
@@ -48,7 +51,7 @@ if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
 _LOOK_AHEAD_FRACTION = 0.5
-"""Fraction of the residual by which `TopkExchange.look_ahead` shifts the parameters."""
+"""Fraction of the residual by which `TopkExchange.shift_parameters` shifts the parameters."""
 _NORM_EVERY_STEPS = 10
 """Interval in steps between two residual norms in metrics.jsonl."""
 _XI_NOT_MEASURED = (0.0, 0.0)
@@ -123,7 +126,7 @@ class TopkExchange(Exchange):
         self._weight_decay = 0.0
         """AdamW's decoupled weight decay; that of SGD is added to the gradient instead."""
         self._saved_params_P: torch.Tensor | None = None
-        """The true parameters, while `look_ahead` has shifted the model's."""
+        """The true parameters, while `shift_parameters` has shifted the model's."""
         optimizer = context.optimiser
         if self.gives == "update" and isinstance(optimizer, AdamW):
             self._fingerprint["optimiser"] = optimizer.kind
@@ -139,7 +142,7 @@ class TopkExchange(Exchange):
         """Seconds of this step's communication that the backward pass did not hide."""
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
-        """The step number and the bucket policy's counters that `undo` restores."""
+        """The step number and the bucket policy's counters that `roll_back_residual` restores."""
         self._rollback_squares_F: torch.Tensor | None = None
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
 
@@ -164,14 +167,14 @@ class TopkExchange(Exchange):
         """This step's gradients that are not in the flat vector, by the parameter's index."""
         self._borrowed_scale = 1.0
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
-        reads_shifted_weights = context.moved and self.gives == "update"
+        reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
         self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
 
     @property
-    def current(self) -> int:
+    def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
         horovod_bucket = self._reducer.awaited_bucket_index if self._reducer else -1
-        return max(self._pipeline.current, horovod_bucket)
+        return max(self._pipeline.awaited_bucket_index, horovod_bucket)
 
     def enable_adam_rule(self, positions: Collection[int]) -> None:
         config = self._config
@@ -189,7 +192,7 @@ class TopkExchange(Exchange):
         if self._selects:
             self.algorithm += _ADAM_RULE_NOTE
 
-    def look_ahead(self) -> None:
+    def shift_parameters(self) -> None:
         """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
 
         The shift lasts while the gradient is computed. With M nodes or ranks that select on their
@@ -209,8 +212,8 @@ class TopkExchange(Exchange):
         for region, residual_N in self._shards.iter_residuals():
             params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._groups.count)
 
-    def look_back(self) -> None:
-        """Restore the weights, bit for bit, after their temporary shift by `look_ahead`. Local."""
+    def restore_shifted_parameters(self) -> None:
+        """Restore the weights, bit for bit, after `shift_parameters`. Local."""
         if self._saved_params_P is not None:
             self._flat.params_P.copy_(self._saved_params_P)
 
@@ -299,8 +302,8 @@ class TopkExchange(Exchange):
     def replace_residual(self, state: State) -> None:
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
 
-    def remember(self) -> None:
-        """Snapshot top-k's error-feedback state, so that `undo` can roll later steps back. Local.
+    def take_residual_snapshot(self) -> None:
+        """Snapshot top-k's error-feedback state, for `roll_back_residual`. Local.
 
         The snapshot covers the residuals, the step number and the tuned k, and copies no vector.
         """
@@ -308,10 +311,10 @@ class TopkExchange(Exchange):
             self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
             self._rollback_squares_F = self.adam_rule.squares_F if self.adam_rule else None
             for part in self._shards.iter_objects_with_residual():
-                part.remember()
+                part.take_residual_snapshot()
 
-    def undo(self) -> None:
-        """Roll top-k's error-feedback state back to the snapshot that `remember` took. Local.
+    def roll_back_residual(self) -> None:
+        """Roll top-k's error-feedback state back to its snapshot. Local.
 
         This restores the residuals, the step number and the tuned k after discarded steps.
         """
@@ -320,15 +323,15 @@ class TopkExchange(Exchange):
         self._step, counters = self._rollback
         self._policy.roll_back_topk_counts(counters)
         for part in self._shards.iter_objects_with_residual():
-            part.undo()
+            part.roll_back_residual()
         if self.adam_rule and self._rollback_squares_F is not None:
             self.adam_rule.set_squares(self._rollback_squares_F)
             self.adam_rule.discard_sum()
-        self.forget()
+        self.drop_residual_snapshot()
         if self._armed:  # k was chosen for a step number that no longer holds
             self.arm(self._lr)
 
-    def forget(self) -> None:
+    def drop_residual_snapshot(self) -> None:
         """Drop the rollback snapshot of top-k's error-feedback state; later steps are final.
 
         Local.
@@ -336,7 +339,7 @@ class TopkExchange(Exchange):
         self._rollback = None
         self._rollback_squares_F = None
         for part in self._shards.iter_objects_with_residual():
-            part.forget()
+            part.drop_residual_snapshot()
 
     def metrics_to_log(self) -> dict[str, float]:
         """Return the last step's top-k metrics, such as the density, for metrics.jsonl. Local.
@@ -361,7 +364,7 @@ class TopkExchange(Exchange):
     def state(self) -> State:
         """Return top-k's error-feedback residuals and optimizer moments for a checkpoint.
 
-        If there is a rollback snapshot, they are returned as `undo` would leave them.
+        If there is a rollback snapshot, they are returned as a rollback would leave them.
         """
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
@@ -392,7 +395,7 @@ class TopkExchange(Exchange):
                     "was started with"
                 )
         self._routing.warn_if_regrouped(state)
-        self.forget()
+        self.drop_residual_snapshot()
         self._step = int(state.counters["step"] or 0)
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._policy.restore_k_and_modes(state.counters)
@@ -559,7 +562,8 @@ class TopkExchange(Exchange):
         step = self._step
         selector = self._selector
         proposed_k = yield from self._policy.propose_topk_count(feedback)
-        # For algorithm = "gather" on CPUs, this is the generator `SparseAllgather.exchange`.
+        # With groups of nodes, this is the generator `SliceLeaderCollective.exchange`. Otherwise
+        # see `TopkGradientShards._build_collective`.
         exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phase_comms)
         xi_every = self._config.xi_every
         if xi_every and step % xi_every == 0:
@@ -579,13 +583,13 @@ class TopkExchange(Exchange):
             frozen = shard.layout.to_shard_relative_slices(unused)
             shard.feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
             if frozen and shard.sparse is not None:
-                shard.sparse.refuse(frozen)
+                shard.sparse.revert_step(frozen)
 
     def _discard_step(self) -> None:
         """Revert the sparse collectives' own residuals; the others have not changed yet. Local."""
         for shard in self._shards.local:
             if shard is not None and shard.sparse is not None:
-                shard.sparse.refuse(None)
+                shard.sparse.revert_step(None)
         if self.adam_rule:
             self.adam_rule.discard_sum()
 
@@ -633,8 +637,8 @@ class TopkExchange(Exchange):
                 params_N = self._flat.params_P[region.start : region.stop]
                 params_N.sub_(self._bucket_gradient(bucket))
             return
-        if not is_dense and isinstance(shards[0].sparse, GpuSparseCollective):
-            target.write_gpu_results(shards, self._step)
+        if not is_dense and isinstance(shards[0].sparse, BatchedSparseCollective):
+            target.write_batched_results(shards, self._step)
             return
         for shard in shards:
             layout = shard.layout

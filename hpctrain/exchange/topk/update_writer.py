@@ -11,7 +11,7 @@ import torch
 
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.exchange.topk.gradient_shards import GradientShard
-from hpctrain.exchange.topk.sparse_collectives_gpu import GpuSparseCollective
+from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
 
 
 class SummedUpdateWriter:
@@ -52,13 +52,13 @@ class SummedUpdateWriter:
         if not self._subtracts:
             self._vector_P[start:stop] = 0.0
 
-    def write_gpu_results(self, shards: Sequence[GradientShard], step: int) -> None:
+    def write_batched_results(self, shards: Sequence[GradientShard], step: int) -> None:
         """Decode a bucket's messages as a matrix and apply them, equally large shards together."""
         self.zero_gradient_range(shards[0].layout.start, shards[-1].layout.stop)
         for _, neighbors in groupby(shards, lambda shard: (shard.layout.numel, shard.k)):
             same_size = list(neighbors)
             collective = same_size[0].sparse
-            if not isinstance(collective, GpuSparseCollective):
+            if not isinstance(collective, BatchedSparseCollective):
                 continue  # empty shards have no collective
             start = same_size[0].layout.start
             stop = same_size[-1].layout.stop

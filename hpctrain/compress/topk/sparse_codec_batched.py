@@ -1,4 +1,6 @@
-"""Encodes and decodes all peers' sparse messages at once on a GPU, one per row of a matrix.
+"""Encodes and decodes all peers' sparse messages at once, one per row of a matrix.
+
+GPUs use it for every built-in collective, and CPUs for slice leaders.
 
 The wire format is that of `sparse_codec.py`. Shapes are static, so the host reads nothing back, and
 the number of operations does not depend on the number of messages. The device writes the body of a
@@ -32,7 +34,7 @@ _INDEX_DTYPES = {"uint32": torch.int32, "block16": torch.int16}
 _VALUE_DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16": torch.bfloat16}
 
 
-class GpuSparseCodec:
+class BatchedSparseCodec:
     """Converts between `SparseRows` and (M, B) uint8 messages on any device. Local.
 
     Args:

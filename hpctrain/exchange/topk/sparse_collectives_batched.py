@@ -1,4 +1,6 @@
-"""The three sparse collectives with their arithmetic on a GPU.
+"""The three sparse collectives, with all messages of a round batched as the rows of a matrix.
+
+GPUs use all three. Slice leaders (`slice_leaders.py`) build on "owner", on CPUs too.
 
 The algorithms, message sizes and selected elements are those of `sparse_allgather.py`,
 `sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Where those loop over the groups, these
@@ -41,7 +43,7 @@ from hpctrain.compress.topk.sparse_codec import (
     read_headers,
     seal_messages,
 )
-from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
+from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
@@ -71,7 +73,7 @@ class MessageRounds:
     def send(
         self,
         collective: Callable[[np.ndarray, np.ndarray], AsyncOpHandle],
-        codec: GpuSparseCodec,
+        codec: BatchedSparseCodec,
         messages_MB: Tensor,
         inbox: np.ndarray,
     ) -> _Exchange:
@@ -89,7 +91,7 @@ class MessageRounds:
         seal_messages(outbox_MB, self.step, self._bucket, header)
         return outbox_MB
 
-    def validate(self, inbox: np.ndarray, codec: GpuSparseCodec) -> CombinedHeader:
+    def validate(self, inbox: np.ndarray, codec: BatchedSparseCodec) -> CombinedHeader:
         """Check received messages, and return the summary of their headers. Local."""
         finite_M, residual_sq_M, proposed_k_M = read_headers(
             inbox, self.step, self._bucket, codec.n, codec.capacity, codec.coding
@@ -98,7 +100,7 @@ class MessageRounds:
         return CombinedHeader(self.finite, float(residual_sq_M.sum()), float(proposed_k_M.mean()))
 
 
-class GpuSparseCollective(SparseCollective):
+class BatchedSparseCollective(SparseCollective):
     """Base class of the sparse collectives that select, encode and sum on `device`."""
 
     _results_overlap = False
@@ -157,11 +159,11 @@ class GpuSparseCollective(SparseCollective):
         else:
             vector_N.index_add_(0, indices_K, values_SMC.flatten(), alpha=sign)
 
-    def release(self, total_N: np.ndarray) -> None:
-        self.release_to_tensor(torch.from_numpy(total_N))
+    def flush_unforwarded_sums(self, total_N: np.ndarray) -> None:
+        self.flush_sums_to_tensor(torch.from_numpy(total_N))
 
-    def release_to_tensor(self, total_N: Tensor) -> None:
-        """Do what `release` does, for a tensor on any device. Local."""
+    def flush_sums_to_tensor(self, total_N: Tensor) -> None:
+        """Do what `flush_unforwarded_sums` does, for a tensor on any device. Local."""
 
     @abstractmethod
     def _run_rounds(
@@ -173,11 +175,11 @@ class GpuSparseCollective(SparseCollective):
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         """Return the (S, M, C) indices within each shard and the values, padded with zeros."""
 
-    def _messages_in(self, inbox: np.ndarray, codec: GpuSparseCodec) -> np.ndarray:
+    def _messages_in(self, inbox: np.ndarray, codec: BatchedSparseCodec) -> np.ndarray:
         """Return the start of a byte buffer that holds the messages of all groups."""
         return inbox[: self._size * self._results_per_group * codec.nbytes]
 
-    def _decode(self, codec: GpuSparseCodec, inboxes: Sequence[np.ndarray]) -> SparseRows:
+    def _decode(self, codec: BatchedSparseCodec, inboxes: Sequence[np.ndarray]) -> SparseRows:
         """Copy all groups' messages in each inbox to the device at once, and decode them."""
         shape = (len(inboxes) * self._size * self._results_per_group, codec.nbytes)
         pinned_MB = empty_host_buffer(shape, torch.uint8, self._device)
@@ -194,7 +196,7 @@ class GpuSparseCollective(SparseCollective):
         return torch.arange(self._size, device=self._device).unsqueeze(1)
 
 
-class GpuSparseAllgather(GpuSparseCollective):
+class GpuSparseAllgather(BatchedSparseCollective):
     """Runs the collective "gather" on a GPU."""
 
     inbox_bytes = staticmethod(SparseAllgather.inbox_bytes)
@@ -202,7 +204,7 @@ class GpuSparseAllgather(GpuSparseCollective):
     _results_overlap = True
 
     def set_count(self, k: int) -> None:
-        self._codec = GpuSparseCodec(self._n, k, self._coding)
+        self._codec = BatchedSparseCodec(self._n, k, self._coding)
 
     def _run_rounds(
         self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
@@ -219,8 +221,8 @@ class GpuSparseAllgather(GpuSparseCollective):
         return self._by_shard(rows.indices_MC), self._by_shard(rows.values_MC)
 
 
-class GpuSparseReduceScatter(GpuSparseCollective):
-    """Runs the collective "owner" on a GPU.
+class BatchedSparseReduceScatter(BatchedSparseCollective):
+    """Runs the collective "owner" on a GPU, and is the base of slice leaders on any device.
 
     Each step makes a new tensor for the owner's residual, so a rollback needs only the old one.
     """
@@ -240,48 +242,48 @@ class GpuSparseReduceScatter(GpuSparseCollective):
     def set_count(self, k: int) -> None:
         self._k = k
         n = self._partition.part_length(0)
-        self._scatter = GpuSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
-        self._gather = GpuSparseCodec(n, -(-k // self._size), self._coding)
+        self._scatter = BatchedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
+        self._gather = BatchedSparseCodec(n, -(-k // self._size), self._coding)
 
-    def pending(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
+    def unforwarded_sums(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
         residual_N = self._residual_N if self._snapshot_N is None else self._snapshot_N
         by_part = self._split_by_part(residual_N)
         spans = [self._partition.part_range(part, start) for part in by_part if len(by_part[part])]
         return torch.cat(list(by_part.values())), tuple(spans)
 
-    def load_pending(self, saved_N: Tensor) -> int:
+    def load_unforwarded_sums(self, saved_N: Tensor) -> int:
         count = 0
         for held_N in self._split_by_part(self._residual_N).values():
             held_N.copy_(saved_N[count : count + len(held_N)])
             count += len(held_N)
         return count
 
-    def release_to_tensor(self, total_N: Tensor) -> None:
+    def flush_sums_to_tensor(self, total_N: Tensor) -> None:
         for part, held_N in self._split_by_part(self._residual_N).items():
             positions_N = torch.arange(len(held_N), device=total_N.device)
             total_N.index_add_(0, self._to_indices(part, positions_N), held_N.to(total_N.device))
         self._before_step_N = self._residual_N
         self._residual_N = torch.zeros_like(self._residual_N)
 
-    def refuse(self, parts: Sequence[slice] | None = None) -> None:
+    def revert_step(self, parts: Sequence[slice] | None = None) -> None:
         if parts is None:
             self._residual_N = self._before_step_N
             return
         before = self._split_by_part(self._before_step_N)
         for part, held_N in self._split_by_part(self._residual_N).items():
             held = self._partition.part_range(part, 0)
-            for refused in parts:
-                region = slice(held.count_below(refused.start), held.count_below(refused.stop))
+            for reverted in parts:
+                region = slice(held.count_below(reverted.start), held.count_below(reverted.stop))
                 held_N[region] = before[part][region]
 
-    def remember(self) -> None:
+    def take_residual_snapshot(self) -> None:
         self._snapshot_N = self._residual_N
 
-    def undo(self) -> None:
+    def roll_back_residual(self) -> None:
         if self._snapshot_N is not None:
             self._residual_N = self._snapshot_N
 
-    def forget(self) -> None:
+    def drop_residual_snapshot(self) -> None:
         self._snapshot_N = None
 
     def _run_rounds(
@@ -365,7 +367,7 @@ class GpuSparseReduceScatter(GpuSparseCollective):
         return indices.add_(owners, alpha=block)
 
 
-class GpuDisjointPartitionTopk(GpuSparseCollective):
+class GpuDisjointPartitionTopk(BatchedSparseCollective):
     """Runs the collective "exclusive" on a GPU."""
 
     inbox_bytes = staticmethod(DisjointPartitionTopk.inbox_bytes)
@@ -374,8 +376,8 @@ class GpuDisjointPartitionTopk(GpuSparseCollective):
     def set_count(self, k: int) -> None:
         n = shard_bounds(self._n, 0, self._size)[1]
         k_part = -(-k // self._size)
-        self._index_codec = GpuSparseCodec(n, k_part, replace(self._coding, value="none"))
-        self._value_codec = GpuSparseCodec(n, k_part, replace(self._coding, index="none"))
+        self._index_codec = BatchedSparseCodec(n, k_part, replace(self._coding, value="none"))
+        self._value_codec = BatchedSparseCodec(n, k_part, replace(self._coding, index="none"))
         self._sums_start = self._size * self._index_codec.nbytes
 
     def _run_rounds(
@@ -437,7 +439,7 @@ def add_in_fixed_order(vector_N: Tensor, indices_K: Tensor, values_K: Tensor) ->
 
 
 def _encode_and_subtract(
-    codec: GpuSparseCodec, rows: SparseRows, feedback: GpuErrorFeedback
+    codec: BatchedSparseCodec, rows: SparseRows, feedback: GpuErrorFeedback
 ) -> Tensor:
     """Return one message per row, and subtract what it holds from the accumulator."""
     messages_MB, sent_MC = codec.encode(rows)
@@ -445,9 +447,9 @@ def _encode_and_subtract(
     return messages_MB
 
 
-GPU_COLLECTIVES: dict[type[SparseCollective], type[GpuSparseCollective]] = {
+GPU_COLLECTIVES: dict[type[SparseCollective], type[BatchedSparseCollective]] = {
     SparseAllgather: GpuSparseAllgather,
-    SparseReduceScatter: GpuSparseReduceScatter,
+    SparseReduceScatter: BatchedSparseReduceScatter,
     DisjointPartitionTopk: GpuDisjointPartitionTopk,
 }
 """The GPU version of each built-in collective. Any other gets its selection copied to the host."""
