@@ -70,7 +70,8 @@ def accept_released_parts(cls: _Class) -> _Class:
     @functools.wraps(cls.__init__)  # so that `inspect.signature` shows today's fields
     def new(called: type, *args: Any, **kwargs: Any) -> object:
         # `copy` and `pickle` give no arguments, and a subclass may have its own.
-        if called is not cls or not (args or kwargs) or _takes_parts(cls, args, kwargs):
+        may_be_released_call = called is cls and bool(args or kwargs)
+        if not may_be_released_call or _takes_parts(cls, args, kwargs):
             return object.__new__(called)
         for released in map(_make_released_parts, _FIELDS_OF_PARTS):
             if _takes_parts(released, args, kwargs):
@@ -96,4 +97,6 @@ def _takes_parts(cls: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
     except TypeError:
         return False
     # Twelve positional arguments fit 0.1.0 and 0.5.0, which have this string in different places.
-    return len(args) != 12 or bool(kwargs) or isinstance(named["threads"], str)
+    if len(args) == 12 and not kwargs:
+        return isinstance(named["threads"], str)
+    return True

@@ -233,7 +233,8 @@ def schedule_lengths(scheduler: Any) -> list[int]:
     """
     if isinstance(scheduler, torch.optim.lr_scheduler.SequentialLR):
         start = int(max(scheduler._milestones, default=0))
-        return [n and start + n for n in schedule_lengths(scheduler._schedulers[-1])]
+        last_lengths = schedule_lengths(scheduler._schedulers[-1])
+        return [start + length if length else 0 for length in last_lengths]
     if isinstance(scheduler, torch.optim.lr_scheduler.ChainedScheduler):
         return [n for member in scheduler._schedulers for n in schedule_lengths(member)]
     methods = (type(scheduler).get_lr, type(scheduler).step)

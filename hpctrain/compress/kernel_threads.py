@@ -33,13 +33,15 @@ def map_over_ranges(
     Returns:
         The function's results, in the order of the parts.
     """
-    repaid = n_units * unit_elements // MIN_ELEMENTS_PER_THREAD
-    n_threads = min(torch.get_num_threads(), repaid, n_units)
+    useful_threads = n_units * unit_elements // MIN_ELEMENTS_PER_THREAD
+    n_threads = min(torch.get_num_threads(), useful_threads, n_units)
     if n_threads < 2:
         return [function(0, n_units)]
-    first, *others = pairwise(n_units * part // n_threads for part in range(n_threads + 1))
+    cuts = [n_units * part // n_threads for part in range(n_threads + 1)]
+    first, *others = pairwise(cuts)
     futures = [_thread_pool(os.getpid()).submit(function, *bounds) for bounds in others]
-    return [function(*first), *(future.result() for future in futures)]
+    first_result = function(*first)  # in this thread, while the pool works on the others
+    return [first_result] + [future.result() for future in futures]
 
 
 @functools.cache

@@ -64,20 +64,27 @@ class LowRankFactors:
         self._q_local_N = p_N.new_zeros(n_q)
         self._matrices: list[_PowerSgdMatrixViews] = []
         self.q_slices: list[slice] = []
-        at = 0
-        at_p = 0
-        at_q = 0
+        residual_start = 0
+        p_start = 0
+        q_start = 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
-            q_range = slice(at_q, at_q + columns * k)
+            residual_range = slice(residual_start, residual_start + rows * columns)
+            p_range = slice(p_start, p_start + rows * k)
+            q_range = slice(q_start, q_start + columns * k)
             self.q_slices.append(q_range)
-            residual = self.residual_N[at : at + grad.numel()].view(rows, columns)
-            p = p_N[at_p : at_p + rows * k].view(rows, k)
-            qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_local_N, self.q_sum_N))
-            self._matrices.append(_PowerSgdMatrixViews(grad, residual, p, *qs))
-            at = at + grad.numel()
-            at_p = at_p + rows * k
-            at_q = q_range.stop
+            views = _PowerSgdMatrixViews(
+                grad=grad,
+                residual=self.residual_N[residual_range].view(rows, columns),
+                p=p_N[p_range].view(rows, k),
+                q=self.q_N[q_range].view(columns, k),
+                q_local=self._q_local_N[q_range].view(columns, k),
+                q_sum=self.q_sum_N[q_range].view(columns, k),
+            )
+            self._matrices.append(views)
+            residual_start = residual_range.stop
+            p_start = p_range.stop
+            q_start = q_range.stop
 
     def add_residuals_to_gradients(self) -> None:
         """Add the compression error of earlier steps to each gradient matrix (error feedback)."""

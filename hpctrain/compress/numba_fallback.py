@@ -98,7 +98,8 @@ def choose_numba_or_numpy(
             f'exchange.kernel = "numba", but {problem}. {REMEDY}; or set kernel = "numpy" (slower) '
             'or "auto"'
         )
-    _fallbacks.get({})[operation.name] = (
+    warnings = _fallbacks.get({})  # outside `warn_on_numba_fallback`, nobody reads them
+    warnings[operation.name] = (
         f"{problem}. The fallback gives the same results but {operation.cost}. {REMEDY}."
     )
     return "numpy"

@@ -20,6 +20,7 @@ fixed-width codes instead of Elias codes, as in the authors' experiments. Everyt
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -53,7 +54,7 @@ class Quantizer:
     @property
     def n_chunks(self) -> int:
         """Number of chunks of the vector, each with its own scale; the last may be shorter."""
-        return -(-self.n // self.chunk)
+        return math.ceil(self.n / self.chunk)
 
     @property
     def padded_length(self) -> int:
@@ -111,13 +112,16 @@ class Quantizer:
             out_N: float32 buffer for the block's elements; those beyond `n` become 0.
         """
         packed = self._view_packed_codes(message, chunks)
-        shift = -1 if self.bits == 1 else -self.max_quantization_level
-        table = (np.arange(2**self.bits) * (2 if self.bits == 1 else 1) + shift).astype(np.float32)
+        level_of_code: np.ndarray
+        if self.bits == 1:
+            level_of_code = np.array([-1, 1], np.float32)
+        else:
+            level_of_code = np.arange(2**self.bits, dtype=np.float32) - self.max_quantization_level
         codes = np.empty((8 // self.bits, len(packed)), np.uint8)
         for place, stretch in enumerate(codes):
             np.right_shift(packed, self.bits * place, out=stretch)
         np.bitwise_and(codes, 2**self.bits - 1, out=codes)
-        table.take(codes.reshape(-1), out=out_N, mode="clip")
+        level_of_code.take(codes.reshape(-1), out=out_N, mode="clip")
         out_CK = out_N.reshape(-1, self.chunk)
         out_CK *= self.view_chunk_scales(message)[chunks.start : chunks.stop, None]
         out_N[max(0, self.n - chunks.start * self.chunk) :] = 0.0

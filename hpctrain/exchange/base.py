@@ -43,11 +43,11 @@ class Exchange(AcceptsReleasedNames):
     bucket_names: Sequence[str] = ()
     """The name of each gradient bucket, for the watchdog's messages about a hang."""
     always_has_residual: bool = False
-    """True spares `has_residual` a call of `state`, which may copy the residual."""
+    """If True, `has_residual` need not call `state`, which may copy the residual."""
     adam_rule: AdamRule | None = None
     """Top-k's rule for Adam, inside whose `paying_overdue_momentum` the optimizer must step."""
     parameter_without_adam: str = ""
-    """The name of a compressed parameter for whose sake top-k has to do without that rule."""
+    """The name of a compressed parameter that Adam does not update, which turns that rule off."""
     _snapshot: State | None = None
     _renamed_methods = RENAMED_IN_EXCHANGES
 
@@ -136,7 +136,7 @@ class Exchange(AcceptsReleasedNames):
         self.load_state(self.state().times(factor))
 
     def replace_residual(self, state: State) -> None:
-        """Take back the result of `state`, in which some parameters were rolled back. Local."""
+        """Load a result of `state` in which some parameters were rolled back. Local."""
         self.load_state(state)
 
     def parameter_state(self, position: int) -> dict[str, slice]:
@@ -212,9 +212,9 @@ class Exchange(AcceptsReleasedNames):
             lost = ["residual"]
         if lost:
             raise ConfigError(
-                "the checkpoint is of another exchange, and this one would lose what it holds "
-                f"({', '.join(lost[:3])}). Resume with the [exchange] table the "
-                "run was started with"
+                "the checkpoint was written with another exchange, whose state "
+                f"({', '.join(lost[:3])}) this exchange would lose. Resume with the [exchange] "
+                "table the run was started with"
             )
 
 

@@ -70,7 +70,12 @@ class BucketSizing:
         """Return the size limit of a bucket: `bucket_mib` if the user set it, else the default."""
         if bucket_mib is not None:
             return int(bucket_mib * _MIB)
-        base = _MIB * (16 if method == "topk" else 25 if self.on_gpu else 4)
+        if method == "topk":
+            base = 16 * _MIB
+        elif self.on_gpu:
+            base = 25 * _MIB
+        else:
+            base = 4 * _MIB
         if self.ranks is None:
             return base
         for_small_model = min(gradient_P.nbytes // 8, base)

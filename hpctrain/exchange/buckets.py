@@ -8,6 +8,7 @@ reproducible.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -76,7 +77,7 @@ def split_large_buckets(
     parts: list[GradientBucket] = []
     for bucket in buckets:
         numel = bucket.stop - bucket.start
-        count = max(1, -(-numel // max_elements))
+        count = max(1, math.ceil(numel / max_elements))
         cuts = [bucket.stop - numel * part // count for part in range(count + 1)]
         for number, (stop, start) in enumerate(pairwise(cuts), start=1):
             name = bucket.name if count == 1 else f"{bucket.name}, part {number} of {count}"
@@ -108,7 +109,7 @@ def make_topk_buckets(
     """
     if list(small) != sorted(small):
         raise ValueError("small parameters must come last (FlatModel's `comes_last`)")
-    n_large = len(small) - sum(small)
+    n_large = small.count(False)
     buckets = make_buckets(names[:n_large], sizes[:n_large], itemsize, bucket_bytes)
     if n_large < len(small):
         positions = tuple(range(n_large, len(small)))

@@ -78,9 +78,11 @@ class ExchangeContext:
         if self.group is None or topology.n_nodes == 1:
             return []
         rows = self.comm.allgather_json((shard, index, self.group))
-        of_node = [rows[ranks[0]][2] for ranks in topology.ranks_by_node]
-        peers = [(row[1], topology.node_of[r]) for r, row in enumerate(rows) if row[0] == shard]
-        return [[of_node[node] for _, node in sorted(peers)]]
+        shard_of, index_of, group_of = zip(*rows, strict=True)
+        group_of_node = [group_of[ranks[0]] for ranks in topology.ranks_by_node]
+        peers = [rank for rank in range(len(rows)) if shard_of[rank] == shard]
+        peers.sort(key=lambda rank: (index_of[rank], topology.node_of[rank]))
+        return [[group_of_node[topology.node_of[rank]] for rank in peers]]
 
     @property
     def bucket_sizing(self) -> BucketSizing:

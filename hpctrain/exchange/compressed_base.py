@@ -14,6 +14,8 @@ from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 from hpctrain.transport.communicator import Communicator
 
+NON_FINITE_SLOT = 0
+RESIDUAL_SQ_SLOT = 1
 HEADER = 2
 """Number of header elements at the start of an all-reduced buffer: the count of ranks that saw inf
 or NaN, and the sum of their residuals' squared norms.
@@ -73,9 +75,9 @@ class CompressedExchange(Exchange):
 
         Otherwise, store the norm of the error-feedback residuals, which the header also carries.
         """
-        if not all_finite(sum_N) or float(sum_N[0]):
+        if not all_finite(sum_N) or float(sum_N[NON_FINITE_SLOT]):
             return False
-        self._residual_norm = math.sqrt(float(sum_N[1]))
+        self._residual_norm = math.sqrt(float(sum_N[RESIDUAL_SQ_SLOT]))
         return True
 
 
@@ -139,9 +141,9 @@ def copy_checkpoint_into_state(kind: str, live: State, saved: State) -> None:
     stored |= dict.fromkeys(live.counters.keys() & saved.counters.keys(), ())
     if shapes != stored:
         raise ConfigError(
-            f'the checkpoint holds for exchange.kind = "{kind}" {stored or "nothing"} and this '
-            f"run needs {shapes or 'nothing'}. Resume with the [exchange] and [model] tables the "
-            "run was started with"
+            f'the checkpoint does not fit exchange.kind = "{kind}": it holds '
+            f"{stored or 'nothing'}, but this run needs {shapes or 'nothing'}. Resume with the "
+            "[exchange] and [model] tables the run was started with"
         )
     for name, placed in live.tensors.items():
         placed.tensor.copy_(saved.tensors[name].tensor)

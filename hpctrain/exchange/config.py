@@ -263,9 +263,11 @@ class Dense(ExchangeTable):
         from hpctrain.exchange.dense_allreduce import find_quantization_groups
 
         nodes = find_quantization_groups(comm)
-        if not self.wire_bits or len(set(map(len, nodes))) > 1:
+        node_sizes = {len(ranks) for ranks in nodes}
+        if not self.wire_bits or len(node_sizes) > 1:
             return ()
-        return [*nodes, *zip(*nodes, strict=True)]
+        across_nodes = list(zip(*nodes, strict=True))  # the ranks with the same local rank
+        return nodes + across_nodes
 
     def horovod_groups(self, replica_of: Sequence[int], node_of: Sequence[int]) -> _Labels:
         """Return one label per rank; ranks with equal labels share a Horovod all-reduce. Local.
@@ -540,8 +542,8 @@ class TopkSettings(Scoped):
         if isinstance(optimiser, AdamW) and optimiser.group:
             raise ValueError(
                 'exchange.gives = "update" applies one optimizer to all parameters, and '
-                "[[optimizer.group]] gives some another: drop the groups, or set exchange.gives = "
-                '"gradient"'
+                "[[optimizer.group]] gives some of them another one: drop the groups, or set "
+                'exchange.gives = "gradient"'
             )
         if optimiser.half_life_batch is not None:
             raise ValueError(
@@ -779,7 +781,8 @@ class Quantize(ExchangeTable):
 
     @model_validator(mode="after")
     def _check_bits_match_scheme(self) -> Quantize:
-        if (self.scheme == "sign") != (self.bits == 1):
+        allowed_bits = (1,) if self.scheme == "sign" else (2, 4, 8)
+        if self.bits not in allowed_bits:
             allowed = "bits = 1" if self.scheme == "sign" else "bits = 2, 4 or 8"
             raise ValueError(f'scheme = "{self.scheme}" takes {allowed}; got bits = {self.bits}')
         return self

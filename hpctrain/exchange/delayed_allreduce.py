@@ -68,7 +68,7 @@ class DelayedAllreduceExchange(Exchange):
         self._sum_is_due = len(self._in_flight) == self._delay
         self.awaited_bucket_index = 0
         largest = np.array([_max_magnitude(self._flat.grads_P)])
-        self._comm.allreduce(largest)
+        self._comm.allreduce(largest)  # the sum of the maxima bounds every element of the sum
         finite = bool(largest[0] < torch.finfo(self._flat.grads_P.dtype).max)
         if finite and self._sum_is_due:
             _, handle = self._in_flight[0]
@@ -91,7 +91,9 @@ class DelayedAllreduceExchange(Exchange):
         if not keep:
             return ()
         grads_P = self._flat.grads_P
-        arrived = self._in_flight.popleft()[0] if self._sum_is_due else None
+        arrived = None
+        if self._sum_is_due:
+            arrived, _ = self._in_flight.popleft()
         if self._free_buffers:
             sum_P = self._free_buffers.pop()
         else:
@@ -141,7 +143,8 @@ class DelayedAllreduceExchange(Exchange):
             )
         self._in_flight.clear()
         self._unused.clear()
-        for index in range(sum(name.startswith("sum.") for name in state.tensors)):
+        sum_names = [name for name in state.tensors if name.startswith("sum.")]
+        for index in range(len(sum_names)):
             mask = state.tensors.get(f"unreached.{index}")
             unused = [] if mask is None else torch.nonzero(mask.tensor == 1.0).flatten().tolist()
             self._unused.append(unused)

@@ -220,7 +220,8 @@ class QuantizedReducer(QuantizationResidual):
         size = 0
         for bucket in buckets:
             start, stop = self._shard_range(bucket.stop - bucket.start, self._groups.shard_id)
-            packed = slice(size, size := size + stop - start)
+            packed = slice(size, size + stop - start)
+            size = packed.stop
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
         group = self._groups.index, self._groups.count
         super().__init__(formats, self._comm, regions, size, group)
@@ -235,7 +236,8 @@ class QuantizedReducer(QuantizationResidual):
         """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} bits per element, all-to-all and all-gather"
-        self.algorithm += ", with leaders in groups" * (len(self._hops) > 1)
+        if len(self._hops) > 1:
+            self.algorithm += ", with leaders in groups"
 
     @property
     def awaited_bucket_index(self) -> int:
@@ -286,20 +288,23 @@ class QuantizedReducer(QuantizationResidual):
         """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
         groups = self._groups
         shard = self._groups.shard_id
-        divisor = (yield from self._divisor()) if self._divisor else 1
+        divisor = 1
+        if self._divisor:
+            divisor = yield from self._divisor()
         on_gpu = self._bucket_grads[index].is_cuda
         if on_gpu:
             yield source
         sum_N = source.wait_and_get_tensor()
         if on_gpu:
             self._pending_copies.append((self._bucket_grads[index], sum_N))
-        parts = [sum_N[slice(*self._shard_range(len(sum_N), p))] for p in range(groups.n_shards)]
+        bounds = [self._shard_range(len(sum_N), owner) for owner in range(groups.n_shards)]
+        parts = [sum_N[start:stop] for start, stop in bounds]
         if groups.intra_comm.size > 1:
             yield from self._reduce_scatter_in_node(parts)
         rounds_sums = groups.count > 1 and not self._scatter
         messages = self._message_buffers(index, parts) if rounds_sums else []
         if shard is not None:
-            packed = self._regions[index][1]
+            _, packed = self._regions[index]
             summands = self.residual_N[packed], parts[shard], 1 / divisor
             if not rounds_sums:
                 yield from self._reduce_to_owners(*summands, self._next_N[packed])

@@ -16,6 +16,7 @@ With groups of nodes, a bucket instead takes the four steps of `int4_groups_gpu.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Generator, Sequence
 
@@ -80,12 +81,14 @@ class GpuQuantizedReducer(QuantizationResidual):
         size = 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
-            part = -(-n // (links.group_size * links.n_groups * CHUNK)) * links.n_groups * CHUNK
+            chunks_per_slice = math.ceil(n / (links.group_size * links.n_groups * CHUNK))
+            part = chunks_per_slice * links.n_groups * CHUNK
             start = min(n, links.local_rank * part)
             stop = min(n, (links.local_rank + 1) * part)
             packed = slice(size, size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
-            self._padded_slices.append(slice(size, size := size + part))
+            self._padded_slices.append(slice(size, size + part))
+            size += part
         group = links.group_index, links.n_groups
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._in_flight = False
@@ -100,7 +103,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         """This rank's quantized sum that is still to be all-gathered, and its bucket."""
         bits = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
         self.algorithm = f"{bits} bits per element, all-to-all and all-gather, by {reducer.name}"
-        self.algorithm += ", with leaders in groups" * bool(self._routes)
+        if self._routes:
+            self.algorithm += ", with leaders in groups"
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
@@ -150,7 +154,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         """
         by_size = {bucket.stop - bucket.start: index for index, bucket in enumerate(buckets)}
         with self._links.use_comm_stream():
-            for self._bits in formats:
+            for bits in formats:
+                self._bits = bits
                 for size, index in by_size.items():
                     self._advance_pipeline(index, self.residual_N.new_zeros(size))
                     self._finish_last_bucket()
@@ -185,7 +190,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         """
         for index, bucket in self._deferred:
             with self._links.use_comm_stream():
-                self._record_bytes_sent(*self._advance_pipeline(index, bucket))
+                message_bytes, part_bytes = self._advance_pipeline(index, bucket)
+                self._record_bytes_sent(message_bytes, part_bytes)
         self._deferred.clear()
 
     def _advance_pipeline(self, index: int, bucket: Tensor) -> tuple[int, int]:
@@ -203,7 +209,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         part_PN = links.reduce_scatter(padded).view_as(residual_PN)
         previous = self._summed
         if previous:
-            wait_for_sums = links.start_all_gather(previous[0])
+            previous_sum_1B, previous_bucket = previous
+            wait_for_sums = links.start_all_gather(previous_sum_1B)
         outgoing_PB = codec.encode(residual_PN, part_PN, 1 / self._divided_by, own, error_PN)
         if self._routes:
             sums_PB = self._routes.allreduce(codec, outgoing_PB, error_PN)
@@ -213,7 +220,7 @@ class GpuQuantizedReducer(QuantizationResidual):
             sums_MB = links.all_gather(wait_for_sums(), inside=True)
         wait_for_slices = links.start_all_to_all(outgoing_PB)
         if previous:
-            codec.decode(sums_MB, previous[1])
+            codec.decode(sums_MB, previous_bucket)
         self._summed = codec.encode_sum(wait_for_slices(), own, error_PN[own]), bucket
         return outgoing_PB.shape[1], part_PN.nbytes
 
@@ -235,5 +242,6 @@ class GpuQuantizedReducer(QuantizationResidual):
         between = n_messages * message_bytes
         inside = (links.group_size - 1) * (part_bytes + links.n_groups * message_bytes)
         if self._comm.topology.n_nodes == 1:
-            between, inside = 0, between + inside
+            inside += between
+            between = 0
         self._comm.ledger.add(intra=inside, inter=between, source="formula")

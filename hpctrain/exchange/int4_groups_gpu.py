@@ -33,7 +33,8 @@ class GpuGroupRoutes:
         self._inner = GpuHop(inner, node, links.n_groups, links.exchange_rows, device)
         self._outer = GpuHop(outer, node, links.n_groups, links.exchange_rows, device)
         self._own_among_led = list(inner.sources).index(node)
-        self._own_among_leaders = sum(leader < node for leader in outer.sources[node])
+        earlier_leaders = [leader for leader in outer.sources[node] if leader < node]
+        self._own_among_leaders = len(earlier_leaders)
         self.n_messages = sum(
             len(hop.destinations) + sum(map(len, hop.sources.values())) for hop in hops
         )

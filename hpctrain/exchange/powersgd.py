@@ -43,7 +43,13 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRankFactors, choose_factor_rank
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
+from hpctrain.exchange.compressed_base import (
+    HEADER,
+    NON_FINITE_SLOT,
+    RESIDUAL_SQ_SLOT,
+    CompressedExchange,
+    VectorSegmentPacker,
+)
 from hpctrain.params import vector_ops
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.params.memory_format import view_weight_as_matrix
@@ -66,6 +72,7 @@ class PowerSgdExchange(CompressedExchange):
         self._start_step = config.start_step
         max_rank = config.matrix_rank
         rate = config.min_compression_rate
+        # The rank k of each parameter's factors, which is 0 if it stays uncompressed.
         columns = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
         grads = [view_weight_as_matrix(grad) for grad, k in pairs if k]
@@ -100,7 +107,8 @@ class PowerSgdExchange(CompressedExchange):
         self._dense.pack(grads_P, self._dense_N)
         factors.compute_p_factors()
         # Check explicitly: a matrix product may skip an inf where Q is zero.
-        self._p_buffer[0], self._p_buffer[1] = float(not all_finite(grads_P)), residual_sq
+        self._p_buffer[NON_FINITE_SLOT] = float(not all_finite(grads_P))
+        self._p_buffer[RESIDUAL_SQ_SLOT] = residual_sq
         self._allreduce(0, self._p_buffer)
         if not self._read_finite_flag_and_norm(self._p_buffer):
             return False

@@ -39,7 +39,13 @@ import numpy as np
 import torch
 
 from hpctrain.compress.quantizer import Quantizer
-from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, VectorSegmentPacker
+from hpctrain.exchange.compressed_base import (
+    HEADER,
+    NON_FINITE_SLOT,
+    RESIDUAL_SQ_SLOT,
+    CompressedExchange,
+    VectorSegmentPacker,
+)
 from hpctrain.params import vector_ops
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
@@ -99,8 +105,8 @@ class QuantizeExchange(CompressedExchange):
         if self._config.feedback:
             self._acc += self._residual
         finite = all_finite(self._acc)
-        self._dense_buffer[0] = float(not finite)
-        self._dense_buffer[1] = vector_ops.dot(self._residual, self._residual)
+        self._dense_buffer[NON_FINITE_SLOT] = float(not finite)
+        self._dense_buffer[RESIDUAL_SQ_SLOT] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
             rng = np.random.default_rng((self._comm.rank, self._steps, self._seed))
             self._quantizer.encode(self._acc.numpy(), self._message, rng)
@@ -108,7 +114,8 @@ class QuantizeExchange(CompressedExchange):
             self._comm.iallreduce(self._dense_buffer.numpy()),
             self._comm.iallgather(self._message, self._messages),
         ]
-        for self.awaited_bucket_index, handle in enumerate(handles):
+        for index, handle in enumerate(handles):
+            self.awaited_bucket_index = index
             handle.wait()
         self.awaited_bucket_index = -1
         # All ranks take the same branch: they read the same header and the same messages.
@@ -135,8 +142,10 @@ class QuantizeExchange(CompressedExchange):
         self._dense.unpack(self._dense_buffer[HEADER:], self._flat.grads_P)
         if self._config.feedback:
             self._acc, self._residual = self._residual, self._acc
-            for region in (self._packed_slices[p] for p in unreached if p in self._packed_slices):
-                self._residual[region] = self._acc[region]
+            for position in unreached:  # these keep their previous residual
+                if position in self._packed_slices:
+                    region = self._packed_slices[position]
+                    self._residual[region] = self._acc[region]
         self._steps += 1
         return unreached
 

@@ -59,7 +59,7 @@ class ResidualClipping:
         """
         if not self.enabled or before is None or limit is None:
             return
-        if isinstance(before, Tensor) or before:
+        if isinstance(before, Tensor) or before != 0:  # testing a tensor would wait for its GPU
             factor = limit / before
             self._factor = factor
             if isinstance(factor, Tensor) and not has_gpu_residual(self.exchange):
@@ -182,6 +182,7 @@ def _sampled_gradient_norm(gradient_P: Tensor) -> Tensor:
     """
     sample = gradient_P
     if len(gradient_P) > _SAMPLE_RUNS * _RUN_LENGTH:
-        sample = gradient_P.unfold(0, _RUN_LENGTH, len(gradient_P) // _SAMPLE_RUNS | 1)
+        odd_stride = (len(gradient_P) // _SAMPLE_RUNS) | 1
+        sample = gradient_P.unfold(0, _RUN_LENGTH, odd_stride)
     norm: Tensor = torch.linalg.vector_norm(sample, dtype=torch.float64)
     return norm

@@ -94,7 +94,7 @@ class WireDtypeTuner:
         """
         while True:
             for remaining in reversed(range(wait)):
-                self.is_timing = not remaining
+                self.is_timing = remaining == 0
                 yield self.chosen_bits
             seconds, steps = yield from self._time_bit_widths()
             fastest_s = min(seconds.values())
@@ -115,7 +115,9 @@ class WireDtypeTuner:
             medians = yield from self._time_round({bits: timings[bits] for bits in active})
             seconds.update(zip(active, medians.tolist(), strict=True))
             fastest_s = medians.min()
-            active = tuple(b for b in active if done * (seconds[b] - fastest_s) < fastest_s)
+            # A format is dropped once its steps after the first have lost a whole step's time.
+            lost_s = {bits: done * (seconds[bits] - fastest_s) for bits in active}
+            active = tuple(bits for bits in active if lost_s[bits] < fastest_s)
             if len(active) == 1:
                 break
         return seconds, {bits: len(timings[bits]) for bits in timings}
@@ -128,7 +130,8 @@ class WireDtypeTuner:
         while True:
             is_distorted = False
             for bits, seconds in timings.items():
-                seconds.append((yield bits))
+                step_s = yield bits
+                seconds.append(step_s)
                 is_distorted |= profile_marks.distorts_times
             medians = np.array([median_low(seconds) for seconds in timings.values()])
             if is_distorted:

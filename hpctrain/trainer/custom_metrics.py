@@ -74,9 +74,8 @@ class CustomMetrics:
         metrics: dict[str, float] = {}
         if comm.rank == 0:
             function = import_user_function("evaluate.metrics", self._function_name, None, None)
-            metrics = _validate_metric_dict(
-                function(*_concat_nested_batches(shares, self._ctx)), self._function_name
-            )
+            outputs, targets = _concat_nested_batches(shares, self._ctx)
+            metrics = _validate_metric_dict(function(outputs, targets), self._function_name)
             metrics = self._drop_invalid_names(metrics)
         return dict(comm.broadcast_json(metrics))
 
@@ -101,14 +100,14 @@ def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: 
     """
     inputs = cast_inputs(inputs, module)
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
-    args = custom_loss_args(inputs, targets) if predict else [_unwrap_batch(inputs)]
-    outputs = call_no_grad_if_possible(lambda: (predict or module)(*args))
+    if predict:
+        args = custom_loss_args(inputs, targets)
+        return call_no_grad_if_possible(lambda: predict(*args))
+    outputs = call_no_grad_if_possible(lambda: module(_unwrap_batch(inputs)))
+    if hasattr(module, "per_sample_loss"):
+        return outputs
     # The output of a Hugging Face model is a dictionary with more than its logits.
-    return (
-        outputs
-        if predict or hasattr(module, "per_sample_loss")
-        else getattr(outputs, "logits", outputs)
-    )
+    return getattr(outputs, "logits", outputs)
 
 
 def _select_targets(targets: BatchData) -> Any:
@@ -161,8 +160,8 @@ def _gather_on_rank_zero(local: list[Any], comm: Communicator) -> list[Any]:
         comm.isend(payload, 0).wait()
         return []
     gathered = list(local)
-    for rank, size in list(enumerate(sizes))[1:]:
-        buffer = np.empty(size, np.uint8)
+    for rank in range(1, comm.size):
+        buffer = np.empty(sizes[rank], np.uint8)
         comm.irecv(buffer, rank).wait()
         gathered += torch.load(io.BytesIO(buffer.tobytes()), weights_only=True)
     return gathered
@@ -172,11 +171,9 @@ def _to_builtin_containers(tree: Any) -> Any:
     """Replace the user's container classes, which would need a pickle, with dicts and lists."""
     if isinstance(tree, Mapping):
         return {key: _to_builtin_containers(value) for key, value in tree.items()}
-    return (
-        [_to_builtin_containers(value) for value in tree]
-        if isinstance(tree, list | tuple)
-        else tree
-    )
+    if isinstance(tree, list | tuple):
+        return [_to_builtin_containers(value) for value in tree]
+    return tree
 
 
 def _validate_metric_dict(returned: Any, function_name: str) -> dict[str, float]:
@@ -192,6 +189,7 @@ def _validate_metric_dict(returned: Any, function_name: str) -> dict[str, float]
         ) from None
     if reserved := [name for name in metrics if name in ("loss", "accuracy")]:
         raise ConfigError(
-            f'evaluate.metrics = "{function_name}": hpctrain measures {reserved[0]} itself'
+            f'evaluate.metrics = "{function_name}": hpctrain measures {reserved[0]} itself; '
+            "return your metric under another name"
         )
     return metrics

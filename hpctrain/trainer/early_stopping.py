@@ -29,7 +29,8 @@ class EarlyStopping:
         self.metric = self._configured_metric = config.keep_best
         """The value of `evaluate.keep_best` at the last evaluation, which checkpoints store."""
         self._name = config.keep_best.removeprefix("-")
-        self._sign = -1.0 if config.keep_best in ("loss", "rmse", f"-{self._name}") else 1.0
+        lower_is_better = config.keep_best in ("loss", "rmse") or config.keep_best.startswith("-")
+        self._sign = -1.0 if lower_is_better else 1.0
         self._patience = config.patience
         self.value: float | None = None
         self.step = 0
@@ -46,7 +47,10 @@ class EarlyStopping:
     @property
     def goal(self) -> str:
         """What makes a model the best, such as "the highest accuracy"; "" if none is kept."""
-        return self._name and f"the {'highest' if self._sign > 0 else 'lowest'} {self._name}"
+        if not self._name:
+            return ""
+        extreme = "highest" if self._sign > 0 else "lowest"
+        return f"the {extreme} {self._name}"
 
     def describe_best_model(self) -> str:
         """Return the best model's file, step and value for the summary; "" without one. Local."""
@@ -59,7 +63,8 @@ class EarlyStopping:
         """Raise ConfigError unless the metric that selects the best model is in `names`. Local."""
         if self._name and self._name not in names:
             raise ConfigError(
-                f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}'
+                f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}; '
+                "choose one of these, or compute the metric with evaluate.metrics"
             )
 
     def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
@@ -74,11 +79,9 @@ class EarlyStopping:
         # An evaluation is repeated after a resume, when the model may not be on disk yet.
         if step == self._last_eval_step:
             return step == self.step
-        value, self._last_eval_step, self.metric = (
-            results[self._name],
-            step,
-            self._configured_metric,
-        )
+        value = results[self._name]
+        self._last_eval_step = step
+        self.metric = self._configured_metric
         self._compare_with_loss(results["loss"], self._sign * value)
         better = self.value is None or self._sign * value > self._sign * self.value
         if better and math.isfinite(value):
@@ -95,7 +98,8 @@ class EarlyStopping:
         if self.metric in _KNOWN_DIRECTIONS or not math.isfinite(loss + score):
             return
         lowest_loss, lowest_score = self._lowest or (loss, score)
-        self._contradicts_loss |= loss < lowest_loss and score < lowest_score
+        if loss < lowest_loss and score < lowest_score:
+            self._contradicts_loss = True
         self._lowest = min(loss, lowest_loss), min(score, lowest_score)
 
     def pop_direction_warning(self, *, is_last: bool) -> str:
@@ -156,16 +160,14 @@ class EarlyStopping:
         """
         if not self._name or self.metric != self._configured_metric:
             return
-        row = (
-            read_last_metrics_record(metrics_file, "eval", step)
-            if metrics_file and comm.rank == 0
-            else None
-        ) or {}
-        value, best_step, since, at = comm.broadcast_json(
+        row: Mapping[str, Any] = {}
+        if metrics_file and comm.rank == 0:
+            row = read_last_metrics_record(metrics_file, "eval", step) or {}
+        value, best_step, since, eval_step = comm.broadcast_json(
             [row.get(key) for key in ("best", "best_step", "since_best", "step")]
         )
         if value is not None:
             self.value = float(value)
             self.step = best_step
             self.evals_since_best = since
-            self._last_eval_step = at
+            self._last_eval_step = eval_step

@@ -96,7 +96,7 @@ def train(
             )
         loaded = load_config_from_dict(config)
     elif isinstance(set, str | Mapping):
-        raise UsageError(f'train(set={set!r}): a list of texts, such as ["lr.base=0.1"]')
+        raise UsageError(f'train(set={set!r}): pass a list of strings, such as ["lr.base=0.1"]')
     else:
         loaded = load_config(config, set)
     options = parse_start_options(
@@ -118,8 +118,12 @@ def parse_start_options(
     walltime_s = None if walltime is None else parse_duration_option("--walltime", walltime)
     resume = os.path.expanduser(str(resume))
     if resume not in ("auto", "never") and not Path(resume).is_dir():
-        raise UsageError(f"--resume {resume}: write auto, never or a run folder that there is")
-    return TrainCommandOptions(out and out.expanduser(), resume, walltime_s, dry_run)
+        raise UsageError(
+            f"--resume {resume}: write auto, never or a run folder; no such folder exists"
+        )
+    if out is not None:
+        out = out.expanduser()
+    return TrainCommandOptions(out, resume, walltime_s, dry_run)
 
 
 def train_and_get_exit_code(loaded: LoadedConfig, options: TrainCommandOptions) -> int:
@@ -256,17 +260,19 @@ def _suggest_next_commands(
     """Return the commands to print after training, which resume it or inspect its results."""
     if stop_reason:
         return [f"the same command with --out {quote(str(folder))} --resume auto"]
-    lines = [f"hpctrain status {quote(str(folder))}"]
+    lines: list[str] = []
     if loaded.source.startswith("embedded"):
         launcher = format_mpirun_command(4, world.facts().get("mpi_library", ""))
-        lines[:0] = [
+        lines += [
             "hpctrain config > my.toml    # this run's configuration, to change",
             f"{launcher} hpctrain train my.toml    # the same batches on four ranks",
         ]
+    lines.append(f"hpctrain status {quote(str(folder))}")
     if folder and (folder / MODEL_FILE).exists():
         if new := _NEW_INPUTS.get(loaded.run.data.kind):
             lines.append(f"hpctrain predict {quote(str(folder))} {new}")
-        lines.append(f'model = hpctrain.load("{folder}")')
         if has_hf_config(folder):
-            lines[-1] = f'from_pretrained("{folder}") loads the model'
+            lines.append(f'from_pretrained("{folder}") loads the model')
+        else:
+            lines.append(f'model = hpctrain.load("{folder}")')
     return lines

@@ -39,8 +39,10 @@ class Evaluator:
         It returns True only once per interval. Local, and identical on all ranks.
         """
         clock = self._ctx.clock
-        # Unlike `or`, the operator `|` advances both triggers.
-        due = self._by_epochs.should_fire(clock.epoch) | self._by_steps.should_fire(clock.step)
+        # Both triggers must advance, even if the first one fires.
+        due_by_epochs = self._by_epochs.should_fire(clock.epoch)
+        due_by_steps = self._by_steps.should_fire(clock.step)
+        due = due_by_epochs or due_by_steps
         if due and self._ctx.budget:
             self._ctx.budget.exclude_evaluation_time(clock.samples)
         return due
@@ -60,11 +62,13 @@ class Evaluator:
             custom_metrics = CustomMetrics(ctx)
             results = compute_validation_metrics(ctx, ctx.comm, custom_metrics.store_batch_outputs)
             custom = custom_metrics.gather_and_compute(ctx.comm)
-            if stopping.update_best_metric(results | custom, ctx.clock.step) and ctx.comm.rank == 0:
+            is_best = stopping.update_best_metric(results | custom, ctx.clock.step)
+            if is_best and ctx.comm.rank == 0:
                 ctx.logger.save_best_model(cpu_state_dict(ctx))
         is_last = ctx.clock.done or stopping.should_stop
         when = ctx.config.evaluate.replicas
-        if ctx.replicas.n_replicas > 1 and (when == "always" or (when == "end" and is_last)):
+        evaluates_replicas = when == "always" or (when == "end" and is_last)
+        if ctx.replicas.n_replicas > 1 and evaluates_replicas:
             with ctx.eval_weights.use_local_weights():
                 replica_results = compute_validation_metrics(ctx, ctx.replicas.replica_comm)
             results |= ctx.eval_weights.metric_stats_over_replicas(
@@ -122,7 +126,9 @@ def compute_validation_metrics(
         on_batch(inputs, targets)
     totals = torch.tensor([*sums.tolist(), float(gaps), count], dtype=torch.float64)
     comm.allreduce(totals.numpy())
-    return build_eval_metrics(ctx, *(totals[:3] / totals[3]).tolist())
+    total_count = totals[-1]
+    loss, accuracy, mean_gaps = (totals[:-1] / total_count).tolist()
+    return build_eval_metrics(ctx, loss, accuracy, mean_gaps)
 
 
 def validation_batches(
@@ -145,7 +151,9 @@ def build_eval_metrics(
 ) -> dict[str, float]:
     """Return the metrics of an evaluation by name; `accuracy` is NaN if the task has none."""
     metrics = {"loss": loss} | regression_rmse(ctx.flat.module, ctx.spec, loss, gaps)
-    return metrics | ({} if math.isnan(accuracy) else {"accuracy": accuracy})
+    if not math.isnan(accuracy):
+        metrics["accuracy"] = accuracy
+    return metrics
 
 
 def cpu_state_dict(ctx: TrainingContext) -> SavedModel:

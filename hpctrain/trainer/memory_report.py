@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -71,11 +72,8 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
             savings = "; ".join(suggest_memory_savings(ctx))
             return [*lines, f"          that is nearly all. To use less: {savings}"]
     saved_bytes = sizes["optimizer"] * (1 - 1 / replica_ranks)
-    if (
-        ctx.config.has_full_mean_gradient
-        and ctx.optimizer.vectors
-        and saved_bytes > peak_bytes / 20
-    ):
+    is_worthwhile = saved_bytes > peak_bytes / 20
+    if ctx.config.has_full_mean_gradient and ctx.optimizer.vectors and is_worthwhile:
         saving = format_bytes(saved_bytes)
         lines.append(f"          optimizer.sharded = true would save {saving} on each rank")
     return lines
@@ -92,7 +90,8 @@ def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
         settings.append('train.precision = "bfloat16"')
     if run.has_full_mean_gradient and ctx.replicas.replica_comm.size > 1 and ctx.optimizer.vectors:
         settings.append("optimizer.sharded = true")
-    micro_batch = run.batch.micro_for(ctx.comm.size) or -(-run.batch.batch_global // ctx.comm.size)
+    batch_per_rank = math.ceil(run.batch.batch_global / ctx.comm.size)
+    micro_batch = run.batch.micro_for(ctx.comm.size) or batch_per_rank
     if micro_batch > 1:
         settings.append(
             f"batch.micro_batch = {micro_batch // 2} (the same update by gradient accumulation)"

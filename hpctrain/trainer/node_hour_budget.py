@@ -82,11 +82,9 @@ class NodeHourBudget:
         if next_batch.should_log:
             facts = decision.facts | facts
             reason = decision.reason if self._plan else f"{decision.reason}; {reason}"
-        message = (
-            ""
-            if before.end or not segment.end
-            else f"the learning rate decays from here on: {reason}"
-        )
+        message = ""
+        if segment.end and not before.end:
+            message = f"the learning rate decays from here on: {reason}"
         decision = replace(decision, reason=reason, facts=facts)
         return replace(next_batch, decision=decision, should_log=True), message
 
@@ -104,8 +102,11 @@ class NodeHourBudget:
         It also sets the sample count at which training ends, so training that was complete
         continues if its node-hour budget has been raised.
         """
-        same = self._schedule.load_checkpoint_counters(counters)
-        clock.total_samples = (same and self._schedule.segment.end) or UNBOUNDED_SAMPLES
+        planned_end_holds = self._schedule.load_checkpoint_counters(counters)
+        if planned_end_holds and self._schedule.segment.end:
+            clock.total_samples = self._schedule.segment.end
+        else:
+            clock.total_samples = UNBOUNDED_SAMPLES
 
     def exclude_evaluation_time(self, samples: int) -> None:
         """Report a validation pass, so that its duration is not counted as training time.
@@ -130,8 +131,8 @@ class NodeHourBudget:
             return None
         line = self._plan[reached - 1]
         assert line.lr_height is not None
-        course = LrDecaySegment(line.samples, line.lr_height, line.ends_at)
-        if course == self._schedule.segment:
+        segment = LrDecaySegment(line.samples, line.lr_height, line.ends_at)
+        if segment == self._schedule.segment:
             return None
-        self._schedule.segment = course
-        return course
+        self._schedule.segment = segment
+        return segment

@@ -51,9 +51,9 @@ def describe_learning_task(data: DataSets) -> str:
         # Class names come from file names, which may hold terminal control characters.
         names = ["".join(c if c.isprintable() else "?" for c in str(n)) for n in data.classes]
         omitted = len(names) - _MAX_CLASS_NAMES
-        text += f": {', '.join(names[:_MAX_CLASS_NAMES])}" + (
-            f" and {omitted:,} more" if omitted > 0 else ""
-        )
+        text += f": {', '.join(names[:_MAX_CLASS_NAMES])}"
+        if omitted > 0:
+            text += f" and {omitted:,} more"
     return "; ".join(filter(None, (text, data.question, *_describe_missing_classes(data))))
 
 
@@ -73,9 +73,10 @@ def _describe_missing_classes(data: DataSets) -> Iterator[str]:
         assert labels is not None
         present.append(np.isin(np.arange(n_classes), labels))
     for name, has_class in zip(("training", "validation"), present, strict=True):
-        if has_class.sum() == 1 < n_classes:
+        if n_classes > 1 and np.count_nonzero(has_class) == 1:
             yield f"all {name} samples are of one class"
-    missing = np.count_nonzero(present[0] & ~present[1])
+    in_training, in_validation = present
+    missing = np.count_nonzero(in_training & ~in_validation)
     if missing and len(data.test) >= _MIN_SAMPLES_PER_CLASS * n_classes:
         yield f"{missing:,} of them without a validation sample"
 
@@ -100,14 +101,18 @@ def format_startup_summary(
         f"ranks     {_describe_placement(ctx, cores)}",
         f"data      {run.data.kind}: {len(data.train):,} training samples, "
         f"{len(data.test):,} for validation, {format_bytes(data.nbytes)} per node{location}",
-        *([f"columns   {data.columns}"] if data.columns else []),
+    ]
+    if data.columns:
+        lines.append(f"columns   {data.columns}")
+    lines += [
         f"task      {describe_learning_task(data)}",
         f"model     {run.model.kind}: {ctx.flat.n_params:,} parameters, {dtype}",
         f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{policy}",
-        f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}"
-        if ctx.replicas.replica_comm.size > 1
-        else "exchange  nothing to exchange: one rank per replica",
     ]
+    if ctx.replicas.replica_comm.size > 1:
+        lines.append(f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}")
+    else:
+        lines.append("exchange  nothing to exchange: one rank per replica")
     if modes := describe_modes(ctx.flat.module):
         lines.append(f"modes     {modes}")
     if ctx.budget:
@@ -121,6 +126,28 @@ def format_startup_summary(
         lines.append(f"best      keeps {goal} in {BEST_MODEL_FILE}")
     if faster := suggest_gpu_speedups(run.train, ctx.device):
         lines.append(f"speed     unused: {faster}")
+    cautions = _list_method_cautions(run, ctx)
+    is_compact = run.checkpoint.compact
+    lines.append(f"saves     {size.describe(is_compact=is_compact)}")
+    if not is_compact and (text := size.advice()):
+        cautions.append(text)
+    cautions += ineffective_comm_warnings(
+        run,
+        comm.topology,
+        ctx.replicas.replica_of_rank,
+        ctx.sync_rules.sync_group_indices,
+        on_cpu=ctx.device.type == "cpu",
+    )
+    lines += [f"caution   {text}" for text in dict.fromkeys(cautions)]
+    if ctx.run_manager.claimed_run:
+        lines.append(f"run       {ctx.run_manager.claimed_run.note}")
+    if ctx.watchdog.note and comm.size > 1:
+        lines.append(f"watchdog  {ctx.watchdog.note}")
+    return lines
+
+
+def _list_method_cautions(run: Run, ctx: TrainingContext) -> list[str]:
+    """Return warnings about settings that suit the model, the data or the ranks badly."""
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
     if ctx.replicas.replica_comm.size > 1 and (text := run.exchange.caution(ctx.flat.shapes)):
         cautions.append(text)
@@ -143,24 +170,8 @@ def format_startup_summary(
             f'as a script does by default, set lr.kind = "{scaling}" and '
             f"lr.reference_batch = {replica_batch}"
         )
-    cautions += small_batch_warnings(run, comm.size)
-    is_compact = run.checkpoint.compact
-    lines.append(f"saves     {size.describe(is_compact=is_compact)}")
-    if not is_compact and (text := size.advice()):
-        cautions.append(text)
-    cautions += ineffective_comm_warnings(
-        run,
-        comm.topology,
-        ctx.replicas.replica_of_rank,
-        ctx.sync_rules.sync_group_indices,
-        on_cpu=ctx.device.type == "cpu",
-    )
-    lines += [f"caution   {text}" for text in dict.fromkeys(cautions)]
-    if ctx.run_manager.claimed_run:
-        lines.append(f"run       {ctx.run_manager.claimed_run.note}")
-    if ctx.watchdog.note and comm.size > 1:
-        lines.append(f"watchdog  {ctx.watchdog.note}")
-    return lines
+    cautions += small_batch_warnings(run, ctx.comm.size)
+    return cautions
 
 
 def _describe_placement(ctx: TrainingContext, cores: CpuAffinity) -> str:
@@ -186,7 +197,8 @@ def _describe_adaptive_batch(run: Run) -> str:
     batch = run.batch
     if not isinstance(batch, AdaptiveTable):
         return ""
-    basis = " from the measured gradient diversity" if batch.needs - {"times"} else ""
+    measures_gradients = any(need != "times" for need in batch.needs)
+    basis = " from the measured gradient diversity" if measures_gradients else ""
     return f"; {batch.kind} sets it{basis}, up to {batch.batch_max:,}"
 
 

@@ -22,7 +22,8 @@ class StepLogger:
     def __init__(self, ctx: TrainingContext) -> None:
         self._ctx = ctx
         self._logged_warnings: set[str] = set()
-        self._setup_bytes = ctx.comm.ledger.bytes_sent_intra, ctx.comm.ledger.bytes_sent_inter
+        self._setup_bytes_intra = ctx.comm.ledger.bytes_sent_intra
+        self._setup_bytes_inter = ctx.comm.ledger.bytes_sent_inter
 
     def log_step(
         self, sums: SummedStepStats | None, progress: TrainingProgress, batch: RankBatch, lr: float
@@ -59,8 +60,8 @@ class StepLogger:
             ctx.anomalies.end_step(*ctx.timer.last_own_work)
         ctx.totals.measure_s = ctx.measurement.elapsed_s
         ctx.totals.unreadable = len(ctx.data.unreadable)
-        ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes[0]
-        ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes[1]
+        ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes_intra
+        ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes_inter
 
     def _find_training_warnings(self, sums: SummedStepStats | None, step: int) -> Iterator[str]:
         ctx = self._ctx
@@ -73,11 +74,9 @@ class StepLogger:
                 "some images cannot be read, and the next image of the same class replaces each. "
                 "The logs of the ranks name them"
             )
-        if (
-            step == _UNUSED_PARAMS_STEP
-            and ctx.comm.rank == 0
-            and (names := ctx.unused_params.never_used_names)
-        ):
+        reports_unused = step == _UNUSED_PARAMS_STEP and ctx.comm.rank == 0
+        names = ctx.unused_params.never_used_names if reports_unused else []
+        if names:
             others = f" and {len(names) - 3} more" if len(names) > 3 else ""
             yield (
                 f"no gradient reaches {', '.join(names[:3])}{others}. If that is intended, freeze "
@@ -90,10 +89,10 @@ class StepLogger:
                 "waiting for gradients takes more than a tenth of the time: exchange.wire_dtype = "
                 '"auto" sends them in fewer bits where that is faster'
             )
-        timed_enough = (
-            sums and ctx.device.type == "cuda" and sums.steps_timed >= 100 * ctx.comm.size
-        )
-        if sums and timed_enough and sums.input_s > 0.1 * sums.step_s:
+        if not sums or ctx.device.type != "cuda":
+            return
+        timed_enough = sums.steps_timed >= 100 * ctx.comm.size
+        if timed_enough and sums.input_s > 0.1 * sums.step_s:
             yield f"the GPUs wait for data more than a tenth of the time: {self._dataloader_hint()}"
 
     def _dataloader_hint(self) -> str:

@@ -142,7 +142,8 @@ class StepRunner(ABC):
         """
         ctx = self._ctx
         (loss, correct), squared_norms = ctx.measurement.read_grad_norms()
-        ctx.totals.steps_profiled += profile_marks.distorts_times
+        if profile_marks.distorts_times:
+            ctx.totals.steps_profiled += 1
         is_finite = math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite
         sums = replace(
             ctx.totals,
@@ -345,7 +346,8 @@ class NonBlockingGpuStepRunner(StepRunner):
             batch.micro_batches.first_transfer = None  # frees its GPU memory
         if ctx.optimizer.skips_non_finite and has_gpu_residual(ctx.exchange):
             ctx.exchange.finish_on_gpu()
-            finite = needs_norm = True  # the norm reveals inf and NaN, as without compression
+            finite = True
+            needs_norm = True  # the norm reveals inf and NaN, as without compression
         else:
             finite = ctx.exchange.finish()
             needs_norm = self._needs_grad_norm

@@ -127,8 +127,8 @@ def build_or_resume_trainer(
         training_comm = _simulate_nodes(run, comm, options)
         watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
         if run_manager.claimed_run:
-            # The default would come first, and knows no signs of life. But only abort_s notices
-            # one hung rank among asynchronous ones.
+            # The stall limit replaces the default abort_s, which would expire first and ignores
+            # signs of life. Asynchronous runs keep abort_s, since only it notices one hung rank.
             is_default = run.watchdog.abort_s == WatchdogConfig().abort_s
             watchdog.enforce_stall_limit(
                 partial(record_stall, run_manager.claimed_run.folder.path),

@@ -250,10 +250,11 @@ class TrainingContext:
 
     def _checkpointed_components(self) -> dict[str, Stateful]:
         """Return the checkpointed components in the order in which they are restored."""
+        components: dict[str, Stateful] = {"clock": self.clock, "model": self.flat}
+        if self.config.train.average:
+            components["average"] = self.ema  # needs the model
         return {
-            "clock": self.clock,
-            "model": self.flat,
-            **({"average": self.ema} if self.config.train.average else {}),  # needs the model
+            **components,
             "optimiser": self.optimizer,
             "order": self.loader,
             "exchange": self.clipping,  # the exchange's state, and the usual clipping factor
@@ -335,7 +336,10 @@ class TrainingContext:
             return False
         # A model that was compiled for a batch of one would be slower for all other batches.
         with self.preserve_rng_and_buffers(), force_eager_mode(), torch.no_grad():
-            self.flat.train() if training else self.flat.module.eval()
+            if training:
+                self.flat.train()
+            else:
+                self.flat.module.eval()
             try:
                 inputs, targets = samples.batch(np.arange(1), epoch=0)
                 inputs = inputs.to(self.device)

@@ -243,8 +243,8 @@ def a_duplicate_has_separate_messages(comm: Communicator) -> None:
     received = np.empty((2, 1))
     other = comm.size - 1 - comm.rank
     sent = [comm.isend(np.array([1.0]), other), twin.isend(np.array([2.0]), other)]
-    for place in (1, 0):  # not in the order of sending
-        (comm, twin)[place].irecv(received[place], other).wait()
+    twin.irecv(received[1], other).wait()  # not in the order of sending
+    comm.irecv(received[0], other).wait()
     for handle in sent:
         handle.wait()
     assert received.tolist() == [[1.0], [2.0]]

@@ -35,6 +35,13 @@ def batch(step: int, rows: slice) -> tuple[Tensor, Tensor]:
     return inputs[rows], 5 * inputs.sin().sum(1, keepdim=True)[rows]
 
 
+def uneven_rows(rows: slice) -> slice:
+    """Shift the borders between the ranks, so that the last one gives two samples to the first."""
+    start = 0 if rows.start == 0 else rows.start + 2
+    stop = N if rows.stop == N else rows.stop + 2
+    return slice(start, stop)
+
+
 def square(out: Tensor, target: Tensor) -> Tensor:
     return (out - target).square().mean()
 
@@ -107,25 +114,26 @@ def fused_scaler(rows: slice, distribute: Attach) -> list[nn.Module]:
 
 def gan_training(rows: slice, distribute: Attach) -> list[nn.Module]:
     """DCGAN's loop, which discards the discriminator's gradient from the generator's pass."""
-    make, judge = net(1, last=4).double(), net(2).double()
-    of_make = torch.optim.Adam(make.parameters(), lr=0.01)
-    of_judge = torch.optim.Adam(judge.parameters(), lr=0.01)
-    distribute(make, of_make)
-    distribute(judge, of_judge)
-    logits = nn.BCEWithLogitsLoss()
+    generator, discriminator = net(1, last=4).double(), net(2).double()
+    generator_optimizer = torch.optim.Adam(generator.parameters(), lr=0.01)
+    discriminator_optimizer = torch.optim.Adam(discriminator.parameters(), lr=0.01)
+    distribute(generator, generator_optimizer)
+    distribute(discriminator, discriminator_optimizer)
+    loss_fn = nn.BCEWithLogitsLoss()
     for step in range(6):
         real, _ = batch(step, rows)
         noise, _ = batch(100 + step, rows)
-        item, zero = torch.ones(len(real), 1).double(), torch.zeros(len(real), 1).double()
-        judge.zero_grad()
-        logits(judge(real + 2), item).backward()
-        fake = make(noise)
-        logits(judge(fake.detach()), zero).backward()
-        of_judge.step()
-        make.zero_grad()
-        logits(judge(fake), item).backward()
-        of_make.step()
-    return [make, judge]
+        ones = torch.ones(len(real), 1).double()
+        zeros = torch.zeros(len(real), 1).double()
+        discriminator.zero_grad()
+        loss_fn(discriminator(real + 2), ones).backward()
+        fake = generator(noise)
+        loss_fn(discriminator(fake.detach()), zeros).backward()
+        discriminator_optimizer.step()
+        generator.zero_grad()
+        loss_fn(discriminator(fake), ones).backward()
+        generator_optimizer.step()
+    return [generator, discriminator]
 
 
 def two_optimizers(rows: slice, distribute: Attach) -> list[nn.Module]:
@@ -263,12 +271,15 @@ def weighted_line_search(rows: slice, distribute: Attach) -> list[nn.Module]:
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=5, line_search_fn="strong_wolfe")
     sync = distribute(model, optimizer)
     inputs, targets = batch(0, slice(None))
-    uneven = slice(rows.start and rows.start + 2, N if rows.stop == N else rows.stop + 2)
+    uneven = uneven_rows(rows)
 
     def closure() -> Tensor:
         optimizer.zero_grad()
         loss = square(model(inputs[uneven]), targets[uneven])
-        sync.backward(loss, samples=len(inputs[uneven])) if sync else loss.backward()
+        if sync:
+            sync.backward(loss, samples=len(inputs[uneven]))
+        else:
+            loss.backward()
         return loss
 
     for _ in range(3):
@@ -338,13 +349,14 @@ def accumulating(rows: slice, distribute: Attach) -> list[nn.Module]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     sync = distribute(model, optimizer)
     for step in range(4):
-        (a, b), (c, d) = batch(step, rows), batch(50 + step, rows)
+        x1, y1 = batch(step, rows)
+        x2, y2 = batch(50 + step, rows)
         if sync is None:
-            (square(model(a), b) + square(model(c), d)).backward()
+            (square(model(x1), y1) + square(model(x2), y2)).backward()
         else:
             with sync.accumulate():
-                square(model(a), b).backward()
-            square(model(c), d).backward()
+                square(model(x1), y1).backward()
+            square(model(x2), y2).backward()
         optimizer.step()
         optimizer.zero_grad()
     return [model]
@@ -373,7 +385,7 @@ def sum_reduced_loss(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.003)
     distribute(model, optimizer, loss="sum")
-    uneven = slice(rows.start and rows.start + 2, N if rows.stop == N else rows.stop + 2)
+    uneven = uneven_rows(rows)
     for step in range(5):
         for part in range(2):
             inputs, targets = batch(2 * step + part, uneven)

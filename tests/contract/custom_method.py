@@ -89,7 +89,7 @@ def collect_checks(kind: str, keys: str) -> dict[str, Check]:
     if section == "exchange":
         row = make_exchange_case(config)
         for number, check in enumerate(exchanges.CHECKS):
-            node_of = [[0, 1], [0, 1, 1]][number % 2]
+            node_of = [0, 1] if number % 2 == 0 else [0, 1, 1]
             checks[check.__name__] = partial(run_check_on_threads, partial(check, row=row), node_of)
     elif section == "sync":
         checks["state_continues_bitwise"] = partial(

@@ -122,13 +122,13 @@ def micro_batches_unused_parameters_and_ranks_without_samples(
                 parts = []
             skip = [step % len(SHAPES)] if step > 3 else []
             if rank == comm.rank:
-                local = parts, skip
+                local_parts = parts
             for part_P in parts:
                 part_P = part_P.copy()
                 for position in skip:
                     part_P[rig.flat.slices[position]] = 0.0
                 total_P += part_P
-        assert rig.step(local[0], lr, local[1])
+        assert rig.step(local_parts, lr, skip)
         expected_P += rig.gradient_scale(lr) * total_P
         if step in (1, 4, 7):
             assert_conserved(rig, expected_P)
@@ -147,15 +147,16 @@ ODD: list[tuple[int, Shapes]] = [
 """dense_below and shapes: one parameter, one entry, no small parameter, only small ones."""
 
 
-def odd_gradient(kind: int, rank: int, step: int, n: int) -> np.ndarray:
+def odd_gradient(kind: str, rank: int, step: int, n: int) -> np.ndarray:
     """Heavy-tailed; zero; one entry on one rank; all equal; very small."""
-    if kind == 1:
+    if kind == "zero":
         return np.zeros(n, np.float32)
-    if kind == 2:
-        return (np.arange(n) == n // 2).astype(np.float32) * np.float32(-(rank == 0))
-    if kind == 3:
+    if kind == "single":
+        one_hot = (np.arange(n) == n // 2).astype(np.float32)
+        return one_hot * np.float32(-1.0 if rank == 0 else 0.0)
+    if kind == "equal":
         return np.ones(n, np.float32)
-    return gradient(rank, step, n) * np.float32(1e-20 if kind == 4 else 1.0)
+    return gradient(rank, step, n) * np.float32(1e-20 if kind == "tiny" else 1.0)
 
 
 def odd_models_and_gradients(comm: Communicator, row: ExchangeCase) -> None:
@@ -163,9 +164,11 @@ def odd_models_and_gradients(comm: Communicator, row: ExchangeCase) -> None:
         keys = {"dense_below": below} if isinstance(row.config, Topk | Auto) else {}
         rig = ExchangeRig(comm, replace(row, config=row.config.model_copy(update=keys)), shapes)
         expected_P = np.zeros(rig.n)
-        for step, kind in enumerate((1, 2, 0, 1, 2, 3, 4, 0)):
+        kinds = ("zero", "single", "heavy", "zero", "single", "equal", "tiny", "heavy")
+        for step, kind in enumerate(kinds):
             assert rig.step([odd_gradient(kind, comm.rank, step, rig.n)], 0.5)
-            assert step or not rig.total_applied().any(), "a zero gradient must give zero"
+            if step == 0:
+                assert not rig.total_applied().any(), "a zero gradient must give zero"
             expected_P += rig.gradient_scale(0.5) * np.sum(
                 [odd_gradient(kind, rank, step, rig.n) for rank in range(comm.size)],
                 axis=0,
@@ -246,7 +249,7 @@ def non_finite_step_changes_nothing(comm: Communicator, row: ExchangeCase) -> No
         grad_P = gradient(comm.rank, 10 + step, rig.n)
         if comm.rank == rank:
             grad_P[at] = value
-        assert not rig.step([grad_P], 0.2 * (step % 2))
+        assert not rig.step([grad_P], 0.2 if step % 2 else 0.0)
         assert rig.state_bytes() == before
         # A finite step can be refused as well.
         assert rig.step([gradient(comm.rank, 20 + step, rig.n)], 0.2, keep=False)

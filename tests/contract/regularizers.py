@@ -38,15 +38,15 @@ def add_gradient(flat: FlatModel, step: int) -> None:
     flat.grads_P.add_(flat.params_P + 0.1 * noise_P)
 
 
-def run_step(regulariser: Regularizer, flat: FlatModel, number: int) -> bytes:
+def run_step(regularizer: Regularizer, flat: FlatModel, number: int) -> bytes:
     """Run one step as the training loop does, and return the parameters' bytes."""
     flat.zero_grad()
     before_P = flat.params_P.clone()
-    regulariser.perturb(number, partial(add_gradient, flat, number))
+    regularizer.perturb(number, partial(add_gradient, flat, number))
     add_gradient(flat, number)
-    regulariser.restore()
+    regularizer.restore()
     assert torch.equal(flat.params_P, before_P), "restore did not undo perturb"
-    regulariser.adjust_gradient(number, 32)
+    regularizer.adjust_gradient(number, 32)
     assert bool(torch.isfinite(flat.grads_P).all())
     flat.params_P.sub_(flat.grads_P, alpha=0.1)
     return flat.params_P.numpy().tobytes()
@@ -56,21 +56,21 @@ def ranks_of_a_replica_do_the_same(config: RegularizerTable) -> None:
     flats = make_flat(), make_flat()
     ranks = [(config.build(flat, 7), flat) for flat in flats]
     for number in range(STEPS):
-        first, second = (run_step(regulariser, flat, number) for regulariser, flat in ranks)
+        first, second = (run_step(regularizer, flat, number) for regularizer, flat in ranks)
         assert first == second, "ranks with equal parameters, seed and step must add the same"
 
 
 def restored_state_continues_bitwise(config: RegularizerTable) -> None:
     flat, later = make_flat(), make_flat()
-    regulariser, other = config.build(flat, 7), config.build(later, 7)
+    regularizer, other = config.build(flat, 7), config.build(later, 7)
     for number in range(STEPS):
-        run_step(regulariser, flat, number)
+        run_step(regularizer, flat, number)
     later.params_P.copy_(flat.params_P)
-    state = regulariser.state()
+    state = regularizer.state()
     copies = {n: replace(p, tensor=p.tensor.clone()) for n, p in state.tensors.items()}
     other.load_state(State(copies, dict(state.counters)))
     for number in range(STEPS, 2 * STEPS):
-        assert run_step(regulariser, flat, number) == run_step(other, later, number), (
+        assert run_step(regularizer, flat, number) == run_step(other, later, number), (
             f"at step {number}"
         )
 

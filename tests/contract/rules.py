@@ -24,7 +24,9 @@ from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.communicator import Communicator
 
-N, STEPS, LR = 7, 12, 0.1
+N = 7
+STEPS = 12
+LR = 0.1
 
 
 def gradient(rank: int, step: int, x_N: np.ndarray) -> np.ndarray:
@@ -239,8 +241,10 @@ def sparse_round(x_MN: np.ndarray, memory: dict[str, np.ndarray], rule: Qsparse)
     m_MN -= sent_MN
     if rule.clip_to_median:
         norms_M = np.linalg.norm(sent_MN, axis=1)
-        sent_MN *= np.minimum(1, np.sort(norms_M)[(len(norms_M) - 1) // 2] / norms_M)[:, None]
-    senders_N, amplification = np.full(N, len(x_MN)), 1.0
+        lower_median = np.sort(norms_M)[(len(norms_M) - 1) // 2]
+        sent_MN *= np.minimum(1, lower_median / norms_M)[:, None]
+    senders_N = np.full(N, len(x_MN))
+    amplification = 1.0
     if rule.mean_over == "senders":
         senders_N = (sent_MN != 0).sum(0)
         amplification = len(x_MN) / senders_N[senders_N > 0].mean()
@@ -267,7 +271,8 @@ def int4_average(node_of: Sequence[int]) -> Recursion:
     They are summed unquantized within a node. Each of its ranks then carries one shard to the other
     nodes, each slice of it through the node that owns it.
     """
-    nodes, seats = max(node_of) + 1, len(node_of) // (max(node_of) + 1)
+    nodes = max(node_of) + 1
+    n_shards = len(node_of) // nodes
 
     def exchange(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
         if step % 3:
@@ -275,10 +280,11 @@ def int4_average(node_of: Sequence[int]) -> Recursion:
         start = memory.setdefault("start", start_N())
         moved = np.zeros((nodes, N))
         np.add.at(moved, node_of, x_MN - start)
-        for seat in range(seats):
-            first, end = shard_bounds(N, seat, seats)
+        for shard in range(n_shards):
+            first, end = shard_bounds(N, shard, n_shards)
             for owner in range(nodes):
-                owned = slice(*(first + cut for cut in shard_bounds(end - first, owner, nodes)))
+                low, high = shard_bounds(end - first, owner, nodes)
+                owned = slice(first + low, first + high)
                 others = [
                     int4_round_trip(moved[node, owned]) for node in range(nodes) if node != owner
                 ]
@@ -307,7 +313,11 @@ class Lossless(Int4Codec):
         message.view(np.float32)[:] = x_N.numpy()
 
     def decode_and_add(self, message, out_N, *, overwrite=False):
-        (out_N.copy_ if overwrite else out_N.add_)(torch.from_numpy(message.view(np.float32)))
+        values_N = torch.from_numpy(message.view(np.float32))
+        if overwrite:
+            out_N.copy_(values_N)
+        else:
+            out_N.add_(values_N)
 
 
 CASES = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -110,7 +111,9 @@ def updates_plus_residual_follow_adamw(comm: Communicator, row: ExchangeCase) ->
     adamw = torch.optim.AdamW(moved, betas=tuple(rule.betas), eps=rule.eps, weight_decay=0.0)
     decays_P = np.concatenate([np.full(s.numel(), len(s) > 1) for s in rig.flat.shapes])
     for step in range(12):
-        before_P, waited_P, lr = rig.params(), rig.total_residual(), LRS[step % len(LRS)]
+        before_P = rig.params()
+        waited_P = rig.total_residual()
+        lr = LRS[step % len(LRS)]
         for vector, ranks in zip(moved, groups, strict=True):
             grad_P = np.sum([gradient(r, step, rig.n) for r in ranks], axis=0, dtype=np.float64)
             grad_P *= min(1.0, rule.clip_norm / (np.sqrt(count) * np.linalg.norm(grad_P)))
@@ -251,12 +254,13 @@ def exactly_k_elements_are_sent(comm: Communicator, row: ExchangeCase) -> None:
                 assert sent == k
             elif config.algorithm == "exclusive":
                 parts = [shard_bounds(n, part, count) for part in range(count)]
-                assert sent == sum(min(stop - start, -(-k // count)) for start, stop in parts)
+                assert sent == sum(min(stop - start, math.ceil(k / count)) for start, stop in parts)
             else:
                 assert 0 < sent <= k
         for (start, stop), k in cut.items():
             inside = np.count_nonzero((changed >= start) & (changed < stop))
-            max_sent = {"gather": count * k}.get(config.algorithm, count * -(-k // count))
+            per_group = k if config.algorithm == "gather" else math.ceil(k / count)
+            max_sent = count * per_group
             assert inside <= (max_sent if k else stop - start)
     rig.exchange.close()
 
@@ -275,16 +279,18 @@ def exact_bytes(rig: ExchangeRig) -> int:
         elif config.algorithm == "gather":
             total += size * (size - 1) * coding.message_nbytes(n, k)
         elif config.algorithm == "exclusive":
-            part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
+            _, part = shard_bounds(n, 0, size)
+            k_part = math.ceil(k / size)
             places = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
             numbers = SparseEncoding("none", coding.value).message_nbytes(part, k_part)
             total += size * (size - 1) * (places + 2 * numbers)
         else:
-            part, k_part = BlockCyclicPartition(n, size).part_length(0), k / size
+            part = BlockCyclicPartition(n, size).part_length(0)
+            k_part = k / size
             capacity = min(part, k, int(np.ceil(k_part + 4 * k_part**0.5)))
-            total += size * (size - 1) * (
-                coding.message_nbytes(part, capacity) + coding.message_nbytes(part, -(-k // size))
-            )  # fmt: skip
+            scattered = coding.message_nbytes(part, capacity)
+            gathered = coding.message_nbytes(part, math.ceil(k / size))
+            total += size * (size - 1) * (scattered + gathered)
     return total
 
 

@@ -51,7 +51,10 @@ def reduce_scatter(
     nbytes = [codec.message_bytes(len(part)) for part in slices]
     for tag, hop in enumerate(hops):
         outgoing = {index: np.empty(nbytes[index], np.uint8) for index in hop.destinations}
-        incoming = {i: np.empty((len(r), nbytes[i]), np.uint8) for i, r in hop.sources.items()}
+        incoming = {
+            index: np.empty((len(sources), nbytes[index]), np.uint8)
+            for index, sources in hop.sources.items()
+        }
         for index, message in outgoing.items():
             codec.encode(slices[index], message)
         yield _start_hop(comm, tag, hop, outgoing, incoming)
@@ -142,13 +145,15 @@ class BucketMessages:
         Yields two handles to wait on for each hop. `error_N` gets all rounding errors that this
         rank makes.
         """
-        vectors = residual_N, gradient_N, error_N
-        slices = list(zip(*(v.split_with_sizes(self._lengths) for v in vectors), strict=True))
+        residuals = residual_N.split_with_sizes(self._lengths)
+        gradients = gradient_N.split_with_sizes(self._lengths)
+        errors = error_N.split_with_sizes(self._lengths)
 
         def encode(index: int, message: np.ndarray) -> None:
-            residual, gradient, error = slices[index]
             received_MB = self._received[index]
-            self._codec.encode_sum(residual, gradient, factor, received_MB, error, message)
+            self._codec.encode_sum(
+                residuals[index], gradients[index], factor, received_MB, errors[index], message
+            )
 
         for tag, hop in enumerate(self._hops):
             for index in hop.destinations:

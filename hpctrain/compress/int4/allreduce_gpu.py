@@ -7,6 +7,7 @@ current stream, and the host does not wait for it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -82,7 +83,7 @@ class GpuQuantizedCollectives:
             (slice(n_longer, None), vector_K[border:].view(self._size - n_longer, length)),
         ]
         own = vector_K[slice(*shard_bounds(len(vector_K), self._rank, self._size))]
-        padded = -(-len(vector_K) // (self._size * CHUNK)) * CHUNK
+        padded = math.ceil(len(vector_K) / (self._size * CHUNK)) * CHUNK
         step = max(_BLOCK_CHUNKS // self._size, 1) * CHUNK
         for start in range(0, padded, step):
             width = min(step, padded - start)

@@ -19,6 +19,7 @@ states their cost.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from functools import partial
@@ -101,7 +102,7 @@ class Int4Codec(Codec):
     kernel = "numpy"
 
     def message_bytes(self, n: int) -> int:
-        return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
+        return math.ceil(n / CHUNK) * (SCALE_BYTES + CODE_BYTES)
 
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
         _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
@@ -138,7 +139,9 @@ class NumbaInt4Codec(Int4Codec):
         self._kernels = int4_numba
 
     def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        self.encode_sum(x_N, x_N[:0], 0.0, np.empty((0, message.size), np.uint8), x_N, message)
+        no_gradient = x_N[:0]
+        no_messages = np.empty((0, message.size), np.uint8)
+        self.encode_sum(x_N, no_gradient, 0.0, no_messages, x_N, message)
 
     def encode_sum(
         self,
@@ -152,14 +155,14 @@ class NumbaInt4Codec(Int4Codec):
         _check_vector_and_message(error_N, message, self.message_bytes(error_N.numel()))
         summands = residual_N.numpy(), gradient_N.numpy(), factor, received_MB
         encode = partial(self._kernels.encode_sum, *summands, error_N.numpy(), message)
-        map_over_ranges(encode, -(-len(error_N) // CHUNK), CHUNK)
+        map_over_ranges(encode, math.ceil(len(error_N) / CHUNK), CHUNK)
 
     def decode_and_add(
         self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
     ) -> None:
         _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
         decode = partial(self._kernels.decode_and_add, message, out_N.numpy(), overwrite)
-        map_over_ranges(decode, -(-len(out_N) // CHUNK), CHUNK)
+        map_over_ranges(decode, math.ceil(len(out_N) / CHUNK), CHUNK)
 
 
 class Bfloat16Codec(Codec):
@@ -178,7 +181,11 @@ class Bfloat16Codec(Codec):
         self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
     ) -> None:
         _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
-        (out_N.copy_ if overwrite else out_N.add_)(self._view_as_bfloat16(message))
+        values_N = self._view_as_bfloat16(message)
+        if overwrite:
+            out_N.copy_(values_N)
+        else:
+            out_N.add_(values_N)
 
     def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
@@ -230,7 +237,8 @@ def encode_int4_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarr
         x_CK = torch.from_numpy(x_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
         rows = slice(start // CHUNK, start // CHUNK + len(x_CK))
         scales, codes = quantize_chunks(x_CK)
-        scales_C[rows], codes_CB[rows] = scales.view(torch.int16).numpy(), codes.numpy()
+        scales_C[rows] = scales.view(torch.int16).numpy()
+        codes_CB[rows] = codes.numpy()
 
 
 def decode_add_int4_chunks(
@@ -260,6 +268,7 @@ def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[
         total = total[:, : total.shape[1] // 2] + total[:, total.shape[1] // 2 :]
     scale = total / (x_CK != 0).sum(1, keepdim=True).clamp_min(1)
     scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * levels.MIN_SCALE_RATIO)
+    # The upper 16 bits of a float32 are a bfloat16, rounded toward zero.
     scales_C = (scale[:, 0].view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
     scale = scales_C[:, None].float()
     exceeds_TCK = magnitude > scale * thresholds_T[:, None, None]
@@ -267,7 +276,7 @@ def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[
     signed = torch.where(x_CK < 0, -level, level)
     low, high = (signed + levels.ZERO_CODE).to(torch.uint8).split(CODE_BYTES, 1)
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))
-    return scales_C, low | high << 4
+    return scales_C, low | (high << 4)
 
 
 def dequantize_chunks(scales_C: Tensor, codes_CB: Tensor) -> Tensor:

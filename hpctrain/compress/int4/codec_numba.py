@@ -63,6 +63,7 @@ def _level_value(signed: Any, scale: Any) -> Any:
 def _add_decoded_chunk(x_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
     """Decode one chunk of a message, and add it to `x_K`."""
     at = uintp(SCALE_BYTES * chunk)
+    # The scale's two bytes are the upper half of a little-endian float32.
     scale = np.int32(int32(message[at]) << 16 | int32(message[at + uintp(1)]) << 24).view(float32)
     first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
     for j in range(CODE_BYTES):
@@ -100,7 +101,8 @@ def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: A
     """Quantize `x_K` into one chunk of a message, and leave its rounding error in `x_K`."""
     bits = _scale_bits(x_K, levels_K)
     at = uintp(SCALE_BYTES * chunk)
-    message[at], message[at + uintp(1)] = uint8(bits >> 16 & 255), uint8(bits >> 24 & 255)
+    message[at] = uint8((bits >> 16) & 255)
+    message[at + uintp(1)] = uint8((bits >> 24) & 255)
     scale = np.int32(bits).view(float32)
     for j in range(CHUNK):
         x = x_K[j]
@@ -108,7 +110,8 @@ def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: A
         for level in range(len(_THRESHOLDS)):
             size = float32(level + 1) if abs(x) > scale * _THRESHOLDS[level] else size
         signed = -size if x < 0 else size
-        x_K[j], levels_K[j] = x - _level_value(signed, scale), signed + _ZERO_CODE
+        x_K[j] = x - _level_value(signed, scale)
+        levels_K[j] = signed + _ZERO_CODE
     first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
     for j in range(CODE_BYTES):
         message[first + uintp(j)] = uint8(
@@ -133,9 +136,10 @@ def encode_sum(
     `x_N` itself.
     """
     n = len(x_N)
-    n_chunks = -(-len(x_N) // CHUNK)
-    fits = len(error_N) == n and (len(y_N) == n or len(y_N) == 0) and 0 <= start <= stop <= n_chunks
-    if not (fits and received_MB.shape[1] == len(message) == n_chunks * (SCALE_BYTES + CODE_BYTES)):
+    n_chunks = (n + CHUNK - 1) // CHUNK
+    vectors_fit = len(error_N) == n and (len(y_N) == n or len(y_N) == 0)
+    messages_fit = received_MB.shape[1] == len(message) == n_chunks * (SCALE_BYTES + CODE_BYTES)
+    if not (vectors_fit and messages_fit and 0 <= start <= stop <= n_chunks):
         raise ValueError(_MISMATCH)
     sum_K = carray(_chunk_on_stack(), CHUNK)
     scratch_K = carray(_chunk_on_stack(), CHUNK)
@@ -161,7 +165,7 @@ def encode_sum(
 def decode_and_add(message: Any, out_N: Any, overwrite: Any, start: Any, stop: Any) -> None:
     """Decode the chunks [start, stop) of a message, and add them to `out_N` or overwrite it."""
     n = len(out_N)
-    n_chunks = -(-len(out_N) // CHUNK)
+    n_chunks = (n + CHUNK - 1) // CHUNK
     if len(message) != n_chunks * (SCALE_BYTES + CODE_BYTES) or not 0 <= start <= stop <= n_chunks:
         raise ValueError(_MISMATCH)
     sum_K = carray(_chunk_on_stack(), CHUNK)

@@ -63,8 +63,9 @@ def launch(name: str, shape: torch.Size, *arguments: Tensor | float) -> None:
     Each tensor argument is contiguous, and is either read once or written once.
     """
     kernel = getattr(importlib.import_module("hpctrain.compress.int4.codec_triton"), name)
-    n_chunks = shape[1] // _CHUNK_BYTES
-    grid = (-(-n_chunks // CHUNKS_PER_PROGRAM), shape[0])
+    n_rows, row_bytes = shape
+    n_chunks = row_bytes // _CHUNK_BYTES
+    grid = (math.ceil(n_chunks / CHUNKS_PER_PROGRAM), n_rows)
     kernel[grid](*arguments, n_chunks, ROWS=CHUNKS_PER_PROGRAM, **COMPILER_OPTIONS)
 
 
@@ -125,7 +126,8 @@ def _run_on_sample(codec: DeviceCodec, device: torch.device) -> dict[str, Tensor
     results = {"encode": read(messages_PB, error_PN)}
     results["encode_sum"] = read(codec.encode_sum(messages_PB, 1, error_PN[1]), error_PN[1])
     out_L = torch.ones_like(error_PN).view(-1)
-    codec.decode(messages_PB, out_L[1 : -CHUNK - 7])
+    unaligned_L = out_L[1 : -CHUNK - 7]  # the values around it must stay unchanged
+    codec.decode(messages_PB, unaligned_L)
     return results | {"decode": out_L.cpu()}
 
 

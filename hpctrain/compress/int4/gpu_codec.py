@@ -34,7 +34,11 @@ class GpuInt4Codec(Int4Codec):
     ) -> None:
         for block, scales_C, codes_CB in self._iter_blocks(out_N, message):
             decoded = dequantize_chunks(scales_C.to(block.device), codes_CB.to(block.device))
-            (block.copy_ if overwrite else block.add_)(decoded.view(-1)[: len(block)])
+            values = decoded.view(-1)[: len(block)]
+            if overwrite:
+                block.copy_(values)
+            else:
+                block.add_(values)
 
     def _iter_blocks(
         self, vector_N: Tensor, message: np.ndarray

@@ -35,8 +35,12 @@ class BorrowedGradient:
 
     def overwrite(self, summands: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
         """Replace the parts by a sum of sparse vectors, given as their indices and values."""
-        nothing = np.empty(0, np.int64), np.empty(0, np.float32)
-        all_indices, all_values = zip(nothing, *summands, strict=True)
+        # `concatenate` needs at least one array.
+        all_indices: list[np.ndarray] = [np.empty(0, np.int64)]
+        all_values: list[np.ndarray] = [np.empty(0, np.float32)]
+        for indices, values in summands:
+            all_indices.append(indices)
+            all_values.append(values)
         indices_K = np.concatenate(all_indices)
         # The stable sort keeps the summands' order, so that all ranks round alike.
         order_K = np.argsort(indices_K, kind="stable")

@@ -71,7 +71,8 @@ class AdamSecondMoment:
 
         They are scalars, or per-element tensors if the parameters' update counts differ.
         """
-        (b1, b2), t_R = self._scaling.betas, self._updates_R + 1.0
+        b1, b2 = self._scaling.betas
+        t_R = self._updates_R + 1.0
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
         factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
         self._factor_N = self._per_param_to_per_element(factor_R)
@@ -105,8 +106,10 @@ class AdamSecondMoment:
         A single float is returned if all parameters in the shard have the same value.
         """
         present = values_R[self._lengths_R > 0]
-        if not len(present) or (present == present[0]).all():
-            return float(present[:1].sum())
+        if not len(present):
+            return 0.0
+        if (present == present[0]).all():
+            return float(present[0])
         return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.exp_avg_sq_N)
 
     def commit_second_moment(self, frozen: Sequence[slice] = ()) -> None:

@@ -63,7 +63,9 @@ def select_topk_by_chunk_on_gpu(x_N: Tensor, chunk: int, density: float) -> Tens
 def _split_into_whole_chunks(n: int, chunk: int, block: int) -> Iterator[tuple[int, int]]:
     """Yield ranges of about `block` elements with equally long chunks; a short one comes last."""
     last_chunk = n - n % chunk
-    return pairwise(sorted({*range(0, last_chunk, max(block // chunk, 1) * chunk), last_chunk, n}))
+    step = max(block // chunk, 1) * chunk
+    cuts = set(range(0, last_chunk, step)) | {last_chunk, n}
+    return pairwise(sorted(cuts))
 
 
 def add_change_and_select_by_chunk(
@@ -87,7 +89,7 @@ def add_change_and_select_by_chunk(
         return picked, unselected_norm_sq(residual_N, picked)
     from hpctrain.compress.topk.sparse_rounds_numba import add_change_and_select
 
-    unselected_sq_C = np.empty(-(-len(residual_N) // chunk))
+    unselected_sq_C = np.empty(math.ceil(len(residual_N) / chunk))
 
     def select_in_chunks(first: int, last: int) -> tuple[np.ndarray, np.ndarray]:
         part = slice(first * chunk, last * chunk)
@@ -131,7 +133,8 @@ def _find_topk_of_rows(magnitudes_CL: np.ndarray, k: int) -> np.ndarray:
     # Non-negative floats sort like their bits, with inf and NaN last, so these are selected.
     bits_CL = magnitudes_CL.view(np.int32)
     length = bits_CL.shape[1]
-    kth_C1 = np.maximum(np.partition(bits_CL, length - k, axis=1)[:, length - k, None], 1)
+    kth_C1 = np.partition(bits_CL, length - k, axis=1)[:, length - k, None]
+    kth_C1 = np.maximum(kth_C1, 1)  # so that no zero is selected
     selected_CL = bits_CL >= kth_C1
     indices = np.flatnonzero(selected_CL)
     surplus_C = np.bincount(indices // length, minlength=len(bits_CL)) - k

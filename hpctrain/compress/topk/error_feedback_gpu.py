@@ -156,7 +156,8 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         # Pack everything into one copy, so that the host waits for the device only once.
         parts = [finite.to(torch.uint8)]
         range_N = self._acc_N[start:stop]
-        if k := min(k, len(range_N)):
+        k = min(k, len(range_N))
+        if k:
             row = select_topk_row(range_N, k, self.device_scores(start, stop))
             parts = [row.indices_MC.to(torch.int32), row.values_MC, *parts]
         message = torch.cat([part.reshape(-1).view(torch.uint8) for part in parts])
@@ -172,10 +173,11 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if self._prefetched is None:
             self.prefetch_topk(k, start, stop)
         message = self._wait_for_host_copy()
+        is_finite = bool(message[-1])  # `prefetch_topk` has packed indices, values and this flag
         indices, values = np.split(message[:-1], 2)
         values = values.view(np.float32)
         nonzero = values != 0.0
-        return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
+        return SparseEntries(indices.view(np.uint32)[nonzero], values[nonzero], is_finite)
 
     def prefetch_values_at_indices(self, indices_K: np.ndarray) -> _Handles:
         """Start a GPU-to-CPU copy of the error-corrected gradient's values at the given indices."""
@@ -259,7 +261,9 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         They may alias live memory.
         """
         saved_N = self.snapshot_residual_N
-        return saved_N if len(saved_N) else torch.zeros_like(self._grad_N), self.velocity_N
+        if not len(saved_N):  # a checkpoint also covers the shards that are always dense
+            saved_N = torch.zeros_like(self._grad_N)
+        return saved_N, self.velocity_N
 
     def load_residual_and_momentum(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True

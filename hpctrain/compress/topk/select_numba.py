@@ -121,12 +121,15 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
             index = offset + start // block * stride + start % block
             while matrix + 1 < matrices_4M.shape[1] and matrices_4M[0, matrix + 1] <= index:
                 matrix += 1
-            index -= matrices_4M[0, matrix]
+            index -= matrices_4M[0, matrix]  # the matrix's start in the flat vector
+            first_factor = matrices_4M[1, matrix]
+            height = matrices_4M[2, matrix]
             width = matrices_4M[3, matrix]
-            row = matrices_4M[1, matrix] + index // width
-            column = matrices_4M[1, matrix] + matrices_4M[2, matrix] + index % width
+            row = first_factor + index // width
+            column = first_factor + height + index % width
             # A tile lies within one row and one block, so that its factors are consecutive.
-            length = min(length, min(width - index % width, block - start % block))  # noqa: PLW3301
+            length = min(length, width - index % width)
+            length = min(length, block - start % block)
 
         first = uint64(start)
         if len(base_N):
@@ -182,6 +185,7 @@ def add_and_find_above(
         raise ValueError("the vectors differ in length, or do not contain the range")
 
     pieces = []
+    # If more than one element in 64 is found, the kernel stops and goes on with new buffers.
     capacity = (stop - start) // 64 + 2 * _TILE
     tile_T = np.empty(_TILE, np.float32)
     for part_stop, summands in terms_by_stop.items():

@@ -103,10 +103,12 @@ class BatchedSparseCodec:
         if self.coding.value == "sign":
             sums_M1 = values_MC.abs().sum(1, keepdim=True, dtype=torch.float64)
             scales_M1.copy_(sums_M1 / counts_M1.clamp(min=1))
+            # Pad the signs to whole bytes, and pack eight into each.
             negative = pad(values_MC < 0.0, (0, -self.capacity % 8)).view(len(section), -1, 8)
             section.copy_((negative * _bit_values(section)).sum(2))
             return
         if self.coding.value == "float16":
+            # The same power of two as in `SparseMessageBuffer._encode_values`, which explains it.
             powers_M1 = (largest_M1.view(torch.int32) & _EXPONENT_MASK).view(torch.float32)
             scales_M1.copy_(powers_M1.mul_(2.0**-14).clamp_(2.0**-120, 2.0**120))
             values_MC = values_MC / scales_M1

@@ -42,7 +42,10 @@ def _find_cutoff(bits_M, m, k):  # type: ignore[no-untyped-def]
         count = _count_above(bits_M, m, middle)
         if count == k:
             return middle
-        low, high = (middle + 1, high) if count > k else (low, middle)
+        if count > k:
+            low = middle + 1
+        else:
+            high = middle
     return low
 
 
@@ -53,7 +56,7 @@ def _find_lower_bound(x_L, k, bits_L):  # type: ignore[no-untyped-def]
     The chunk is viewed as a matrix of at least 2 k columns. The k largest column maxima are k
     different elements, so the k-th largest element is no smaller. `bits_L` is scratch space.
     """
-    width = -(-2 * k // WORD) * WORD
+    width = (2 * k + WORD - 1) // WORD * WORD  # 2 k, rounded up to whole words
     if width > len(x_L):
         return 0
     bits_L[:width] = 0
@@ -84,7 +87,7 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
     n = len(residual_N)
     if not (n == len(center_N) == len(params_N) and len(indices_K) == len(values_K)):
         raise ValueError("the vectors differ in length")
-    if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != -(-n // chunk):
+    if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != (n + chunk - 1) // chunk:
         raise ValueError("the chunks or their density do not fit the vector")
     found_L = np.empty(min(chunk, n) + 1, np.uint32)
     bits_L = np.empty(min(chunk, n), np.int32)
@@ -103,6 +106,8 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
             bits_L[i] = magnitude_bits(residual_N[found_L[i]])
         cutoff = _find_cutoff(bits_L, m, k)
         ties = k - _count_above(bits_L, m, cutoff)
+        # Every candidate is written, but `kept` advances only past those that stay. This is cheaper
+        # than a mispredicted branch, as in `find_above`.
         kept = uint64(0)
         for i in range(m):
             tied = (bits_L[i] == cutoff) & (ties > 0)
@@ -110,7 +115,8 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
             found_L[kept] = found_L[i]
             kept += uint64((bits_L[i] > cutoff) | tied)
         for index in found_L[:kept]:
-            indices_K[count], values_K[count] = index, residual_N[index]
+            indices_K[count] = index
+            values_K[count] = residual_N[index]
             residual_N[index] = 0.0
             count += 1
         unselected_sq_C[start // chunk] = _sum_of_squares(x_L)
@@ -146,8 +152,10 @@ def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-
         counters[:] = 0
         for m in range(len(counts_MB)):
             for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
-                n_distinct += counters[entries_EW[i, 0] & 0xFFFF] == 0
-                counters[entries_EW[i, 0] & 0xFFFF] += 1
+                offset = entries_EW[i, 0] & 0xFFFF
+                if counters[offset] == 0:
+                    n_distinct += 1
+                counters[offset] += 1
         for m in range(len(counts_MB)):
             for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
                 senders_E[i] = counters[entries_EW[i, 0] & 0xFFFF]
@@ -162,6 +170,7 @@ def add_entries(counts_MB, entries_EW, values_E, x_N):  # type: ignore[no-untype
     for block in range(counts_MB.shape[1]):
         for m in range(len(counts_MB)):
             for i in range(uint64(starts_M[m]), uint64(starts_M[m] + counts_MB[m, block])):
+                # An entry's int16 offset counts from the middle of its block of 2^16 elements.
                 index = uint64((block << 16) + (1 << 15) + entries_EW[i, 0])
                 if index >= uint64(len(x_N)):
                     raise ValueError("an index lies outside the vector")

@@ -54,7 +54,8 @@ def exchange_and_measure_error(
     assert shard.sparse is not None
     # Every group joins these all-reduces, even if its own accumulator is not finite.
     yield from feedback.prefetch_full_accumulator()
-    total = feedback.dense_accumulator()[0].copy()
+    accumulator, _ = feedback.dense_accumulator()
+    total = accumulator.copy()
     fresh = total - feedback.decay * torch.as_tensor(feedback.residual_N).cpu().numpy()
     for vector in (total, fresh):
         comm.allreduce(vector)

@@ -87,12 +87,14 @@ class DenseAllreduceFallback:
         if profile_marks.distorts_times:
             seconds[:] = math.inf
         self._comm.allreduce(seconds, "max")
-        if math.isinf(seconds[-1]):  # all ranks time this mode again
+        bucket_s = seconds[:-2]
+        slowest_step_s, total_s = seconds[-2:].tolist()
+        if math.isinf(total_s):  # all ranks time this mode again
             return
-        self._timings[self._trial_mode].append(seconds[:-2])
-        self.total_s = float(seconds[-1])
+        self._timings[self._trial_mode].append(bucket_s)
+        self.total_s = total_s
         if self._has_chosen and self.is_dense != self._choice:
-            self.retry_s += float(seconds[-2])
+            self.retry_s += slowest_step_s
         if self._has_enough_timings():
             if self._trial_mode == _SPARSE:
                 self._start_timing_mode(_DENSE)
@@ -141,6 +143,7 @@ class DenseAllreduceFallback:
         faster = (dense < favor * sparse).tolist()
         rounds = len(self._timings[_DENSE]) if self._has_chosen else 1
         if self._has_chosen and rounds == 1 and faster != self._choice:
+            # A second round must confirm a switch.
             self._start_timing_mode(_SPARSE)
             return
         self._choice = faster

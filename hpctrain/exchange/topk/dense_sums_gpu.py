@@ -140,7 +140,8 @@ class GpuDenseSums:
         self._zero_other_shards(bucket_N)
         self._world.start_all_reduce(bucket_N).wait()
         topology = self._comm.topology
-        self._count_bytes(*topology.ring_allreduce_bytes(self._comm.rank, 4 * len(bucket_N)))
+        intra, inter = topology.ring_allreduce_bytes(self._comm.rank, bucket_N.nbytes)
+        self._count_bytes(intra, inter)
 
     def close(self) -> None:
         """Release NCCL's process groups, unless an exception left sums in flight. Collective."""
@@ -168,8 +169,9 @@ class GpuDenseSums:
 
     def _count_bytes_in_node(self, bucket_N: Tensor) -> None:
         assert self._node is not None
-        phases = 1 if self._divides_evenly(bucket_N) else 2
-        self._count_bytes(phases * 4 * len(bucket_N) * (self._node.size - 1) // self._node.size, 0)
+        phases = 1 if self._divides_evenly(bucket_N) else 2  # an all-reduce has two
+        size = self._node.size
+        self._count_bytes(intra=phases * bucket_N.nbytes * (size - 1) // size, inter=0)
 
     def _count_bytes(self, intra: int, inter: int) -> None:
         if self._counts_bytes:

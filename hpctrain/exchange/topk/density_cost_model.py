@@ -25,6 +25,7 @@ one element per step converged as fast per step as any other count (docs/figures
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
@@ -174,8 +175,6 @@ def best_topk_count(
 ) -> int:
     """Return the top-k size with the largest loss decrease per communication cost. Local.
 
-    Local.
-
     Ties go to the smallest number.
 
     Args:
@@ -195,9 +194,11 @@ def best_topk_count(
     """
     highest = n if highest is None else min(highest, n)
     lowest = min(lowest, highest)
-    sample = magnitudes[:: max(1, -(-len(magnitudes) // MAX_SAMPLES))]
+    stride = max(1, math.ceil(len(magnitudes) / MAX_SAMPLES))
+    sample = magnitudes[::stride]
     ordered = np.sort(sample)[::-1]
-    if lowest == highest or not len(ordered) or not 0.0 < ordered[0] < np.inf:
+    has_usable_sample = len(ordered) > 0 and 0.0 < ordered[0] < np.inf
+    if lowest == highest or not has_usable_sample:
         return lowest
 
     def argmax_gain(counts: FloatArray) -> int:
@@ -209,6 +210,7 @@ def best_topk_count(
     best = argmax_gain(counts)
     if highest - lowest < MAX_SAMPLES:
         return int(counts[best])
+    # The candidates were coarse, so search again between the best one's neighbors.
     first = counts[max(best - 1, 0)]
     last = counts[min(best + 1, len(counts) - 1)]
     step = max(1.0, (last - first) // MAX_SAMPLES)

@@ -21,6 +21,7 @@ threshold, and values may be sent in half precision.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Iterator, Sequence
 
 import numpy as np
@@ -45,15 +46,15 @@ class DisjointPartitionTopk(SparseCollective):
 
     def _partition_among_groups(self) -> None:
         self._bounds = [shard_bounds(self._n, part, self._size) for part in range(self._size)]
-        self._n = self._bounds[0][1]
+        _, self._n = self._bounds[0]  # messages are sized for the first part, the longest
         self._index_coding = SparseEncoding(self._coding.index, "none")
         self._value_coding = SparseEncoding("none", self._coding.value)
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
-        part = shard_bounds(n, 0, size)[1]
-        k_part = -(-k // size)
+        _, part = shard_bounds(n, 0, size)  # the length of the longest part
+        k_part = math.ceil(k / size)
         index_bytes = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
         value_bytes = SparseEncoding("none", coding.value).message_nbytes(part, k_part)
         return size * (index_bytes + value_bytes)
@@ -69,7 +70,7 @@ class DisjointPartitionTopk(SparseCollective):
 
     def set_count(self, k: int) -> None:
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
-        self._k = -(-k // self._size)
+        self._k = math.ceil(k / self._size)
         size = self._size
         n = self._n
         k_part = self._k
@@ -123,7 +124,8 @@ class DisjointPartitionTopk(SparseCollective):
         yield phases[1].ialltoall(self._values, self._received)
         total = np.zeros(len(chosen[self._rank]), np.float32)
         for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
-            total += slot.decode(step, bucket)[2]
+            _, _, summand = slot.decode(step, bucket)
+            total += summand
         (out_slot,) = split_into_slots(self._local_sums, 1, n, k_part, self._value_coding)
         rounded = out_slot.encode(step, bucket, SparseEntries(chosen[self._rank], total), header)
         feedback.subtract_sent_values(chosen[self._rank], rounded - total)
@@ -136,12 +138,14 @@ class DisjointPartitionTopk(SparseCollective):
         The values are to be subtracted at those indices.
         """
         for group, slot in enumerate(self._index_slots):
-            indices = self._selection_partition_offset(group, step) + slot.decode(step, bucket)[1]
-            yield indices, self._sum_slots[group].decode(step, bucket)[2]
+            _, positions, _ = slot.decode(step, bucket)
+            _, _, sums = self._sum_slots[group].decode(step, bucket)
+            yield self._selection_partition_offset(group, step) + positions, sums
 
     def _selection_partition_offset(self, group: int, step: int) -> int:
         """Return where the part of the vector begins in which a node selects top-k at this step.
 
         The parts rotate among the nodes (groups) from step to step.
         """
-        return self._bounds[(group + step) % self._size][0]
+        start, _ = self._bounds[(group + step) % self._size]
+        return start

@@ -15,6 +15,7 @@ Shapes: S shards, M groups, C elements of a message's capacity, B bytes of a mes
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
@@ -243,7 +244,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         self._k = k
         n = self._partition.part_length(0)
         self._scatter = BatchedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
-        self._gather = BatchedSparseCodec(n, -(-k // self._size), self._coding)
+        self._gather = BatchedSparseCodec(n, math.ceil(k / self._size), self._coding)
 
     def unforwarded_sums(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
         residual_N = self._residual_N if self._snapshot_N is None else self._snapshot_N
@@ -312,7 +313,8 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         if weights is None:
             return sums
         block = self._partition.block
-        padded_N = pad(weights.to_tensor(), (0, -self._n % (self._size * block)))
+        padding = -self._n % (self._size * block)  # gives all parts equally many blocks
+        padded_N = pad(weights.to_tensor(), (0, padding))
         by_part = padded_N.view(-1, self._size, block).transpose(0, 1)
         held_LN = by_part[numpy_to_device(np.array(parts), self._device)].flatten(1)
         return sums * held_LN[:, : self._partition.part_length(0)].view_as(sums)
@@ -322,7 +324,8 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         rows = self._select_by_owner(feedback.device_accumulator(), feedback.device_scores())
         block = self._partition.block
         cycles_MC = rows.indices_MC // (block * self._size)
-        positions_MC = (rows.indices_MC & (block - 1)).add_(cycles_MC, alpha=block)
+        offsets_MC = rows.indices_MC & (block - 1)  # the block's length is a power of two
+        positions_MC = offsets_MC.add_(cycles_MC, alpha=block)
         messages_MB, sent_MC = self._scatter.encode(replace(rows, indices_MC=positions_MC))
         feedback.subtract_sent_rows(rows, sent_MC)
         return messages_MB
@@ -363,7 +366,9 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
     def _to_indices(self, owners: int | Tensor, positions: Tensor) -> Tensor:
         """Convert positions within the owners' parts to indices of the shard."""
         block = self._partition.block
-        indices = positions.add(positions & -block, alpha=self._size - 1)
+        block_starts = positions & -block  # rounds down, because `block` is a power of two
+        # Each earlier block of this owner has come with one block of every other owner.
+        indices = positions.add(block_starts, alpha=self._size - 1)
         return indices.add_(owners, alpha=block)
 
 
@@ -374,8 +379,8 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
     sent_bytes = staticmethod(DisjointPartitionTopk.sent_bytes)
 
     def set_count(self, k: int) -> None:
-        n = shard_bounds(self._n, 0, self._size)[1]
-        k_part = -(-k // self._size)
+        _, n = shard_bounds(self._n, 0, self._size)  # the length of the longest part
+        k_part = math.ceil(k / self._size)
         self._index_codec = BatchedSparseCodec(n, k_part, replace(self._coding, value="none"))
         self._value_codec = BatchedSparseCodec(n, k_part, replace(self._coding, index="none"))
         self._sums_start = self._size * self._index_codec.nbytes
@@ -415,7 +420,8 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         row = select_topk_row(scores_N, codec.capacity)
         # The values only decide whether the message is finite, which must cover all partitions.
         largest_11 = torch.linalg.vector_norm(feedback.device_accumulator(), torch.inf).view(1, 1)
-        return codec.encode(replace(row, values_MC=largest_11))[0]
+        message_1B, _ = codec.encode(replace(row, values_MC=largest_11))
+        return message_1B
 
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         positions_SMC = self._by_shard(self._decode(self._index_codec, inboxes).indices_MC)

@@ -18,6 +18,7 @@ instead of a global threshold, block-cyclic instead of balanced regions, and con
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace
 
@@ -60,7 +61,7 @@ class SparseReduceScatter(SparseCollective):
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of receive buffer needed to all-gather up to `k` summed elements."""
         part_length = BlockCyclicPartition(n, size).part_length(0)
-        return size * coding.message_nbytes(part_length, -(-k // size))
+        return size * coding.message_nbytes(part_length, math.ceil(k / size))
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
@@ -76,7 +77,7 @@ class SparseReduceScatter(SparseCollective):
         n = self._n
         coding = self._coding
         self._k = k
-        self._k_out = -(-k // size)
+        self._k_out = math.ceil(k / size)
         nbytes = coding.message_nbytes(n, self._k_out)
         self._received = self._inbox[: size * nbytes]
         self._results = split_into_slots(self._received, size, n, self._k_out, coding)
@@ -263,7 +264,9 @@ class BlockCyclicPartition:
     def __init__(self, n: int, parts: int) -> None:
         # Aim at 16 or more blocks per partition, of at most 1024 elements each.
         self._bits = max(0, min(10, (n // (16 * parts)).bit_length() - 1))
-        self.n, self.parts, self.block = n, parts, 1 << self._bits
+        self.n = n
+        self.parts = parts
+        self.block = 1 << self._bits
 
     def part_length(self, part: int) -> int:
         """Return how many of the vector's elements belong to the given part of the partition."""
@@ -288,24 +291,27 @@ class BlockCyclicPartition:
 
         The indices must ascend. Those of one block are then adjacent, so only blocks are reordered.
         """
-        rounds = -(-self.n // (self.block * self.parts))
+        rounds = math.ceil(self.n / (self.block * self.parts))
         counts_RP = np.bincount(indices_K >> self._bits, minlength=rounds * self.parts)
         counts_RP = counts_RP.reshape(rounds, self.parts)
         first_RP = np.cumsum(counts_RP).reshape(counts_RP.shape) - counts_RP
         counts = counts_RP.T.ravel()
         first = first_RP.T.ravel()
-        places = np.repeat(first - (np.cumsum(counts) - counts), counts)
+        first_when_sorted = np.cumsum(counts) - counts
+        places = np.repeat(first - first_when_sorted, counts)
         places += np.arange(len(indices_K))
         return np.split(places, np.cumsum(counts_RP.sum(axis=0))[:-1])
 
     def to_local_indices(self, indices_K: np.ndarray) -> np.ndarray:
         """Convert vector indices to positions within their parts, preserving their order."""
-        positions: np.ndarray = (indices_K >> self._bits) // self.parts << self._bits
+        local_blocks_K = (indices_K >> self._bits) // self.parts
+        positions: np.ndarray = local_blocks_K << self._bits
         positions |= indices_K & (self.block - 1)
         return positions
 
     def local_to_global_indices(self, part: int, positions_K: np.ndarray) -> np.ndarray:
         """Convert positions within one part to indices of the full vector."""
-        indices: np.ndarray = (positions_K >> self._bits) * self.parts + part << self._bits
+        blocks_K = (positions_K >> self._bits) * self.parts + part
+        indices: np.ndarray = blocks_K << self._bits
         indices |= positions_K & (self.block - 1)
         return indices

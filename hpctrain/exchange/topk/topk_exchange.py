@@ -82,7 +82,10 @@ class TopkExchange(Exchange):
         config = config.for_device(on_cpu=context.on_host)
         flat = context.flat
         if flat.grads_P.dtype != torch.float32:
-            raise ConfigError(f"top-k sends float32 gradients; the model is {flat.grads_P.dtype}")
+            raise ConfigError(
+                f"top-k sends float32 gradients; the model is {flat.grads_P.dtype}. Convert it "
+                "to float32, or use a dense exchange"
+            )
         self.gives = config.gives
         self._config = config
         self._flat = flat
@@ -431,7 +434,10 @@ class TopkExchange(Exchange):
     @property
     def _accumulates(self) -> bool:
         """True if a custom loop has exchanged an earlier pass of the same optimizer step."""
-        return self._rollback is not None and self._rollback[0] < self._step
+        if self._rollback is None:
+            return False
+        snapshot_step, _ = self._rollback
+        return snapshot_step < self._step
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients.
