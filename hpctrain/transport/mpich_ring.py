@@ -11,7 +11,7 @@ The algorithm determines the rounding of sums, so checkpoints store the choice.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from hpctrain.transport.openmpi_tuning import (
     EAGER_BYTES,
@@ -37,11 +37,13 @@ class MpichRing:
 
     def __init__(self, library: str, environ: Mapping[str, str], has_fabric: bool) -> None:
         self._title = " ".join(library.partition("\n")[0].split())
-        self._requested = environ.get(RING_ENV)
+        requested = environ.get(RING_ENV)
         names = filter(_SITE_TUNING.match, sorted(environ))
         self._site_settings = ", ".join(f"{name}={environ[name]}" for name in names)
 
-        self.mode = self._requested or "auto"
+        self.is_fixed = bool(requested or self._site_settings)
+        """True if the user or the site has chosen the mode, so that a resume keeps it."""
+        self.mode = requested or "auto"
         """Where hpctrain's ring runs: "always", "never", or between nodes for "auto"."""
         if self._site_settings or (self.mode == "auto" and has_fabric):
             self.mode = "never"
@@ -52,6 +54,12 @@ class MpichRing:
         site_has_limit = any(name.endswith("EAGER_MAX_MSG_SIZE") for name in environ)
         if "ch3:" in library and self.mode != "never" and not has_fabric and not site_has_limit:
             self.eager_limit["MPIR_CVAR_CH3_EAGER_MAX_MSG_SIZE"] = str(EAGER_BYTES)
+
+    def agree(self, choices: Sequence[tuple[str, bool]]) -> None:
+        """Settle on one choice, given every rank's `mode` and `is_fixed`. Mixed algorithms hang."""
+        if len({mode for mode, _ in choices}) > 1:
+            self.mode = "never"  # some nodes have a fast fabric or a tuning of the site
+        self.is_fixed = any(is_fixed for _, is_fixed in choices)
 
     def applies(self, n_nodes: int) -> bool:
         """Return True if hpctrain's ring does the large sums of ranks on so many nodes."""
@@ -68,7 +76,7 @@ class MpichRing:
 
         Returns False if sums may be rounded differently from before.
         """
-        if self._requested or self._site_settings:
+        if self.is_fixed:
             return self.mode == saved_mode
         self.mode = saved_mode
         return saved_mode != "always"  # it is too late for the library's setting

@@ -180,8 +180,8 @@ def _make_world_communicator(comm: MPI.Intracomm) -> MpiCommunicator:
     node_labels, hosts, rings, tcp_rings = zip(*gathered, strict=True)
     openmpi_tuning.check_same_allreduce(rings, hosts)
     ring = _MpiState.mpich_ring
-    if ring and len(set(comm.allgather(ring.mode))) > 1:
-        ring.mode = "never"  # some nodes have a fast fabric or a tuning of the site
+    if ring:
+        ring.agree(comm.allgather((ring.mode, ring.is_fixed)))
 
     return MpiCommunicator(
         comm,

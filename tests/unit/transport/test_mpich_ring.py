@@ -72,3 +72,14 @@ def test_the_eager_limit_rises_only_over_tcp_and_if_the_site_has_none():
     assert MpichRing(library, {}, False).eager_limit == {name: "2097152"}
     assert not MpichRing(library, ALWAYS, True).eager_limit
     assert not MpichRing(library, {name: "1024"}, False).eager_limit
+
+
+@pytest.mark.parametrize("has_fabric", [False, True])
+def test_ranks_resume_with_one_algorithm_if_only_some_nodes_are_tuned(has_fabric):
+    environments = [{"I_MPI_ADJUST_ALLREDUCE": "2"}, {}]
+    rings = [MpichRing(INTEL, environ, has_fabric) for environ in environments]
+    choices = [(ring.mode, ring.is_fixed) for ring in rings]
+    for ring in rings:
+        ring.agree(choices)
+        assert not ring.resume("auto")
+        assert not ring.applies(2)
