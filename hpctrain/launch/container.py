@@ -52,7 +52,9 @@ def apptainer_exec_argv(
     """
     _check_binds(binds, flags)
     argv = [program, "exec"]
-    if Path(program).name == "apptainer" if sharens is None else sharens:
+    if sharens is None:
+        sharens = Path(program).name == "apptainer"
+    if sharens:
         argv.append("--sharens")
     if gpu:
         argv.append(gpu)
@@ -108,7 +110,8 @@ def _quote_build_argument(argument: str) -> str:
 def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
     """Refuse a bind, also one among the runtime's flags, that covers the image's installation."""
     in_flags = re.findall(r"(?:^| )(?:--bind[ =]|-B[ =]?)(\S+)", " ".join(flags))
-    for bind in (bind for text in (*binds, *in_flags) for bind in text.split(",")):
+    all_binds = [bind for text in (*binds, *in_flags) for bind in text.split(",")]
+    for bind in all_binds:
         source, _, rest = bind.strip().partition(":")
         destination = os.path.normpath(rest.partition(":")[0] or source)
         if any((_INSTALLATION / part).is_relative_to(destination) for part in ("bin", "lib")):
@@ -188,7 +191,10 @@ def _read_runtime_version(program: str) -> tuple[str, tuple[int, int]]:
     """Return "apptainer" or "singularity" and its version. An unknown program has the name ""."""
     result = run_command([program, "--version"], LOAD_APPTAINER_HINT)
     match = re.match(r"(apptainer|singularity)\S* version (\d+)\.(\d+)", result.stdout)
-    return (match[1], (int(match[2]), int(match[3]))) if match else ("", (0, 0))
+    if not match:
+        return "", (0, 0)
+    name, major, minor = match.groups()
+    return name, (int(major), int(minor))
 
 
 def container_cache_dir_env(

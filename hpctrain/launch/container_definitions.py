@@ -46,8 +46,9 @@ def find_container_build_context(checkout: Path | None = None) -> ContainerBuild
         return ContainerBuildContext(folder.absolute())
     if checkout:
         raise UsageError(
-            f"--source {checkout}: no checkout of hpctrain, which has containers/hpctrain.def and "
-            "pyproject.toml. Without --source the image gets the hpctrain that is installed."
+            f"--source {checkout}: found no checkout of hpctrain there. Give a folder with "
+            "containers/hpctrain.def and pyproject.toml, or leave out --source to use the "
+            "installed hpctrain."
         )
     raise UsageError(
         f"the installation in {_PACKAGE_DIR} lacks its definition files. Reinstall hpctrain with "

@@ -104,7 +104,7 @@ def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]
     if not image.exists():
         raise UsageError(
             f"{image}: no such image. Build one (hpctrain container build OUT.sif), or give the "
-            "path of a SIF file that is there."
+            "path of an existing SIF file."
         )
     command = apptainer_inspect_argv(image, program)
     result = run_command(command, LOAD_APPTAINER_HINT)

@@ -73,6 +73,7 @@ def render_container_launch(
         site: The site; its key `preemptible` wins over the scheduler's answer.
         find_preemptible: Lines that query the scheduler and set `preemptible`; may be empty.
     """
+    # Only the job can detect its GPUs, so the command is split where their flag belongs.
     gpu_placeholder = "gpu"
     command = apptainer_exec_argv(
         job.container,
@@ -84,7 +85,7 @@ def render_container_launch(
     )
     cut = command.index(gpu_placeholder)
     program = command[:cut]
-    options = command[cut + 1 : -1]
+    options = command[cut + 1 : -1]  # without the image, which comes last
     lines = [f"image={shell_quote(disambiguate_path_arg(job.container))}"]
     lines.append(f"container=() options=({shell_join(options)})")
     if job.gpus_per_node:

@@ -101,7 +101,7 @@ def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
     else:
         # A follow-up job has a new id, and continues the job that ran last.
         name = jobs.get(job) or next(reversed(jobs.values()), submitted.name)
-    jobs.pop(job, None)
+    jobs.pop(job, None)  # so that this job becomes the last entry
     _write_jobs(state, {**jobs, job: name})
     return submitted.with_name(name).absolute()
 
@@ -153,7 +153,10 @@ def _find_scripts(program: Sequence[str]) -> list[str]:
     words = [word for text in program for word in (text, *text.split())]  # as in bash -c "..."
     scripts = []
     for suffix in (".py", ".sh"):
-        scripts += [word for word in words if word.endswith(suffix) and os.path.isfile(word)][:1]
+        for word in words:
+            if word.endswith(suffix) and os.path.isfile(word):
+                scripts.append(word)
+                break
     return [path for path in scripts if LIBRARY_FOLDERS.isdisjoint(Path(path).parts)]
 
 

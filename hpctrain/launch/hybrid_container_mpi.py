@@ -63,8 +63,9 @@ def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily
     mpi_plugin = detect_pmi_plugin(mpi)
     if mpi_plugin is None:
         raise BackendError(
-            "neither mpirun nor mpiexec is on PATH, and this srun starts no "
-            f"{MPI_FAMILY_NAMES[mpi]} (srun --mpi=list): load the site's MPI module, or take an "
+            "neither mpirun nor mpiexec is on PATH, and this srun cannot start "
+            f"{MPI_FAMILY_NAMES[mpi]} (srun --mpi=list): load the site's MPI module, or use an "
             "image of the other family"
         )
-    return ["srun", *([f"--mpi={mpi_plugin}"] if mpi_plugin else []), "-n", str(ranks)], mpi
+    plugin_flags = [f"--mpi={mpi_plugin}"] if mpi_plugin else []
+    return ["srun", *plugin_flags, "-n", str(ranks)], mpi

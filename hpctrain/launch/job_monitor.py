@@ -55,7 +55,8 @@ def render_live_status_screen(run: Path, *, width: int = 60) -> tuple[str, bool]
     if alive is None and queue_state == "":
         lines.append(f"queue: its job is gone, so the run has died; {resume_hint} resumes it")
         alive = False
-    return "\n".join(lines), alive is not False or bool(queue_state)
+    may_be_alive = alive is not False  # None means that it is unknown
+    return "\n".join(lines), may_be_alive or bool(queue_state)
 
 
 def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
@@ -89,7 +90,8 @@ def stop_run(run: Path, *, force: bool = False) -> str:
         UsageError: There is nothing to stop, or a pending job may or may not belong to this run;
             the message then gives the command that cancels it.
     """
-    (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
+    scheduler, cluster = _find_scheduler(run)
+    name = find_job_name(run)
     canceled = []
     if scheduler and name:
         pending = scheduler.list_pending_jobs(name, cluster)
@@ -111,7 +113,8 @@ def stop_run(run: Path, *, force: bool = False) -> str:
         queue_state = None if complete else _query_queue_state(run, status)
         if not queue_state or not scheduler:
             raise
-        cancel = " ".join(scheduler.cancel_command(queue_state.split()[0], cluster))
+        job_id = queue_state.split()[0]
+        cancel = " ".join(scheduler.cancel_command(job_id, cluster))
         if not status:
             remedy = f"`{cancel}` takes it out of the queue"
             raise UsageError(f"{run}: its job has not begun yet; {remedy}") from None
@@ -169,7 +172,8 @@ def _find_scheduler(run: Path) -> tuple[Scheduler | None, str]:
     directives = "\n".join(line for line in lines if line.startswith(("#SBATCH", "#PBS")))
     # A login node may have the commands of both schedulers; the detection then prefers SLURM.
     scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else detect_scheduler()
-    return scheduler, scheduler.parse_cluster_name(directives) if scheduler else ""
+    cluster = scheduler.parse_cluster_name(directives) if scheduler else ""
+    return scheduler, cluster
 
 
 def _query_queue_state(run: Path, status: RunStatus | None) -> str | None:
@@ -177,7 +181,8 @@ def _query_queue_state(run: Path, status: RunStatus | None) -> str | None:
 
     Returns "" if no such job is in the queue, and None if the scheduler cannot be queried.
     """
-    (scheduler, cluster), name = _find_scheduler(run), find_job_name(run)
+    scheduler, cluster = _find_scheduler(run)
+    name = find_job_name(run)
     if not scheduler:
         return None
     job_id = status.job_id if status else None

@@ -25,8 +25,8 @@ mpi4py.rc.initialize = False
 from mpi4py import MPI
 print(MPI.Get_library_version())"""
 _REMEDY = "load the MPI module that the job needs, or give a profile with `mpi` (hpctrain site new)"
-_LAUNCHER_VARS = "LD_LIBRARY_PATH|I_MPI_ROOT|FI_PROVIDER_PATH"
-_PYTHON_VARS = "PYTHONPATH|MPI4PY_LIBMPI|MPI4PY_MPIABI"
+_LAUNCHER_VARS = ("LD_LIBRARY_PATH", "I_MPI_ROOT", "FI_PROVIDER_PATH")
+_PYTHON_VARS = ("PYTHONPATH", "MPI4PY_LIBMPI", "MPI4PY_MPIABI")
 
 
 def query_mpi_library(env: Mapping[str, str]) -> str:
@@ -70,7 +70,7 @@ def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[S
     program = shutil.which(launcher, path=search_path)
     if launcher == "srun":
         if plugin is None:
-            job = _refuse(
+            job = _refuse_or_warn(
                 job,
                 f"srun cannot start {name}. Open MPI needs pmix in `srun --mpi=list`, MPICH needs "
                 "pmi2, and Intel MPI also needs SLURM's libpmi2.so in I_MPI_PMI_LIBRARY. "
@@ -79,7 +79,7 @@ def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[S
     elif program is None:  # the compute nodes may have it
         job = _warn(job, f"no {launcher} for {name} is on PATH here: {_REMEDY}")
     elif (launcher_family := detect_mpi_family(program)) not in (family, None):
-        job = _refuse(job, f"{program} ({launcher_family}) cannot start {name}: {_REMEDY}")
+        job = _refuse_or_warn(job, f"{program} ({launcher_family}) cannot start {name}: {_REMEDY}")
         family = launcher_family  # it decides the flags
 
     keys = {"title": name, "mpi": family, "launcher": launcher, "srun_mpi": plugin or ""}
@@ -116,20 +116,23 @@ def _choose_srun_plugin(library: str, family: MpiFamily, env: Mapping[str, str])
 
 def _render_search_paths(job: BatchJob, launcher: str | None) -> list[str]:
     """Return the lines with which a PBS job, whose environment is bare, finds this shell's MPI."""
-    names = _LAUNCHER_VARS if job.container else f"{_LAUNCHER_VARS}|{_PYTHON_VARS}"
-    values = {name: os.environ.get(name) for name in names.split("|")}
+    names = list(_LAUNCHER_VARS)
+    if not job.container:
+        names += _PYTHON_VARS
+    values = {name: os.environ.get(name) for name in names}
     folder = os.path.dirname(launcher or "")
     if folder not in (job.executable.path, "/usr/bin", "/bin"):
         values["PATH"] = folder
     lines = []
     for name, value in values.items():
         if value:
+            # A search path keeps the entries that the job already has, as in "${PATH:+:$PATH}".
             rest = f'"${{{name}:+:${name}}}"' if name.endswith("PATH") else ""
             lines.append(f"export {name}={shell_quote(value)}{rest}  # from the submitting shell")
     return lines
 
 
-def _refuse(job: BatchJob, problem: str) -> BatchJob:
+def _refuse_or_warn(job: BatchJob, problem: str) -> BatchJob:
     """Raise the problem, or only warn of it if the job may work without MPI between its ranks."""
     is_plain_program = (job.ddp or job.own_checkpoints) and not calls_track(job.user_argv)
     if is_plain_program or job.nodes * job.ranks_per_node == 1:

@@ -128,7 +128,7 @@ def _check_program_options(request: SubmitRequest) -> None:
         message = "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
         raise UsageError(message)
     if request.ddp and not request.program:
-        raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
+        raise UsageError("--ddp needs a training script that uses DDP or FSDP; give it after --")
 
 
 def _default_job_name(request: SubmitRequest) -> str:
@@ -196,7 +196,7 @@ def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, Site]:
     scheduler = request.scheduler
     launcher = request.launcher
     if scheduler not in (None, *SCHEDULERS):
-        raise UsageError(f"--scheduler {scheduler}: {' or '.join(SCHEDULERS)}")
+        raise UsageError(f"--scheduler {scheduler}: give {' or '.join(SCHEDULERS)}")
     if name is None and scheduler is None:
         raise UsageError(
             f"give --scheduler {' or '.join(SCHEDULERS)}, or a site profile: --site "
@@ -205,7 +205,10 @@ def _load_requested_site_profile(request: SubmitRequest) -> tuple[str, Site]:
     name = name or f"generic-{scheduler}"
     site = load_site_profile(name)
     if scheduler not in (None, site.scheduler):
-        raise UsageError(f"--scheduler {scheduler}: --site {name} is one of {site.scheduler}")
+        raise UsageError(
+            f"--scheduler {scheduler}: --site {name} uses {site.scheduler}; leave out --scheduler, "
+            "or give another --site"
+        )
     if launcher is None:
         return name, site
     try:
@@ -227,8 +230,10 @@ def _resolve_requeue_mode(requested: str | None, site: Site) -> ResumeMode:
     allowed = SCHEDULERS[site.scheduler].resume_modes
     for mode in allowed:
         if requested in (None, mode):
-            return mode
-    raise UsageError(f"--after-stop {requested}: {site.scheduler} knows {', '.join(allowed)}")
+            return mode  # the first one is the default
+    raise UsageError(
+        f"--after-stop {requested}: under {site.scheduler}, give one of {', '.join(allowed)}"
+    )
 
 
 def _find_container_mounts(

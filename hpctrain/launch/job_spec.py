@@ -124,7 +124,7 @@ class BatchJob(JobResourceOptions):
 
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""
-        allowed = "a letter, then up to 63 letters, digits, '.', '_', '-'"
+        allowed = "use a letter, then up to 63 letters, digits, '.', '_', '-'"
         _check_option_matches("--name", self.name, JOB_NAME_PATTERN, allowed)
         self.validate_option_values()
         check_count_in_range("--gpus-per-node", self.gpus_per_node, 0)
@@ -143,21 +143,23 @@ class BatchJob(JobResourceOptions):
         for text in self.directives:
             if not text.startswith("-") or not text.isprintable():
                 raise UsageError(
-                    f"--directive {text!r}: one line that starts with '-', as in "
+                    f"--directive {text!r}: give one line that starts with '-', as in "
                     '--directive="--constraint=a100"'
                 )
         for key in self.environment:
-            allowed = "a name of letters, digits and _, before the first ="
+            allowed = "write NAME=VALUE, with a name of letters, digits and _"
             _check_option_matches("--env", key, ENV_NAME_PATTERN, allowed)
             if key in _RESERVED_ENV_VARS:
                 raise UsageError(f"--env {key}: the scheduler and hpctrain set this one themselves")
         texts = (self.config, self.out, self.container, *self.overrides, *self.user_argv)
         if any("\0" in text for text in (*texts, *self.environment.values())):
-            raise UsageError("a value holds a NUL byte, which no command can be given")
+            raise UsageError(
+                "a path, an argument or a value of --env contains a NUL byte; remove it"
+            )
         if not self.out:
-            raise UsageError("an empty path: give a folder")
+            raise UsageError("--out is an empty path: give a folder")
         if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > MAX_RUNS:
-            raise UsageError(f"--seeds: each seed once, and at most {MAX_RUNS}")
+            raise UsageError(f"--seeds: give each seed once, and at most {MAX_RUNS} seeds")
         seed_sets = [text for text in self.overrides if text.partition("=")[0].strip() == "seed"]
         if self.seeds and seed_sets:
             raise UsageError(f"--seeds and --set {seed_sets[0]}: give one of the two")
@@ -205,7 +207,8 @@ def shell_quote(text: str) -> str:
         return shlex.quote(text)
     parts = []
     for byte in text.encode("utf-8", "surrogateescape"):
-        plain = 0x20 <= byte < 0x7F and byte not in b"\\'"
+        is_printable_ascii = 0x20 <= byte < 0x7F
+        plain = is_printable_ascii and byte not in b"\\'"
         parts.append(chr(byte) if plain else f"\\x{byte:02x}")
     return "$'" + "".join(parts) + "'"
 
@@ -231,8 +234,8 @@ def parse_time_limit(text: str) -> int:
         with suppress(ValueError):
             return int(parse(text))
     raise UsageError(
-        f"--time {text}: no time limit; write 30m, 4h, 2d, H:M:S, M:S, D-H, D-H:M or D-H:M:S, "
-        f"up to {MAX_TIME_DAYS} days"
+        f"--time {text}: not a valid time limit; write 30m, 4h, 2d, H:M:S, M:S, D-H, D-H:M or "
+        f"D-H:M:S, up to {MAX_TIME_DAYS} days"
     )
 
 
@@ -254,17 +257,23 @@ def parse_seeds(text: str) -> tuple[int, ...]:
     Raises:
         UsageError: The list is malformed, or has too many or too large seeds.
     """
+    if not text:
+        return ()
+    problem = (
+        f"--seeds {text}: give numbers and ranges below 2**32, as in 1,2,3 or 0-4, and at most "
+        f"{MAX_RUNS} seeds"
+    )
     seeds: list[int] = []
-    if text:
-        for part in text.split(","):
-            match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
-            first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
-            if not first <= last < 2**32 or len(seeds) + last - first >= MAX_RUNS:
-                raise UsageError(
-                    f"--seeds {text}: numbers and ranges below 2**32, as in 1,2,3 or 0-4, at most "
-                    f"{MAX_RUNS}"
-                )
-            seeds += range(first, last + 1)
+    for part in text.split(","):
+        match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
+        if not match:
+            raise UsageError(problem)
+        first = int(match[1])
+        last = int(match[2] or first)
+        count = last - first + 1
+        if not first <= last < 2**32 or len(seeds) + count > MAX_RUNS:
+            raise UsageError(problem)
+        seeds += range(first, last + 1)
     return tuple(seeds)
 
 
@@ -311,7 +320,9 @@ def parse_gpu_type_and_count(text: str) -> tuple[str, int]:
     """
     match = re.fullmatch(rf"(?:({GPU_TYPE_PATTERN}):)?(\d{{1,99}})", text.strip())
     if not match:
-        raise UsageError(f"--gpus-per-node {text}: a number, or a kind and a number: 4, a100:4")
+        raise UsageError(
+            f"--gpus-per-node {text}: give a count such as 4, or a type and a count such as a100:4"
+        )
     return match[1] or "", int(match[2])
 
 
@@ -323,11 +334,14 @@ def parse_memory_size(text: str) -> str:
     """
     match = re.fullmatch(_MEMORY_PATTERN, text.strip(), re.IGNORECASE)
     if not match:
-        allowed = "a number and K, M, G or T, with up to 9 digits; 0: all there is"
+        allowed = "give a number of up to 9 digits and K, M, G or T, as in 64G, or 0 for all memory"
         raise UsageError(f"--mem {text!r}: {allowed}")
-    if match[2] is None and int(match[1]):
-        raise UsageError(f"--mem {text}: write {text.strip()}G or {text.strip()}M; 0: all there is")
-    return f"{match[1]}{match[2].upper()}" if match[2] else "0"
+    number, unit = match.groups()
+    if unit:
+        return f"{number}{unit.upper()}"
+    if int(number) != 0:
+        raise UsageError(f"--mem {text}: write {number}G or {number}M, or 0 for all memory")
+    return "0"
 
 
 def _check_option_matches(option: str, text: str, pattern: str, allowed: str) -> None:

@@ -33,7 +33,7 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
         has_gpus = job.gpus_per_node > 0
         yield from job_layout_warnings(run, job.nodes, job.ranks_per_node, gpus=has_gpus)
         size = estimate_bytes_per_parameter(run, job.nodes, job.ranks_per_node)
-        advice = size and size.times(1e9).advice(per=" per billion parameters")
+        advice = size.times(1e9).advice(per=" per billion parameters") if size else None
         if advice and not run.checkpoint.compact:
             yield advice
     if missing := run.data.describe_missing_files(environment):

@@ -64,9 +64,9 @@ def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> Launch
         while words and words[0].startswith("-"):  # launchers do not pass Python's options on
             flag = words.pop(0)
             if flag in ("-W", "-X"):
-                del words[:1]
+                del words[:1]  # the flag's value
             elif flag.startswith("-m") and flag != "-m":
-                words.insert(0, flag[2:])
+                words.insert(0, flag.removeprefix("-m"))
     executable = words.pop(0) if words else ""
     name = Path(executable).name
     if name in ("accelerate", "accelerate.commands.accelerate_cli") and words[:1] == ["launch"]:
@@ -91,13 +91,18 @@ def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> Launch
 def _pop_options(words: list[str]) -> dict[str, str]:
     """Remove the options before the script from `words`, and return them."""
     options = {}
-    while words and words[0].startswith("-") and (word := words.pop(0)) != "--":
+    while words and words[0].startswith("-"):
+        word = words.pop(0)
+        if word == "--":
+            break
         if word.startswith("--"):
-            name, has_value, value = word[2:].partition("=")
+            name, equals, value = word.removeprefix("--").partition("=")
+            has_value = bool(equals)
             name = _ABBREVIATIONS.get(name, name.replace("-", "_"))
         else:
-            name = _SHORT_OPTIONS.get(word[1:2], word[1:2])
-            has_value = value = word[2:]
+            letter, value = word[1:2], word[2:]  # as in -r3
+            name = _SHORT_OPTIONS.get(letter, letter)
+            has_value = bool(value)
         if not has_value:
             value_follows = words and not re.fullmatch(r"-.*|.*\.py", words[0])
             is_flag = re.fullmatch(_OPTIONS_WITHOUT_VALUE, name) or not value_follows
@@ -145,7 +150,8 @@ def add_accelerate_config(command: LauncherCommand, env: Mapping[str, str]) -> N
 def _parse_flat_yaml(text: str) -> dict[str, str]:
     """Return the keys of all levels together, as Accelerate uses them. PyYAML may be missing."""
     config = {}
-    for line in re.sub(r"(?m)(^| )#.*|^---", "", text).splitlines():
+    without_comments = re.sub(r"(?m)(^| )#.*|^---", "", text)
+    for line in without_comments.splitlines():
         name, colon, value = line.strip().partition(":")
         if colon:
             config[name] = value.strip(" '\"")

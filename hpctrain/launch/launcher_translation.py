@@ -61,7 +61,7 @@ def translate_launcher(request: SubmitRequest, site: Site) -> SubmitRequest:
     Raises:
         UsageError: The launcher's counts conflict with the job's, or an option has no equivalent.
     """
-    gpus = parse_gpu_type_and_count(request.gpus_per_node)[1]
+    _, gpus = parse_gpu_type_and_count(request.gpus_per_node)
     command = parse_launcher_command(request.program, in_container=bool(request.container))
     if command is None:
         ranks = request.ranks_per_node or max(gpus, 1)
@@ -155,11 +155,12 @@ def _resolve_nodes(command: LauncherCommand, request: SubmitRequest, site: Site)
     if name not in command.options:
         return {"nodes": given.get("nodes", site.nodes)}
     limits = [_parse_count(command, name, text) for text in command.options[name].split(":", 1)]
-    nodes = given.get("nodes", limits[-1])
-    if not limits[0] <= nodes <= limits[-1]:
+    fewest, most = limits[0], limits[-1]
+    nodes = given.get("nodes", most)
+    if not fewest <= nodes <= most:
         raise UsageError(f"{command.describe(name)} conflicts with --nodes {nodes}")
-    if limits[0] < nodes:
-        return {"nodes": nodes, "min_nodes": given.get("min_nodes", limits[0])}
+    if fewest < nodes:
+        return {"nodes": nodes, "min_nodes": given.get("min_nodes", fewest)}
     return {"nodes": nodes}
 
 
@@ -169,7 +170,7 @@ def _resolve_ranks(command: LauncherCommand, request: SubmitRequest, nodes: int,
     name = "num_processes" if is_accelerate else "nproc_per_node"
     text = command.options.get(name)
     requested = request.ranks_per_node or gpus
-    if text is None and is_accelerate and requested == 1 < gpus:
+    if text is None and is_accelerate and requested == 1 and gpus > 1:
         raise UsageError("its default of one process per GPU conflicts with --ranks-per-node 1")
     if text is None:
         return requested or 1

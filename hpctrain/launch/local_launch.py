@@ -22,7 +22,8 @@ def local_mpirun_command(ranks: int) -> tuple[list[str], dict[str, str]]:
         BackendError: There is no mpirun, or it hangs.
     """
     in_venv = Path(sys.executable).with_name("mpirun")
-    mpirun = str(in_venv) if in_venv.exists() else shutil.which("mpirun") or shutil.which("mpiexec")
+    on_path = shutil.which("mpirun") or shutil.which("mpiexec")
+    mpirun = str(in_venv) if in_venv.exists() else on_path
     if mpirun is None:
         raise BackendError(
             "no mpirun on PATH, and none beside this Python: load the site's MPI module, or "

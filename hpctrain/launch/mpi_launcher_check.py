@@ -16,6 +16,7 @@ from hpctrain.launch.submit_options import SubmitRequest
 
 MPI_LAUNCHERS = r"mpirun|mpiexec|horovodrun|srun"
 _PROGRAM = r"python[\d.]*|torchrun|accelerate|deepspeed|env|conda|uv|(ba)?sh|[^=]*\.(py|sh)"
+_RANK_COUNT_OPTION = r"(?<!\S)--?(?:np?|ntasks|num-proc)[ =]?(\d+)"
 _ENVIRONMENT_OPTIONS = ("-n", "--name", "--prefix", "--python")  # of conda and uv
 
 
@@ -39,7 +40,8 @@ def _starts_program(previous: str, following: Sequence[str]) -> bool:
     """Return False if the words around a launcher's name show that it is only mentioned."""
     if previous in _ENVIRONMENT_OPTIONS or not following or following[0] == "--version":
         return False
-    if not re.fullmatch(r"--\w[\w-]*", previous) or not following[0].startswith("-"):
+    is_between_options = re.fullmatch(r"--\w[\w-]*", previous) and following[0].startswith("-")
+    if not is_between_options:
         return True
     # It may be an option's value, as in `uv run fit --launcher srun --lr 1`.
     return any(re.fullmatch(rf"-np?|{_PROGRAM}", Path(word).name) for word in following)
@@ -52,11 +54,13 @@ def make_mpi_launcher_error(request: SubmitRequest, start: int, nodes: int) -> U
     end = next(starts, len(words))
     options = words[:end]
     flags = [f"--env={text}" for flag, text in pairwise(options) if flag == "-x" and "=" in text]
-    if found := re.search(r"(?<!\S)--?(?:np?|ntasks|num-proc)[ =]?(\d+)", " ".join(options)):
+    if found := re.search(_RANK_COUNT_OPTION, " ".join(options)):
         ranks, rest = divmod(int(found[1]), max(nodes, 1))
         if not rest:
             flags += ["--nodes", str(nodes), "--ranks-per-node", str(ranks)]
-    program = [*request.program[:start], *(words[end:] or ["PROGRAM"])]
+    wrapper = request.program[:start]
+    command = words[end:] or ["PROGRAM"]
+    program = [*wrapper, *command]
     return UsageError(
         f"{launcher}: the job starts the command once for each rank, under MPI, so every rank "
         "would start all processes again. Only a job with --nodes 1 --ranks-per-node 1 can keep "

@@ -65,11 +65,13 @@ def render_pbs_script(job: BatchJob, site: Site) -> str:
     Raises:
         UsageError: The job uses an option that PBS does not support.
     """
-    gpu_type_option = job.gpu_kind and f"--gpus-per-node {job.gpu_kind}:{job.gpus_per_node}"
-    if unsupported := job.find_unsupported_option("pbs") or gpu_type_option:
+    unsupported = job.find_unsupported_option("pbs")
+    if not unsupported and job.gpu_kind:
+        unsupported = f"--gpus-per-node {job.gpu_kind}:{job.gpus_per_node}"
+    if unsupported:
         raise UsageError(
-            f"{unsupported}: PBS has no such request. Sites use --queue, or a resource that "
-            "the profile names in `chunk`"
+            f"{unsupported}: PBS has no such request. Select the nodes with --queue, or add "
+            "a resource to the site profile's `chunk`"
         )
     launcher = _render_cray_mpiexec if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
     snippets = SchedulerBashSnippets(
@@ -94,15 +96,18 @@ def _qsub_options(job: BatchJob, site: Site) -> list[str]:
     chunk = [
         f"{job.nodes + job.spare}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
         f"mpiprocs={job.ranks_per_node}",
-        *([f"ngpus={job.gpus_per_node}"] if job.gpus_per_node else ()),
-        *([f"mem={_to_pbs_memory(job.memory)}"] if job.memory else ()),
-        *site.chunk,
     ]
+    if job.gpus_per_node:
+        chunk.append(f"ngpus={job.gpus_per_node}")
+    if job.memory:
+        chunk.append(f"mem={_to_pbs_memory(job.memory)}")
+    chunk += site.chunk
+    output_options = ["-k doe"] if site.direct_output else []
     options = [
         f"-N {job.name}",
         f"-o {job.folder}/",
         "-j oe",
-        *(["-k doe"] if site.direct_output else ()),
+        *output_options,
         "-r n" if job.after_stop == "exit" and not job.is_job_array else "-r y",
         f"-l select={':'.join(chunk)}",
         f"-l place={site.place}{':excl' if job.exclusive else ''}",
@@ -147,7 +152,9 @@ def _render_cray_mpiexec(job: BatchJob, site: Site) -> list[str]:
 
 def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
     """Return the PBS job script lines that define `build_launch` for mpirun."""
-    slots, flag = (" slots=", "--hostfile") if site.mpi == "openmpi" else (":", "-f")
+    is_open_mpi = site.mpi == "openmpi"
+    flag = "--hostfile" if is_open_mpi else "-f"
+    slots = " slots=" if is_open_mpi else ":"
     hosts = _render_hostfile(flag, f"{slots}$ranks_per_node", always=site.hosts == "nodefile")
     return render_mpirun_command(job, site, ("PBS_JOBID",), hosts, remote_shell=True)
 

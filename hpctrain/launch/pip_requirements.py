@@ -42,7 +42,7 @@ def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
         UsageError: the file cannot be read, names a package that the image brings itself, or
             refers to a path that the build cannot see.
     """
-    visible = [(bind.split(":") * 2)[1] for bind in binds]
+    visible = [_get_bind_destination(bind) for bind in binds]
     arguments = [f"requirements={file.absolute()}"]
     for number, text in enumerate(_read_requirements(file).splitlines(), 1):
         line = re.sub(r"(^|\s)#.*", "", text).strip()
@@ -61,6 +61,12 @@ def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
     return arguments
 
 
+def _get_bind_destination(bind: str) -> str:
+    """Return the DST of SRC[:DST[:OPTS]], which defaults to SRC."""
+    source, *rest = bind.split(":")
+    return rest[0] if rest else source
+
+
 def _find_local_path(line: str) -> str | None:
     """Return the local path in a line of a pip requirements file; None for a name or a URL."""
     if url := re.search(r"file://(\S+)", line):
@@ -69,6 +75,7 @@ def _find_local_path(line: str) -> str | None:
         return None
     if option := _FILE_OPTION.match(line):
         return line[option.end() :]
+    # The line has the form [NAME @] TARGET [; MARKERS].
     target = line.partition(";")[0].rpartition("@")[2].strip()
     is_path = target.startswith((".", "~")) or "/" in target or target.endswith((".whl", ".tar.gz"))
     return target if is_path and not line.startswith("-") else None

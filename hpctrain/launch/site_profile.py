@@ -125,7 +125,7 @@ class Site(Table, JobResourceOptions):
                 f'with "{self.scheduler}" use "mpirun"'
             )
         if self.launcher == "mpiexec" and self.mpi != "mpich":
-            raise ValueError('launcher = "mpiexec" (Cray PALS) starts mpi = "mpich"')
+            raise ValueError('launcher = "mpiexec" (Cray PALS) requires mpi = "mpich"')
         return self
 
 

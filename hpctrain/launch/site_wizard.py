@@ -47,7 +47,7 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
         resources,
         site=str(profile),
         program=(*find_hpctrain_executable().argv, "doctor", "--limit", "45s"),
-        name=f"try-{profile.stem}"[:64],
+        name=f"try-{profile.stem}"[:64],  # the longest name of a job
         ranks_per_node=_TRIAL_RANKS_PER_NODE if cpu_only else None,
         time="1m",
         after_stop="exit",
@@ -126,5 +126,7 @@ def _detect_loaded_mpi(modules: list[str]) -> tuple[MpiFamily | None, bool]:
     family = detect_mpi_family(launcher) if launcher else None
     if family is None and re.search("psmpi|parastationmpi", str(modules), re.IGNORECASE):
         family = "mpich"
-    version_text = "".join(run_command(launcher, "--version")[1:]) if launcher else ""
-    return family, "intel(r) mpi" in version_text.lower()
+    if not launcher:
+        return family, False
+    _, stdout, stderr = run_command(launcher, "--version")
+    return family, "intel(r) mpi" in (stdout + stderr).lower()

@@ -230,14 +230,16 @@ def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
     """Return the options for the script's #SBATCH lines."""
     signals_ranks = site.launcher == "srun" and not job.container and not job.own_checkpoints
     batch_only = "" if signals_ranks else "B:"
+    requeue_options = {"requeue": ["--requeue"], "chain": [], "exit": ["--no-requeue"]}
+    node_failure_options = ["--no-kill"] if job.survives_node_failure else []
     options = [
         f"--job-name={job.name}",
         f"--output={job.folder}/slurm-{'%A_%a' if job.is_job_array else '%j'}.log",
         "--open-mode=append",
-        *{"requeue": ["--requeue"], "chain": [], "exit": ["--no-requeue"]}[job.after_stop],
+        *requeue_options[job.after_stop],
         f"--signal={batch_only}USR1@{job.signal_before_limit_s}",
         f"--nodes={job.nodes + job.spare}",
-        *(["--no-kill"] if job.survives_node_failure else ()),
+        *node_failure_options,
         f"--ntasks-per-node={job.ranks_per_node}",
         f"--cpus-per-task={job.cpus_per_rank}",
         f"--time={format_hms(job.limit_s, days=True)}",

@@ -64,14 +64,15 @@ class SourceSearch:
         self.skipped = {path for path in left_out if os.path.dirname(path) in self.folders}
 
     def _search(self) -> None:
+        # Folders are sorted by their root's order, their distance from code, and their depth.
         queue = [(order, 0, 0, root) for order, root in enumerate(self._roots)]
         visited = {PACKAGE_FOLDER}  # it is partly imported before the hooks are installed
         while queue:
             order, distance, depth, folder = heapq.heappop(queue)
             if folder in visited:
                 continue
-            is_spent = len(visited) > MAX_FOLDERS or self._n_entries > MAX_ENTRIES
-            if (is_spent or self._is_full()) and folder not in self._roots:
+            is_over_limit = len(visited) > MAX_FOLDERS or self._n_entries > MAX_ENTRIES
+            if (is_over_limit or self._is_full()) and folder not in self._roots:
                 self.stopped_at = self.stopped_at or folder
                 continue
             visited.add(folder)

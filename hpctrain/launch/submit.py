@@ -67,7 +67,8 @@ def write_versioned_file(
     """
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
-        pattern = versioned_file_path(folder, name, 0).rpartition("/")[2].replace("000", "*")
+        stem, _, suffix = name.partition(".")
+        pattern = f"{stem}-*.{suffix}"
         names = (path.stem.partition("-")[2] for path in Path(folder).glob(pattern))
         newest = max((int(name) for name in names if name.isdigit()), default=0)
         path = Path(versioned_file_path(folder, name, newest))
@@ -144,9 +145,11 @@ def duplicate_job_warning(job: BatchJob, site: Site) -> str | None:
     scheduler = SCHEDULERS[site.scheduler]
     cluster = scheduler.parse_cluster_name("\n".join([*site.directives, *job.directives]))
     queued = scheduler.describe_job(name=job.name, cluster=cluster)
-    return queued and (
+    if not queued:
+        return queued
+    return (
         f"a job called {job.name} was in the queue already: {queued}. If it trains {job.out} too, "
-        "one of the two will and the other ends by itself"
+        "only one of the two jobs will train, and the other will exit"
     )
 
 

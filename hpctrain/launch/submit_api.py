@@ -116,7 +116,6 @@ class SubmittedJob:
         """The output of the run's most recent batch job."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
         logs = [log for log in files if log.suffix not in _NON_LOG_SUFFIXES and log.name[0] != "."]
-        logs = [log for log in logs if log.is_file()]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 
@@ -162,19 +161,24 @@ def submit(
     """
     options = _validate_submit_kwargs(submit_options.resolve_option_aliases(options))
     if isinstance(command, str):
-        raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
+        raise UsageError(f"submit(command={command!r}): give a list of words: {command.split()}")
     if isinstance(config, Mapping):
         config = _write_config_as_toml(config, options)
     flags = []
     for name, value in options.items():
         items = value if isinstance(value, (list, tuple)) else [value]
         flags += [f"--{name.replace('_', '-')}={item}" for item in items]
+    command_line = ["hpctrain", "submit"]
+    if config:
+        command_line.append(str(config))
+    command_line += flags
+    if command:
+        command_line += ["--", *command]
     submit_request = submit_options.make_submit_request(
         options,
         config=None if config is None else Path(config),
         program=tuple(command),
-        command=("hpctrain", "submit", *([str(config)] if config else []), *flags)
-        + (("--", *command) if command else ()),
+        command=tuple(command_line),
     )
     site, job = build_job_from_request(submit_request)
     if job.container:
@@ -195,7 +199,9 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
     specs = iter_option_specs(SubmitRequest, JobResourceOptions)
     types = {spec.name: spec.value_type for spec in specs}
     if unknown := [name for name in options if name not in types]:
-        raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(types)}")
+        raise UsageError(
+            f"submit({unknown[0]}=...): no such option; the options are {', '.join(types)}"
+        )
     if options.get("seeds") or options.get("grid"):
         raise UsageError(
             'submit(seeds=..., grid=...): call it once per run, with set=["seed=1"] and a name'
@@ -204,11 +210,13 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in validated.items():
         kind = types[name]
         if kind == Sequence[str] and isinstance(value, str):
-            raise UsageError(f"submit({name}={value!r}): a list of texts, such as [{value!r}]")
+            raise UsageError(
+                f"submit({name}={value!r}): give a list of strings, such as [{value!r}]"
+            )
         if name in ("checkpoints", "resume_args") and isinstance(value, list | tuple):
             raise UsageError(f"submit({name}={value!r}): give one text, as on the command line")
         if kind is int and not isinstance(value, int):
-            raise UsageError(f"submit({name}={value!r}): a whole number")
+            raise UsageError(f"submit({name}={value!r}): give a whole number")
         if name in ("freeze", "retry_errors") and not isinstance(value, bool):
             raise UsageError(f"submit({name}={value!r}): give True or False")
         if kind in (str, Path):
@@ -219,10 +227,14 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
 def _write_config_as_toml(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
     """Write a configuration dictionary as a TOML file into the job's folder; return its path."""
     run = load_config_from_dict(config).run
-    config_name = run.name if "name" in config else None
-    name = options.get("name") or (options["out"].name if "out" in options else config_name)
+    default_name = run.name if "name" in config else None
+    if "out" in options:
+        default_name = options["out"].name
+    name = options.get("name") or default_name
     if name is None:
-        raise UsageError('submit({...}): a run folder is one run: give it a name="..."')
+        raise UsageError(
+            'submit({...}): the run needs a folder of its own, so give it a name="..."'
+        )
     tree = run.model_dump(exclude_none=True)
     if isinstance(run.exchange, Topk) and "gives" not in run.exchange.model_fields_set:
         del tree["exchange"]["gives"]  # a run that has begun keeps its own default

@@ -131,7 +131,7 @@ class JobResourceOptions:
             too_long = len(value) > MAX_DIRECTIVE_LENGTH
             if too_long or not re.fullmatch(option.pattern, value):
                 limit = f"; at most {MAX_DIRECTIVE_LENGTH} characters" if too_long else ""
-                raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{limit}")
+                raise UsageError(f"{spec.flag} {value!r}: use only {option.allowed}{limit}")
 
     def find_unsupported_option(self, scheduler: str) -> str | None:
         """Return the first option that is set but that the scheduler (SLURM or PBS) lacks.
@@ -312,11 +312,13 @@ def iter_option_specs(*classes: type) -> Iterator[SubmitOptionSpec]:
     for cls in classes:
         hints = get_type_hints(cls, include_extras=True)
         for member in fields(cls):
-            kind, *metadata = get_args(hints[member.name]) or (None,)
-            if metadata and isinstance(metadata[0], CliOption):
-                kinds = [part for part in get_args(kind) if part is not NoneType]
-                single = kinds[0] if NoneType in get_args(kind) else kind
-                yield SubmitOptionSpec(member.name, single, member.default, metadata[0])
+            arguments = get_args(hints[member.name])  # those of Annotated[type, option]
+            if len(arguments) < 2 or not isinstance(arguments[1], CliOption):
+                continue
+            value_type, option = arguments[:2]
+            if NoneType in get_args(value_type):  # `int | None` becomes `int`
+                value_type = next(part for part in get_args(value_type) if part is not NoneType)
+            yield SubmitOptionSpec(member.name, value_type, member.default, option)
 
 
 def make_submit_request(options: Mapping[str, Any], **other_fields: Any) -> SubmitRequest:

@@ -106,4 +106,4 @@ def _run_forwarding_signals(argv: Sequence[str], env: Mapping[str, str]) -> int:
         finally:
             for number, handler in old_handlers.items():
                 signal.signal(number, handler)
-    return code if code >= 0 else 128 - code
+    return code if code >= 0 else 128 + abs(code)  # a negative code stands for a signal

@@ -67,7 +67,7 @@ def expand_search_grid(
         if not equals or not key.strip() or "" in choices:
             raise UsageError(f"--grid {text}: write table.key=value,value, as in lr.base=0.05,0.1")
         if len(set(choices)) < len(choices) or key.strip() in axes:
-            raise UsageError(f"--grid {text}: each key and each of its values once")
+            raise UsageError(f"--grid {text}: give each key and each of its values once")
         axes[key.strip()] = choices
     if seeds:
         if "seed" in axes:
@@ -76,7 +76,9 @@ def expand_search_grid(
     count = prod(map(len, axes.values()))
     if count > MAX_RUNS:
         runs = f"{count:,}" if count < 10**18 else "too many"
-        raise UsageError(f"--grid: {runs} runs; at most {MAX_RUNS:,} in one go")
+        raise UsageError(
+            f"--grid: {runs} runs; at most {MAX_RUNS:,} are allowed, so split the grid"
+        )
     leaves = {key: key.rpartition(".")[2] for key in axes}
     counts = Counter(leaves.values())
     labels = {key: leaf if counts[leaf] == 1 else key for key, leaf in leaves.items()}
@@ -104,8 +106,10 @@ def _split_at_top_level_commas(text: str) -> list[str]:
             quote = "" if character == quote else quote
         elif character in "\"'":
             quote = character
-        else:
-            depth += (character in "[{(") - (character in "]})")
+        elif character in "[{(":
+            depth += 1
+        elif character in "]})":
+            depth -= 1
     return parts
 
 

@@ -167,7 +167,7 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
         address = {"host": local.host, "hosts": hosts, "port": server.getsockname()[1]}
         _write_rendezvous_file(file, {**address, "token": token})
         try:
-            while missing := sorted({*range(1, size)} - peers.keys()):
+            while missing := sorted(set(range(1, size)) - peers.keys()):
                 waited_s = time.monotonic() - start_s
                 awaited = f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
                 if waited_s > _STARTUP_TIMEOUT_S:
@@ -206,11 +206,13 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
 
 def _count_restarts() -> int:
     """Return the number of this job's earlier attempts, as its job script counts them."""
-    texts = [os.environ.get("HPCTRAIN_ATTEMPT", "1"), os.environ.get("SLURM_RESTART_COUNT", "0")]
-    if reports := os.environ.get(REPORTS_ENV):  # its number includes the restarts within a job
-        texts = [reports.rpartition("-")[2]]
     with suppress(ValueError):
-        return max(sum(map(int, texts)) - 1, 0)
+        if reports := os.environ.get(REPORTS_ENV):  # its number includes the restarts within a job
+            attempt = int(reports.rpartition("-")[2])
+        else:
+            attempt = int(os.environ.get("HPCTRAIN_ATTEMPT", "1"))
+            attempt += int(os.environ.get("SLURM_RESTART_COUNT", "0"))
+        return max(attempt - 1, 0)
     return 0
 
 
@@ -286,7 +288,8 @@ def _fetch_env_from_rank_0(file: Path, local: RankInfo) -> dict[str, str]:
                 f"{file.parent.absolute()}, resolve each other's names and allow TCP among them"
             )
         # Only ranks 1, 2, 4, 8 and so on warn: few messages, but from several nodes.
-        if waited_s > WARN_AFTER_S and not warned and local.number & (local.number - 1) == 0:
+        is_power_of_two = local.number.bit_count() == 1
+        if waited_s > WARN_AFTER_S and not warned and is_power_of_two:
             prefix = f"[rank {local.number} {local.host}]"
             log.warning("%s still looking for rank 0: %s", prefix, result)
             warned = True

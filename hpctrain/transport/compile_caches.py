@@ -70,4 +70,6 @@ def _is_safe_parent_dir(path: Path) -> bool:
         return False
     info = path.stat()
     shared = info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return info.st_uid in (0, os.geteuid()) and (not shared or bool(info.st_mode & stat.S_ISVTX))
+    is_sticky = bool(info.st_mode & stat.S_ISVTX)  # only a file's owner may then rename it
+    has_trusted_owner = info.st_uid in (0, os.geteuid())
+    return has_trusted_owner and (not shared or is_sticky)

@@ -51,7 +51,12 @@ def unique_gpu_id(index: int) -> str:
             return text  # MIG instances of one GPU may share its UUID
     props = torch.cuda.get_device_properties(index)
     uuid = getattr(props, "uuid", None) or gpu_uuid_from_nvml(index)
-    name = str(uuid) if uuid else "/".join(visible) or str(index)
+    if uuid:
+        name = str(uuid)
+    elif visible:
+        name = "/".join(visible)
+    else:
+        name = str(index)
     return _MIG_PREFIX + name if "MIG" in getattr(props, "name", "") else name
 
 
@@ -86,8 +91,11 @@ def list_gpu_device_files(root: Path = Path("/")) -> list[str]:
     Intel GPUs count only if they are discrete cards, since no run is meant for integrated graphics.
     """
     dev = root / "dev"
-    names = sorted(p.name for p in dev.glob("nvidia[0-9]*")) or ["kfd"][: (dev / "kfd").exists()]
-    return names or sorted(
+    if nvidia_files := sorted(path.name for path in dev.glob("nvidia[0-9]*")):
+        return nvidia_files
+    if (dev / "kfd").exists():  # AMD's
+        return ["kfd"]
+    return sorted(
         f"dri/{vendor.parents[1].name}"
         for vendor in root.glob("sys/class/drm/renderD*/device/vendor")
         if vendor.read_text().strip() == _INTEL_VENDOR
@@ -175,18 +183,18 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
         return
     on_gpu = device.type == "cuda"
     local = (unique_gpu_id(device.index or 0), visible_gpu_ids()) if on_gpu else ("", [])
-    gpus = comm.allgather_json(local)
+    used_gpu, visible_gpus = zip(*comm.allgather_json(local), strict=True)
     topology = comm.topology
     for ranks in topology.ranks_by_node:
-        users = Counter(gpus[rank][0] for rank in ranks if gpus[rank][0])
-        idle = {gpu for rank in ranks for gpu in gpus[rank][1]} - users.keys()
+        users = Counter(used_gpu[rank] for rank in ranks if used_gpu[rank])
+        idle = {gpu for rank in ranks for gpu in visible_gpus[rank]} - users.keys()
         if idle and max(users.values(), default=0) > 1:
-            shared = users.most_common(1)[0][0]
-            sharing = [rank for rank in ranks if gpus[rank][0] == shared]
+            shared, _ = users.most_common(1)[0]
+            sharing = [rank for rank in ranks if used_gpu[rank] == shared]
             raise BackendError(
                 f"ranks {', '.join(map(str, sharing))} on {topology.hosts[ranks[0]]} compute on "
                 f"the same GPU, and {len(idle)} of that node do nothing. Put the model on the "
-                "rank's own before hpctrain gets it: model.to(hpctrain.device())"
+                "rank's own GPU before hpctrain gets it: model.to(hpctrain.device())"
             )
 
 

@@ -54,12 +54,12 @@ class GpuToHostBucketCopier:
         if self._stream is None:
             self._stream = torch.cuda.Stream(bucket.device)
         wire = self._wire or bucket.dtype
-        buffers = self._buffers.get(index)
-        if buffers is None or buffers[1].shape != bucket.shape or buffers[1].dtype != wire:
+        cast, host = self._buffers.get(index, (None, None))
+        if host is None or host.shape != bucket.shape or host.dtype != wire:
             cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
             host = empty_host_buffer(bucket.shape, wire, bucket.device)
-            buffers = self._buffers[index] = cast, host
-        return _CudaGradientBucket(bucket, *buffers, self._stream)
+            self._buffers[index] = cast, host
+        return _CudaGradientBucket(bucket, cast, host, self._stream)
 
 
 class _CpuGradientBucket:

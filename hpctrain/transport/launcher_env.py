@@ -90,7 +90,9 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
         local_ranks = (_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
         local_rank = next((value for value in local_ranks if value is not None), None)
         title = row.title
-        if (_env_int(env, "SLURM_PROCID"), _env_int(env, "SLURM_STEP_NUM_TASKS")) == (rank, size):
+        slurm_rank = _env_int(env, "SLURM_PROCID")
+        slurm_size = _env_int(env, "SLURM_STEP_NUM_TASKS")
+        if slurm_rank == rank and slurm_size == size:
             title = "srun"  # whose PMI plugins set the variables of MPICH and PALS
         elif "FLUX_TASK_RANK" in env:
             title = "flux run"

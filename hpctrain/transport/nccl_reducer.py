@@ -192,7 +192,8 @@ class NcclReducer:
         timeout = timedelta(seconds=self._timeout_s)
         own = next(index for index, ranks in enumerate(groups) if self._comm.rank in ranks)
         if self._torch_ranks is None:  # every rank takes part in creating every group
-            subgroup = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups][own]
+            subgroups = [dist.new_group(list(ranks), timeout=timeout) for ranks in groups]
+            subgroup = subgroups[own]
         else:
             members = [[self._torch_ranks[rank] for rank in ranks] for ranks in groups]
             if self._creates_groups:
@@ -236,7 +237,8 @@ class NcclReducer:
         size = self._comm.size
         bounds = [shard_bounds(vector.numel(), rank, size) for rank in range(size)]
         start, stop = bounds[self._comm.rank]
-        shard = vector.new_zeros(-(-vector.numel() // size))
+        longest_shard = (vector.numel() + size - 1) // size
+        shard = vector.new_zeros(longest_shard)
         shard[: stop - start] = vector[start:stop]
         gathered = vector.new_empty(size * len(shard))
         _all_gather(gathered, shard, group=self._group)
@@ -465,8 +467,8 @@ def create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
     host, problem = find_rank0_address(comm)
     if problem:
         raise RendezvousTimeoutError(
-            f"{problem}, and NCCL starts there. Name the network between the nodes: "
-            f"{HOST_ENV}=ib0, or an address of the first one; or set "
+            f"{problem}, which NCCL needs to start. Name the network between the nodes: "
+            f"{HOST_ENV}=ib0, or an address of the first node; or set "
             'exchange.dense_backend = "mpi"'
         )
     if comm.rank == 0:

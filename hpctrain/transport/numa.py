@@ -55,5 +55,7 @@ def parse_cpu_list(text: str) -> set[int]:
     cores: set[int] = set()
     for part in text.strip().split(","):
         if match := re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part):
-            cores |= set(range(int(match[1]), int(match[2] or match[1]) + 1))
+            first = int(match[1])
+            last = int(match[2] or first)
+            cores.update(range(first, last + 1))
     return cores

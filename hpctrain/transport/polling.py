@@ -28,7 +28,9 @@ def pause_after(waited_s: float, rounds: int = 1) -> float:
         rounds: The number of consecutive messages in the operation. Each may wait for a sleeping
             rank, so the pause is divided among them.
     """
-    return 0.0 if waited_s < SPIN_S else min(waited_s * _PAUSE_FRACTION, _MAX_PAUSE_S) / rounds
+    if waited_s < SPIN_S:
+        return 0.0
+    return min(waited_s * _PAUSE_FRACTION, _MAX_PAUSE_S) / rounds
 
 
 def poll_until(is_done: Callable[[], bool], rounds: int = 1) -> None:
@@ -57,12 +59,17 @@ class TransferPacer:
             return
         began_s = time.perf_counter()
         expected_s = min(self._waits_s)
-        long_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S) * (expected_s > SPIN_S)
+        long_s = 0.0
+        if expected_s > SPIN_S:
+            long_s = min(expected_s * _PAUSE_FRACTION, _MAX_TRANSFER_PAUSE_S)
         short_s = long_s * _PAUSE_FRACTION
         due_s = began_s + expected_s - long_s
         while True:
             early_s = due_s - time.perf_counter()
-            if pause_s := max(short_s, min(early_s, long_s), pause_after(-early_s / 2)):
+            pause_if_early_s = min(early_s, long_s)
+            pause_if_overdue_s = pause_after(-early_s / 2)
+            pause_s = max(short_s, pause_if_early_s, pause_if_overdue_s)
+            if pause_s:
                 time.sleep(pause_s)
             if is_done():
                 break

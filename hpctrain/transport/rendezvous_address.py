@@ -43,10 +43,11 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
         addresses, port = comm.broadcast_json(endpoint)
         leader = topology.ranks_on_node(topology.node_of[comm.rank])[0]
         working = LOCALHOST if leader == 0 else ""
-        if comm.rank == leader != 0:
+        if comm.rank == leader and leader != 0:
             working = next((address for address in addresses if _can_connect(address, port)), "")
         by_rank = comm.allgather_json(working)
-    failed = [topology.hosts[rank] for rank, *_ in topology.ranks_by_node if not by_rank[rank]]
+    leaders = [ranks[0] for ranks in topology.ranks_by_node]
+    failed = [topology.hosts[rank] for rank in leaders if not by_rank[rank]]
     problem = f"{failed[0]} cannot reach {' or '.join(addresses)} by TCP" if failed else ""
     return by_rank[leader], problem
 
@@ -72,7 +73,7 @@ def _interface_addresses() -> dict[str, str]:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # it has no address
                 reply = fcntl.ioctl(sock, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                addresses[name] = socket.inet_ntoa(reply[20:24])
+                addresses[name] = socket.inet_ntoa(reply[20:24])  # sin_addr in struct ifreq
     return addresses
 
 

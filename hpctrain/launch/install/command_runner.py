@@ -179,7 +179,9 @@ class CommandRunner:
             code = self._spawn_and_wait(command, self.env, None, errors.fileno(), None)
             errors.seek(0)
             stderr = errors.read().decode(errors="replace").strip()
-        return (stderr or f"{command[0]} ended with code {code}") if code else ""
+        if code == 0:
+            return ""
+        return stderr or f"{command[0]} ended with code {code}"
 
     def _spawn_and_wait(
         self,

@@ -78,6 +78,8 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
             if result.returncode != 0:
                 return "", command_runner.find_error_line(result.stderr)
             # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.
-            lines = result.stderr.splitlines()
-            home = next((line[7:] for line in lines if line.startswith("#$ TOP=")), home)
+            for line in result.stderr.splitlines():
+                if line.startswith("#$ TOP="):
+                    home = line.removeprefix("#$ TOP=")
+                    break
     return str(Path(home).resolve()), ""

@@ -99,9 +99,13 @@ def wheel_cache_key(
     settings = horovod_build_env_vars(env)
     # A site's libmpi is found by its absolute path, a pip-installed one relative to the wheel.
     mpi_location = "own" if venv_mpi else short_hash(str(mpicxx.resolve().parent))[:8]
-    parts = [f"horovod-{VERSION}", f"torch-{torch}", *([memory] if memory else [])]
+    parts = [f"horovod-{VERSION}", f"torch-{torch}"]
+    if memory:
+        parts.append(memory)
     parts += [f"{mpi}-{mpi_location}", f"{sys.implementation.cache_tag}", platform.machine()]
-    parts += [f"r{BUILD_REVISION}", *([short_hash(repr(settings))[:8]] if settings else [])]
+    parts.append(f"r{BUILD_REVISION}")
+    if settings:
+        parts.append(short_hash(repr(settings))[:8])
     # No "+": Horovod's build takes its own path for a regular expression.
     return "_".join(re.sub(r"[^a-z0-9.]+", "-", part.lower()).strip("-") for part in parts)
 
@@ -338,7 +342,7 @@ def install_horovod() -> None:
                 return
             wheel = build_wheel(cache_dir, venv_mpi, gpus, env, locks)
             if not install_wheel(wheel, env, locks):
-                raise SetupError("the wheel just built does not work; see above.")
+                raise SetupError("Horovod was built, but cannot be loaded; see the error above.")
             print_progress(f"horovod: {wheel}, installed")
     except PermissionError as error:
         raise SetupError(

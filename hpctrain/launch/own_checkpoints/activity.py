@@ -44,7 +44,8 @@ class WriteActivity:
         before = self._groups.get(group, {})
         after = {}
         small = []
-        is_saving = not files or bool(before.keys() - files.keys())
+        removed = before.keys() - files.keys()
+        is_saving = not files or bool(removed)
         for path, file in files.items():
             old = before.get(path)
             if old and (old.size, old.mtime_ns) == (file.st_size, file.st_mtime_ns):
@@ -59,8 +60,9 @@ class WriteActivity:
             self._saved_s = now_s
         for path in before.keys() & small:
             old = before[path]
-            is_first_content = after[path].size > old.size == 0
-            after[path].is_log = old.is_log or (old.seen_s > self._saved_s and not is_first_content)
+            is_first_content = old.size == 0 and after[path].size > 0
+            has_changed_twice = old.seen_s > self._saved_s and not is_first_content
+            after[path].is_log = old.is_log or has_changed_twice
         self._groups[group] = after
         return is_saving or not all(after[path].is_log for path in small)
 
@@ -72,6 +74,6 @@ class WriteActivity:
 def _may_be_log(path: str, file: os.stat_result, old: _File | None) -> bool:
     if not stat.S_ISREG(file.st_mode) or path.endswith(TENSOR_SUFFIXES + TEMPORARY_SUFFIXES):
         return False
-    return old is None or (
-        file.st_size - old.size <= _MAX_LOG_GROWTH_BYTES and not is_archive(path)
-    )
+    if old is None:
+        return True
+    return file.st_size - old.size <= _MAX_LOG_GROWTH_BYTES and not is_archive(path)

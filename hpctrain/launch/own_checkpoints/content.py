@@ -55,8 +55,9 @@ def has_same_content(match: Checkpoint, old: Entry, new: Entry) -> bool:
     """Return True if the checksums are equal, and cover enough to need no other sign. Local."""
     if not old.checksums or old.n_large != new.n_large or len(match.files) > _MAX_FILES:
         return False
+    has_same_checksums = old.checksums.items() <= new.checksums.items()  # a subset
     # Samples can miss the trained part of a frozen model, but an archive ends with its checksums.
-    return old.checksums.items() <= new.checksums.items() and all(
+    return has_same_checksums and all(
         file.st_size <= _N_BLOCKS * _BLOCK_BYTES or zipfile.is_zipfile(path)
         for path, file in match.files.items()
     )
@@ -66,7 +67,8 @@ def _sample_file(path: str, size: int) -> int:
     """Return a checksum of a file's size, of evenly spaced blocks and of its end."""
     checksum = zlib.crc32(str(size).encode())
     last = max(size - _BLOCK_BYTES, 0)
+    stride = max(size // _N_BLOCKS, _BLOCK_BYTES)
     with open(path, "rb", buffering=0) as file:
-        for offset in (*range(0, last, max(size // _N_BLOCKS, _BLOCK_BYTES)), last):
+        for offset in (*range(0, last, stride), last):
             checksum = zlib.crc32(os.pread(file.fileno(), _BLOCK_BYTES, offset), checksum)
     return checksum

@@ -46,6 +46,11 @@ _STATES: dict[int, FinalState] = {errors.EXIT_COMPLETE: "complete", errors.EXIT_
 _FAILURE_GRACE_S = 5.0
 """After one rank has failed, the others get this long to report their own errors."""
 _SCAN_S = 2.0
+_MAX_SCAN_PAUSE_S = 60
+_PAUSE_PER_SCAN_TIME = 20
+"""A slow scan is followed by a pause of this many times its duration."""
+_MIN_GRACE_S = 1
+"""Even at the time limit, the program gets this long after its signal or its first failure."""
 _LAST_CHANCE_S = 1.0
 """At the end of the wait for quiet, any moment without an unfinished file will do."""
 
@@ -130,7 +135,8 @@ class SupervisedAttempt:
         lease = acquire_folder_lock(folder.path, errors.warn_user)
         stack.callback(lease.release)
         folder.attempt = lease.number
-        folder.own_checkpoint = (status and status.own_checkpoint) or ""
+        last_checkpoint = status.own_checkpoint if status else None
+        folder.own_checkpoint = last_checkpoint or ""
         folder.stop_request_file.unlink(missing_ok=True)
         log_file = folder.rank_log_path(0)
         size = times.untracked_ranks
@@ -159,7 +165,12 @@ class SupervisedAttempt:
         codes: dict[object, int] = {}
         n_clean = 0
         was_quiet = False
-        due_s = quiet_end_s = check_s = stopped_s = failed_s = math.inf
+        # Each of these times is infinite until it is known.
+        due_s = math.inf  # when the stop signal is sent at the latest
+        quiet_end_s = math.inf  # when the wait for a pause between saves ends
+        check_s = math.inf  # when to look for such a pause next
+        stopped_s = math.inf  # when the signal was sent
+        failed_s = math.inf  # when the grace time after a rank's failure began
         began_s = stop_request.process_start_time_s()
         while running := [link for link in links if link not in codes]:
             save_s = stop_times.choose_save_s(self.lead_s, stop.job_end_time_s - began_s)
@@ -182,7 +193,8 @@ class SupervisedAttempt:
                     failed_s = time.time()
             now_s = time.time()
             end_s = stop.job_end_time_s - stop_times.get_requeue_s(self.lead_s)
-            if reason and due_s == failed_s == math.inf:
+            is_ending = due_s < math.inf or failed_s < math.inf
+            if reason and not is_ending:
                 self._announce_stop(reason)
                 due_s = min(now_s + self.lead_s / 2, end_s)
                 quiet_end_s = stop_times.choose_quiet_end_s(self.lead_s, now_s, end_s)
@@ -200,13 +212,14 @@ class SupervisedAttempt:
                     break
                 failed_s = now_s
             last_s = min(stopped_s + self.lead_s, end_s)
-            if self._must_end.is_set() or now_s > max(last_s, min(stopped_s, failed_s) + 1):
+            earliest_kill_s = min(stopped_s, failed_s) + _MIN_GRACE_S
+            if self._must_end.is_set() or now_s > max(last_s, earliest_kill_s):
                 log.warning("the program is killed; --signal-lead sets its time to save and exit")
                 break
         watcher.has_exited_cleanly = was_quiet and n_clean == len(links)
         if failures := set(codes.values()) - set(_STATES):
             # The loss of a peer only follows from another failure, and a signal explains most.
-            return max(failures - {errors.EXIT_PROCESS_LOST} or failures)
+            return max(failures - {errors.EXIT_PROCESS_LOST}, default=errors.EXIT_PROCESS_LOST)
         return max(codes.get(link, errors.EXIT_STOPPED) for link in links)
 
     def _announce_stop(self, reason: int) -> None:
@@ -218,7 +231,8 @@ class SupervisedAttempt:
 
     def _scan(self, watcher: SaveWatcher, lease: RunFolderLock) -> None:
         """Poll the saves, and rewrite status.json whenever they change, which --stall observes."""
-        noted_s = pause_s = 0.0
+        noted_s = 0.0
+        pause_s = 0.0
         while not self._must_end.wait(pause_s):
             start_s = time.monotonic()
             try:
@@ -231,7 +245,8 @@ class SupervisedAttempt:
                 self._must_end.set()
             except OSError as error:  # the program removes old checkpoints meanwhile
                 log.debug("the checkpoints were not listed: %s", error)
-            pause_s = min(max(_SCAN_S, 20 * (time.monotonic() - start_s)), 60)
+            scan_s = time.monotonic() - start_s
+            pause_s = min(max(_SCAN_S, _PAUSE_PER_SCAN_TIME * scan_s), _MAX_SCAN_PAUSE_S)
 
     def _note_checkpoint(self, newest: Checkpoint | None) -> int:
         """Name a checkpoint in the next status, and return its number."""

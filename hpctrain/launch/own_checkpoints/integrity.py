@@ -21,6 +21,7 @@ QUIET_S = 5.0
 """A save is over once nothing has been written for this long."""
 TENSOR_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors")
 _ZIP_MAGIC = b"PK\x03\x04"
+_LENGTH_BYTES = 8  # a safetensors file begins with the length of its header
 _MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 _MARKER = re.compile(r"\.metadata|[._]?(completed?|done|(commit_)?success)(\.txt)?", re.IGNORECASE)
 _MEGATRON_MARKER = "latest_checkpointed_iteration.txt"
@@ -55,7 +56,7 @@ def is_archive(path: str) -> bool:
 
 
 def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save]) -> str:
-    """Name what a save lacks although no finished one of its series does, or return "". Local."""
+    """Name a marker or large file that earlier saves have and this one lacks, or "". Local."""
     if any(map(_is_marked_complete, save)):
         return ""
     if any(map(_is_marked_complete, previous)) or _list_markers(previous) - _list_markers(save):
@@ -111,7 +112,8 @@ def _is_marked_complete(match: Checkpoint) -> bool:
 
 def _name_file(path: str, match: Checkpoint) -> str:
     """Return the name that a file has in every save of its series."""
-    return mask_numbers(path[len(match.path) + 1 :] or os.path.basename(path))
+    within_folder = path[len(match.path) + 1 :]  # empty if the match is a file
+    return mask_numbers(within_folder or os.path.basename(path))
 
 
 def _list_sizes(save: Save) -> Iterator[tuple[str, int]]:
@@ -136,21 +138,27 @@ def _may_be_empty(path: str, match: Checkpoint, save: Save, record: SaveRecord) 
     """Return True if a program seems to leave this tensor file empty on purpose."""
     entry = record[match]
     name = _name_file(path, match)
-    was_emptied = path.removeprefix(match.path) in entry.checksums
-    was_emptied |= entry.n_large < entry.outlived_n_large
-    if was_emptied or not any(size for _, size in _list_sizes(save)):
+    had_content = path.removeprefix(match.path) in entry.checksums
+    has_lost_large_files = entry.n_large < entry.outlived_n_large
+    if had_content or has_lost_large_files or not any(size for _, size in _list_sizes(save)):
         return False
 
-    def list_namesakes(other: Save) -> list[bool]:
+    def list_has_content(other: Save) -> list[bool]:
+        """Return for each of a save's files with this name whether it has content."""
         return [size > 0 for other_name, size in _list_sizes(other) if other_name == name]
 
-    n_filled = sum(list_namesakes(save))
-    others = [
-        s for s in record.list_saves() if s != save and entry.kind in {record[m].kind for m in s}
-    ]
+    n_filled = list_has_content(save).count(True)
+    others = []
+    for other_save in record.list_saves():
+        kinds = {record[other_match].kind for other_match in other_save}
+        if other_save != save and entry.kind in kinds:
+            others.append(other_save)
     # The oldest counts too, because a full disk empties the same file in many saves.
-    if namesakes := list(filter(None, map(list_namesakes, others[:1] + others[-3:]))):
-        return all(not all(filled) and sum(filled) <= n_filled for filled in namesakes)
+    oldest_and_latest = others[:1] + others[-3:]
+    comparable = [filled for filled in map(list_has_content, oldest_and_latest) if filled]
+    if comparable:
+        # Each of them must have such an empty file too, and no more filled ones than this save.
+        return all(False in filled and filled.count(True) <= n_filled for filled in comparable)
     if record.has_failed and match.path == record.resumed:
         return _is_marked_complete(match)
     times = [(record[s[0]].attempt, record[s[0]].content_ns) for s in others]
@@ -172,20 +180,23 @@ def _count_files(save: Save, within_s: float) -> Counter[str]:
             if file.st_mtime <= saved_s + within_s:
                 name = mask_numbers(path.removeprefix(f"{match.path}/"))
                 counts[name] += 1
-                counts[f"{name}'s content"] += file.st_size > 0
+                if file.st_size > 0:
+                    counts[f"{name}'s content"] += 1
     return counts
 
 
 def _is_cut(path: Path) -> bool:
     with path.open("rb") as file:
-        head = file.read(8)
+        head = file.read(_LENGTH_BYTES)
         try:
             if path.suffix == ".safetensors":
                 header_bytes = int.from_bytes(head, "little")
                 header = json.loads(file.read(min(header_bytes, _MAX_HEADER_BYTES)))
-                ends = [header[name]["data_offsets"][1] for name in {*header} - {"__metadata__"}]
-                return path.stat().st_size < 8 + header_bytes + int(max(ends, default=0))
-            if _ZIP_MAGIC.startswith(head[:4]):
+                tensors = set(header) - {"__metadata__"}
+                ends = [header[name]["data_offsets"][1] for name in tensors]
+                expected_bytes = _LENGTH_BYTES + header_bytes + int(max(ends, default=0))
+                return path.stat().st_size < expected_bytes
+            if _ZIP_MAGIC.startswith(head[: len(_ZIP_MAGIC)]):
                 zipfile.ZipFile(file).close()  # reads the directory, which is written last
         except (zipfile.BadZipFile, ValueError, LookupError, TypeError):
             return True

@@ -20,6 +20,7 @@ _UNITS = {"epoch": "epoch|ep", "step": "steps?|iter|iteration|updates?"}
 _NO_COUNTER = re.compile(r"\d+\.[\d.]*\d(e-?\d+)?|(?<![a-z])(v|version|rank|seed|run|fold)[-_]?\d+")
 """Metrics and other numbers that do not count a training's progress."""
 _BARE_NUMBER = re.compile(r"(?:(?<![a-z\d=])|ckpt|checkpoint|model)(\d{1,9})(?![a-z\d])")
+"""A number without a unit, as in checkpoint-500 or model7.pt, but not in resnet50 or acc=93."""
 
 
 class Position(NamedTuple):
@@ -80,7 +81,8 @@ class Checkpoint:
             if position := _parse_labeled_numbers(name):
                 return position
             numbers = _BARE_NUMBER.findall(_NO_COUNTER.sub("", name))
-            for constant in _BARE_NUMBER.findall(re.sub(r"\[.*?\]", "*", self.pattern.name)):
+            pattern_without_ranges = re.sub(r"\[.*?\]", "*", self.pattern.name)  # such as [0-9]
+            for constant in _BARE_NUMBER.findall(pattern_without_ranges):
                 if constant in numbers:  # as in vit_b_16_*.pt
                     numbers.remove(constant)
             # Several numbers may be a date, and that of an enclosing folder a job's id.

@@ -114,6 +114,7 @@ class _Program:
         self.trainers = found or self.trainers
 
     def has_trainers(self) -> bool:
+        # A process that has ended has no start time.
         self.trainers = list(filter(get_process_start_ticks, self.trainers))
         return bool(self.trainers)
 
@@ -128,14 +129,17 @@ class _Program:
 
     def signal_everything(self, number: int) -> None:
         roots = [self.child.pid] if self.child.poll() is None else []
-        roots += self.trainers if self.has_trainers() else []
+        if self.has_trainers():
+            roots += self.trainers
         tree.signal_all([pid for root in roots for pid in tree.list_tree(root)], number)
 
 
 def _watch_program(
     program: _Program, witness: subprocess.Popen[bytes], link: Connection, stop: StopRequestWatcher
 ) -> int:
-    is_stopping = was_signaled = has_reported = False
+    is_stopping = False
+    was_signaled = False
+    has_reported = False
     search_s = 0.0
     wrapper_end_s = math.inf
     while True:
@@ -143,6 +147,7 @@ def _watch_program(
             if (message := receive(link)) != STOP:
                 return int(message)
             is_stopping = True
+            # If the witness has died of the signal, the program has received it too.
             if program.child.poll() is None and witness.poll() != -program.stop_signal:
                 program.stop()
                 was_signaled = True
@@ -172,5 +177,6 @@ def _watch_program(
                 code = errors.EXIT_STOPPED
             if code < 0:
                 errors.warn_user(f"{os.uname().nodename}: the program has died of signal {-code}")
-            send(link, code if code >= 0 else 128 - code)
+                code = 128 + abs(code)  # as a shell reports a signal
+            send(link, code)
             has_reported = True

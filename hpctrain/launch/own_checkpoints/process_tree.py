@@ -21,14 +21,20 @@ _LOADER_WORKER = "pt_data_worker"
 
 def list_children(pid: int) -> list[int]:
     """Return the processes that any thread of a process has started. Local."""
-    return [int(word) for p in glob(f"/proc/{pid}/task/*/children") for word in _read(p).split()]
+    children = []
+    for path in glob(f"/proc/{pid}/task/*/children"):
+        children += [int(word) for word in _read(path).split()]
+    return children
 
 
 def list_tree(pid: int, without: Iterable[int] = ()) -> list[int]:
     """Return a process and its descendants, parents first, but no branch of `without`. Local."""
     if pid in without:
         return []
-    return [pid, *(found for child in list_children(pid) for found in list_tree(child, without))]
+    pids = [pid]
+    for child in list_children(pid):
+        pids += list_tree(child, without)
+    return pids
 
 
 def find_handlers(pid: int, number: int) -> list[int]:
@@ -37,8 +43,8 @@ def find_handlers(pid: int, number: int) -> list[int]:
     found = re.search(r"SigCgt:\s*(\w+)", status)
     if not found or _LOADER_WORKER in status:
         return []
-    mask = int(found[1], 16)
-    caught = {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+    mask = int(found[1], 16)  # bit 0 stands for signal 1
+    caught = {bit + 1 for bit in range(mask.bit_length()) if mask & (1 << bit)}
     # A shell with an EXIT trap and a helper written in Go catch all signals, even this obscure one.
     catches_all = signal.SIGVTALRM in caught
     if number in caught and not catches_all:

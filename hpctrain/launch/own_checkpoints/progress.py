@@ -34,7 +34,7 @@ def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) 
     complete_record(record, pattern, run)
     choice = choose_checkpoint(record)
     attempt = choice.newest.entry.last_writer if choice.newest else 0
-    last_attempt = before.get(_ATTEMPT, [0])[0]
+    last_attempt = before[_ATTEMPT][0] if _ATTEMPT in before else 0
     positions = {**before, _ATTEMPT: [max(attempt, last_attempt)]}
     has_advanced = attempt > last_attempt
     is_proven = False
@@ -60,7 +60,8 @@ def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
     if any(match.position.unit and record[match].is_reused for match in written):
         return False
     # Such a program may get a little further by chance, but rewrites all on its way.
-    return is_repeated(newest) or sum(map(is_repeated, written)) > 1
+    repeated = [match for match in written if is_repeated(match)]
+    return is_repeated(newest) or len(repeated) > 1
 
 
 def _identify_series(match: Checkpoint) -> tuple[str, str]:

@@ -45,6 +45,7 @@ class Entry:
     changed_s: float = 0
     """When the stamp last changed, by the clock of rank 0."""
     is_outlived: bool = False
+    """True if the program ran on after writing it, so that it is probably complete."""
     outlived_ns: Sequence[int] = (0, 0)
     """`first_ns` and `saved_ns` of the last outlived version, for a folder that is overwritten."""
     outlived_n_large: int = 0
@@ -126,7 +127,10 @@ def read_record(run: Path) -> SaveRecord:
     except FileNotFoundError:
         return SaveRecord()
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise DataError(f"{path} is damaged ({error}). Remove it to go by file times") from None
+        raise DataError(
+            f"{path} is damaged ({error}). Remove it, and hpctrain will order the checkpoints by "
+            "their file times"
+        ) from None
 
 
 def write_record(run: Path, record: SaveRecord) -> None:

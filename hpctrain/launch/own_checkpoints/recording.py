@@ -71,7 +71,10 @@ def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[C
     saves = record.list_saves()
     unnumbered = [save for save in saves if not save[0].position.unit]
     # A save may go on after a pause, in which a log that matches has become the last match.
-    latest = [*{record[save[-1]].kind: save for save in saves}.values(), *unnumbered[-1:]]
+    latest_by_kind = {record[save[-1]].kind: save for save in saves}
+    latest = list(latest_by_kind.values())
+    if unnumbered:
+        latest.append(unnumbered[-1])
     for save in saves:
         last = record[save[-1]]
         is_recent = last.attempt == record.attempt and not last.is_outlived
@@ -121,9 +124,8 @@ def _record_changes(
     writers = {match.path: find_writer(match) for match in changed}
     updates = {}
     for match in changed:
-        entry = updates[match.path] = _describe_files(
-            match, record.entries.get(match.path, Entry())
-        )
+        entry = _describe_files(match, record.entries.get(match.path, Entry()))
+        updates[match.path] = entry
         # Old checkpoints of other runs may be many, so they are not read.
         if entry.attempt or any(writers[match.path]):
             entry.checksums = content.sample_checksums(match, entry)
@@ -144,7 +146,9 @@ def _record_changes(
             entry = replace(entry, attempt=attempt, ranks=ranks, is_outlived=False)
             written.append(match)
             if old and old.attempt == attempt and old.first_ns != entry.first_ns:
-                entry.is_reused |= any(record[last].save != old.save for last in numbered[-1:])
+                has_later_save = numbered and record[numbered[-1]].save != old.save
+                if has_later_save:
+                    entry.is_reused = True
         elif attempt and entry.n_large < old.n_large:  # it is being removed
             entry.is_outlived = False
         updates[match.path] = entry
@@ -156,9 +160,14 @@ def _record_changes(
     siblings = Counter(position.numbers for position in positions)
     open_saves = {_identify_save(m, record[m], siblings): record[m].save for m in open_matches}
     # The newest save may go on after a pause, as when one rank is slow.
-    paused_saves = {(record[m].attempt, m.position): record[m].save for m in numbered[-1:]}
+    paused_saves = {}
+    if numbered:
+        newest = numbered[-1]
+        paused_saves[record[newest].attempt, newest.position] = record[newest].save
     shards = [save[-1] for save in earlier_saves if _SHARD_INDEX.search(save[-1].path)]
-    paused_shards = {_identify_shards(m, record): record[m].save for m in shards[-1:]}
+    paused_shards = {}
+    if shards:
+        paused_shards[_identify_shards(shards[-1], record)] = record[shards[-1]].save
     written = _sort_touched(written, record)
     last_order = max((entry.order for entry in record.entries.values()), default=0)
     record.entries |= updates
@@ -253,7 +262,9 @@ def _identify_save(match: Checkpoint, entry: Entry, siblings: Counter[tuple[int,
     """Return what the matches of one save share: their attempt, and all but a shard's index."""
     unit, numbers, others = match.position
     if not unit:
+        # A number below the world size may be a rank, and is left out.
         shared = re.sub(r"\d+", lambda n: "" if int(n[0]) < entry.ranks else n[0], match.path)
         return entry.attempt, shared
     max_index = max(entry.ranks, siblings[numbers])
-    return entry.attempt, unit, numbers, *(number for number in others if number > max_index)
+    finer_counters = tuple(number for number in others if number > max_index)
+    return entry.attempt, unit, numbers, finer_counters

@@ -97,7 +97,8 @@ def _handle_rejections(
         # A program that finds its own checkpoint would fail on the same one for ever.
         is_in_the_way = record.has_failed and not gets_path
         is_outlived = all(record[match].is_outlived for match in item.save)
-        is_outlived &= not rejection.is_unfinished
+        if rejection.is_unfinished:
+            is_outlived = False
         if choice.newest is None and not _is_first_save(item, record):
             # It stays, so that the next submission does not start over.
             raise DataError(f"{text}, and no checkpoint is whole. Remove it to start over")
@@ -158,7 +159,8 @@ def find_rival(newest: Candidate, choice: Choice, record: SaveRecord) -> str:
     is_later = True
     for item in list_candidates(record):
         match = item.match
-        is_later &= match is not newest.match
+        if match is newest.match:
+            is_later = False  # the remaining candidates are older
         if match.path in rejected or is_best(match):
             continue
         if is_later:

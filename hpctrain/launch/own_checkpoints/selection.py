@@ -56,7 +56,7 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
     best = [item for item in candidates if is_best(item.match) and not _continues(item, last)]
     choice = Choice()
     unnumbered: list[Candidate] = []
-    for item in sorted(candidates, key=lambda item: item in best):
+    for item in sorted(candidates, key=lambda item: item in best):  # the best models come last
         if regular and unnumbered and item in best:
             break
         if inspects and (rejection := _inspect(item, candidates, record)):
@@ -71,7 +71,12 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
                 break
     # Without an alternative, a suspect is tried, as a plain batch script would.
     suspects = [rejection.candidate for rejection in choice.rejections if not rejection.is_proven]
-    choice.newest = next(filter(None, [*unnumbered, choice.numbered, *suspects]), None)
+    if unnumbered:
+        choice.newest = unnumbered[0]
+    elif choice.numbered:
+        choice.newest = choice.numbered
+    elif suspects:
+        choice.newest = suspects[0]
     return choice
 
 
@@ -87,7 +92,10 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     candidates = []
     for save in record.list_saves():
         matches = [match for match in save if record[match].kind in kinds]
-        if matches := [match for match in matches if not is_best(match)] or matches:
+        regular = [match for match in matches if not is_best(match)]
+        if regular:
+            matches = regular
+        if matches:
             limit = _MIN_SIZE_RATIO * max(record[match].size for match in matches)
             last = [match for match in matches if record[match].size >= limit][-1]
             candidates.append(Candidate(save, last, record[last]))
@@ -159,7 +167,9 @@ def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: S
     def list_names(save: Save) -> set[str]:
         names = [os.path.basename(match.path) for match in save]
         # A name such as ep0-ba1000 looks like a hash, and ep0-ba900 does not.
-        return {*map(integrity.mask_numbers, names), *(re.sub(r"\d+", "N", n) for n in names)}
+        without_hashes = {integrity.mask_numbers(name) for name in names}
+        without_digits = {re.sub(r"\d+", "N", name) for name in names}
+        return without_hashes | without_digits
 
     def drop_best(save: Save) -> Save:
         return [match for match in save if not is_best(match)]

@@ -5,19 +5,23 @@ from __future__ import annotations
 from hpctrain.control.stop_request import walltime_safety_margin_s
 from hpctrain.launch.own_checkpoints.integrity import QUIET_S
 
+_MIN_REQUEUE_S = 5
+_MAX_REQUEUE_S = 30
 _MAX_SHARE = 0.75
 """The share of a short attempt that may go to its stop, so that it still trains."""
 
 
 def get_requeue_s(lead_s: float) -> float:
     """Return the time that the job script needs before the limit. Local, pure."""
-    return min(max(lead_s / 4, 5), 30)
+    return min(max(lead_s / 4, _MIN_REQUEUE_S), _MAX_REQUEUE_S)
 
 
 def choose_save_s(lead_s: float, total_s: float) -> float:
-    """Return the `save_s` with which the deadline rule puts the wait ahead of the lead.
+    """Return the `save_s` that makes a stop begin early enough. Local, pure.
 
-    `total_s` is the attempt's whole time. `control/stop_request.py` has the rule. Local, pure.
+    A stop waits for a pause between saves, gives the program `lead_s`, and requeues the job.
+    `walltime_safety_margin_s` leaves twice `save_s` and a reserve for that, and is inverted here.
+    `total_s` is the attempt's whole time.
     """
     needed_s = lead_s + get_requeue_s(lead_s)
     if needed_s > _MAX_SHARE * total_s:
@@ -33,5 +37,8 @@ def choose_save_s(lead_s: float, total_s: float) -> float:
 def choose_quiet_end_s(lead_s: float, now_s: float, end_s: float) -> float:
     """Return how long to wait for quiet, if the program must have ended at `end_s`. Local, pure."""
     lead_start_s = end_s - lead_s
-    # If no time is left for both, a running save matters more than the whole lead.
-    return min(now_s + lead_s / 2, lead_start_s if lead_start_s >= now_s + QUIET_S else end_s)
+    latest_s = lead_start_s
+    if lead_start_s < now_s + QUIET_S:
+        # No time is left for both, and a running save matters more than the whole lead.
+        latest_s = end_s
+    return min(now_s + lead_s / 2, latest_s)

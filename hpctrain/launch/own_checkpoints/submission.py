@@ -20,11 +20,13 @@ from hpctrain.runs.status import read_status
 _EXAMPLE = "--resume-args '--resume {checkpoint}'"
 # With a dollar sign, a name in braces is a variable of a shell or of Hydra.
 _MISPLACED = r"(?<!\$)\{(checkpoint|ckpt)\}"
+# Any name in braces, or <checkpoint>, $ckpt, or the placeholder with only one brace.
 _MISSPELLED = r"(?<!\$)\{[\w -]*\}|[{<$](checkpoint|ckpt)(?![\w.:])|(?<![\w.])checkpoint\}"
-_DECORATED = r"[${]\{checkpoint\}"
+_DECORATED = r"[${]\{checkpoint\}"  # ${checkpoint} or {{checkpoint}}
 # Braces within a longer value may be the program's own template, as in {ckpt}-{epoch}.pt.
 _AS_PATH = r"""(^|[\s=])['"]?\{(checkpoint|ckpt)\}['"]?($|[\s/;])"""
 _AS_VALUE = r"""(^|[\s=])['"]?\{[\w -]*\}['"]?($|\s)"""
+# A misspelling that names the checkpoint, and is therefore refused.
 _NEAR_MISS = r"""(^|[\s=])['"]?[{<$](checkpoint|ckpt)|\s\$\{(checkpoint|ckpt)\}|checkpoint\}"""
 # A loop without a list reads a shell's arguments too, and a script sourced last inherits them.
 _READS_ARGUMENTS = (
@@ -45,7 +47,9 @@ def review_submission(job: BatchJob) -> list[str]:
     _check_placeholder(job, own.resume_args)
     if own.resume_args:
         _check_shell_command(job.user_argv, own.resume_args)
-    limit = job.max_attempts * (1 if job.counts_all_attempts else TOTAL_ATTEMPTS_FACTOR)
+    limit = job.max_attempts
+    if not job.counts_all_attempts:
+        limit *= TOTAL_ATTEMPTS_FACTOR
     if job.after_stop != "exit":
         warn_user(f"the job ends after at most {limit} attempts in total (--max-attempts)")
     warn_user(
@@ -61,7 +65,8 @@ def review_submission(job: BatchJob) -> list[str]:
 def _check_placeholder(job: BatchJob, resume_args: tuple[str, ...]) -> None:
     """Refuse braces that stand for the checkpoint but are not filled in, and warn of others."""
     text = " ".join(resume_args)
-    for word in (*job.user_argv, *map("=".join, job.environment.items())):
+    assignments = [f"{name}={value}" for name, value in job.environment.items()]
+    for word in (*job.user_argv, *assignments):
         if re.search(_MISPLACED, word):
             problem = (
                 f"{word}: the checkpoint's path is filled in only in --resume-args, not in the "
@@ -100,8 +105,11 @@ def _check_shell_command(argv: tuple[str, ...], resume_args: tuple[str, ...]) ->
             text, *arguments = argv[start:]
             if _gets_resume_args(text, arguments, resume_args):
                 return
-            text += "" if re.search(_READS_ARGUMENTS, text) else ' "$@"'
-            command = shlex.join([*argv[:start], text, *(arguments or [shell])])
+            if not re.search(_READS_ARGUMENTS, text):
+                text += ' "$@"'
+            if not arguments:
+                arguments = [shell]  # the first one becomes $0
+            command = shlex.join([*argv[:start], text, *arguments])
             raise UsageError(f"{shell} -c would drop --resume-args. Pass them on: -- {command}")
         elif not word.startswith("-") and not argv[index - 1].endswith("o"):  # as in -o pipefail
             shell = ""  # the following options are a script's

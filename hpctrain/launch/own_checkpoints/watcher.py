@@ -81,7 +81,8 @@ class SaveWatcher:
         with self._lock:
             if newest := self.poll():
                 # The pattern may name only one file of each save, and no temporary one.
-                paths = {*map(str, Path(newest.path).parent.iterdir())} - {*self._record.matches}
+                folder = Path(newest.path).parent
+                paths = {str(path) for path in folder.iterdir()} - set(self._record.matches)
                 if files := stat_files([path for path in paths if not LOG_NAME.fullmatch(path)]):
                     small_bytes = max(self._get_small_bytes(), _SMALL_NEIGHBOR_BYTES)
                     self._activity.note(_NEIGHBORS, files, small_bytes, self._clock())
@@ -93,7 +94,9 @@ class SaveWatcher:
             record = self._record
             # The last match to change may be a log, which is no candidate.
             saves = record.list_saves()[-1:]
-            saves += [item.save for item in list_candidates(record)[:1] if item.save not in saves]
+            candidates = list_candidates(record)
+            if candidates and candidates[0].save not in saves:
+                saves.append(candidates[0].save)
             own = [save for save in saves if record[save[-1]].attempt == record.attempt]
             return any(find_cut_file(save, record) for save in own)
 

@@ -205,7 +205,9 @@ def _add_own_progress(
             f". The numbers of {variables['checkpoints']} do not advance: if the program starts "
             "over each time, correct --resume-args"
         )
-    progress = history.progress + own.has_advanced
+    progress = history.progress
+    if own.has_advanced:
+        progress += 1
     return replace(
         attempt,
         progress=progress,

@@ -198,7 +198,7 @@ def explain_used_attempts(number: int, limits: Limits, history: History) -> str:
 def choose_nodes(usable: Sequence[str], limits: Limits, failures: Mapping[str, int]) -> list[str]:
     """Choose the nodes that train, and prefer those that have failed least. Local, pure."""
     ranked = sorted(usable, key=lambda node: failures.get(node, 0))
-    n_fit = sum(failures.get(node, 0) < _MAX_NODE_FAILURES for node in usable)
+    n_fit = len([node for node in usable if failures.get(node, 0) < _MAX_NODE_FAILURES])
     count = min(n_fit, limits.nodes) if n_fit >= limits.min_nodes else limits.nodes
     chosen = set(ranked[:count])
     return [node for node in usable if node in chosen]
@@ -434,7 +434,8 @@ def _place_retry(attempt: Attempt, code: int, limits: Limits, history: History) 
 def _choose_pause_s(failures: int) -> int:
     if failures == 1:
         return 0
-    return min(_SECOND_PAUSE_S << (failures - 2), _MAX_PAUSE_S)
+    pause_s: int = _SECOND_PAUSE_S * 2 ** (failures - 2)  # it doubles with each failure
+    return min(pause_s, _MAX_PAUSE_S)
 
 
 def _describe_failure(attempt: Attempt) -> str:

@@ -207,7 +207,9 @@ class AbortAllRanksGuard:
         if not self._exits.is_open:
             return
         error = self._find_missed_exception()
-        code = recorded_exit_code() or (1 if error else 0)  # Python's code for an exception
+        code = recorded_exit_code()
+        if error and not code:
+            code = 1  # Python's code for an exception
         if not code:
             self._exits.wait_for_end(0)
             if self._exits.largest_code:
@@ -304,9 +306,10 @@ class AbortAllRanksGuard:
 
         The exit is normal only if all ranks raised the same usage, configuration or data error.
         """
-        if isinstance(error, _USER_ERRORS) and self._exits.wait_for_same_error(
+        is_common_user_error = isinstance(error, _USER_ERRORS) and self._exits.wait_for_same_error(
             _format_error(error), _SAME_ERROR_TIMEOUT_S
-        ):
+        )
+        if is_common_user_error:
             message = _format_error(error) if self._rank == 0 else None
             code = exit_code_for_exception(error)
             report_failure(error)

@@ -20,7 +20,7 @@ def record_failed_nodes(hosts: Iterable[str], n_nodes: int) -> None:
     more likely the network or the program.
     """
     names = {host.partition(".")[0] for host in hosts}
-    if 0 < 2 * len(names) <= n_nodes:
+    if names and len(names) <= n_nodes / 2:
         _append_names(names)
 
 

@@ -59,7 +59,7 @@ class HeartbeatRoutes:
         self._clock = clock
         self._relay, *others = topology.ranks_on_node(topology.node_of[rank])
         self._members = others if rank == self._relay else []
-        self._relays = {r for r, local in enumerate(topology.local_ranks) if r and not local}
+        self._relays = {ranks[0] for ranks in topology.ranks_by_node} - {0}
         self._is_first_beat = True
         self.root_beat_at_s = self._clock()
         no_status: tuple[RankProgressStatus | None, float] = (None, self.root_beat_at_s)
@@ -103,7 +103,7 @@ class HeartbeatRoutes:
         for rank in partners:
             self._post(rank, _GOODBYE)
         deadline_s = time.monotonic() + _GOODBYE_TIMEOUT_S
-        while not self.departed >= partners and time.monotonic() < deadline_s:
+        while not partners.issubset(self.departed) and time.monotonic() < deadline_s:
             self._receive()
             time.sleep(0.001)
 

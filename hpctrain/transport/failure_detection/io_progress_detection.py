@@ -107,8 +107,10 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
     """
     folder = Path(f"/proc/{pid}")
     caller = str(threading.get_native_id())
-    read = cpu_ns = timeslices = 0
-    pages = int((folder / "statm").read_text().split()[1])
+    read = 0
+    cpu_ns = 0
+    timeslices = 0
+    pages = int((folder / "statm").read_text().split()[1])  # the field "resident"
     children: list[str] = []
     for thread in (folder / "task").iterdir():
         ignored = () if thread.name == folder.name else (FileNotFoundError, ProcessLookupError)
@@ -116,7 +118,7 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
             children += (thread / "children").read_text().split()
             is_gloo = (thread / "comm").read_bytes().strip() == _GLOO_THREAD_NAME
             if thread.name != caller and thread.name not in _IGNORED_THREADS and not is_gloo:
-                read += int((thread / "io").read_text().split()[1])
+                read += int((thread / "io").read_text().split()[1])  # the value of "rchar"
                 schedstat = (thread / "schedstat").read_text().split()
                 cpu_ns += int(schedstat[0])
                 timeslices += int(schedstat[2])
@@ -124,4 +126,9 @@ def _sum_process_tree_counters(pid: int) -> _ProcessUsageCounters:
     for child in children:
         with suppress(OSError):
             counters.append(_sum_process_tree_counters(int(child)))
-    return _ProcessUsageCounters(*map(sum, zip(*counters, strict=True)))
+    return _ProcessUsageCounters(
+        read_bytes=sum(process.read_bytes for process in counters),
+        pages=sum(process.pages for process in counters),
+        cpu_s=sum(process.cpu_s for process in counters),
+        timeslices=sum(process.timeslices for process in counters),
+    )

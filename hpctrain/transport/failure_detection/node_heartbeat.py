@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import secrets
 import selectors
@@ -27,7 +28,8 @@ from hpctrain.units import parse_duration_s
 NODE_TIMEOUT_ENV = "HPCTRAIN_NODE_TIMEOUT"
 """Environment variable for the time without a keepalive reply after which a node is lost."""
 _NODE_TIMEOUT_S = 20
-_TIMEOUT_RANGE_S = 4, 86_400
+_MIN_TIMEOUT_S = 4
+_MAX_TIMEOUT_S = 86_400
 _KEEPALIVE_INTERVALS = 4
 _CONNECT_TIMEOUT_S = 5.0
 _HANDSHAKE_TIMEOUT_S = 1.0
@@ -35,6 +37,8 @@ _HANDSHAKE_TIMEOUT_S = 1.0
 _HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 """Errors for a host that does not respond; a connection reset comes from a live host."""
 _ACK = b"+"
+_RANK_CHARS = 9
+"""A node greets rank 0 with the token and its own rank, which is padded to this width."""
 
 
 def read_node_timeout_s() -> int:
@@ -45,7 +49,8 @@ def read_node_timeout_s() -> int:
     """
     value = os.environ.get(NODE_TIMEOUT_ENV) or _NODE_TIMEOUT_S
     with contextlib.suppress(ValueError):
-        if _TIMEOUT_RANGE_S[0] <= (timeout_s := parse_duration_s(value)) <= _TIMEOUT_RANGE_S[1]:
+        timeout_s = parse_duration_s(value)
+        if _MIN_TIMEOUT_S <= timeout_s <= _MAX_TIMEOUT_S:
             return round(timeout_s)
     raise UsageError(f"{NODE_TIMEOUT_ENV}={value}: give a duration from 4 s to 24h, such as 2m")
 
@@ -70,7 +75,7 @@ class NodeFailureDetector:
         self.lost_hosts: list[str] = []
         """The hosts that have stopped responding."""
         self._on_loss = on_loss
-        self._keepalive_s = -(-read_node_timeout_s() // _KEEPALIVE_INTERVALS)
+        self._keepalive_s = math.ceil(read_node_timeout_s() / _KEEPALIVE_INTERVALS)
         self._peers: dict[socket.socket, str] = {}
         self._closed = False
         self.n_nodes = nodes = comm.topology.n_nodes
@@ -86,7 +91,7 @@ class NodeFailureDetector:
         if comm.rank in leaders and address:
             try:
                 peer = socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S)
-                peer.sendall(f"{token} {comm.rank:8}".encode())
+                peer.sendall(f"{token}{comm.rank:{_RANK_CHARS}}".encode())
                 self._enable_keepalive_and_track(peer, hosts[0])
             except OSError as error:
                 problem = f"{hosts[comm.rank]} cannot reach {address}:{port} ({error})"
@@ -94,7 +99,7 @@ class NodeFailureDetector:
         problems = comm.allgather_json(problem)
         if server:
             with server:
-                count = sum(not problems[rank] for rank in leaders)
+                count = len([rank for rank in leaders if not problems[rank]])
                 self._accept_node_connections(server, token, count, hosts)
         self.note = next(filter(None, problems), self.note)
         if self._peers:
@@ -124,14 +129,15 @@ class NodeFailureDetector:
                 return
             try:
                 peer.settimeout(_HANDSHAKE_TIMEOUT_S)
-                greeting = peer.recv(len(token) + 9, socket.MSG_WAITALL).decode()
-                if greeting[: len(token)] != token:
+                greeting = peer.recv(len(token) + _RANK_CHARS, socket.MSG_WAITALL).decode()
+                if not greeting.startswith(token):
                     raise ValueError("wrong token")
                 peer.sendall(_ACK)
             except (OSError, ValueError):
                 peer.close()
             else:
-                self._enable_keepalive_and_track(peer, hosts[int(greeting[len(token) :])])
+                rank = int(greeting.removeprefix(token))
+                self._enable_keepalive_and_track(peer, hosts[rank])
 
     def _enable_keepalive_and_track(self, peer: socket.socket, host: str) -> None:
         """Enable TCP keepalive on a connection, and add it to the monitored ones."""

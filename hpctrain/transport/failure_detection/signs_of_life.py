@@ -23,7 +23,7 @@ from hpctrain.transport.failure_detection.thread_stacks import (
     module_name,
 )
 
-_POLLING_PACKAGES = sys.stdlib_module_names - {"__main__"} | {"torch", "hpctrain", "horovod"}
+_POLLING_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {"torch", "hpctrain", "horovod"}
 _WORKING_MODULES = (
     "torch.nn.modules.",
     "hpctrain.custom_loop.loader.",
@@ -81,7 +81,8 @@ class LifeMonitor:
                 # The function that the script has called lasts, while deeper ones may poll.
                 called = stack[max(stack.index(own[0]) - 1, 0)]
                 # The mark is a flag that only tracers read. A reference would keep tensors alive.
-                has_new_call |= not called.f_trace_opcodes
+                if not called.f_trace_opcodes:
+                    has_new_call = True
                 called.f_trace_opcodes = True
         signs += [frame.f_lasti for frame in frames]
         before = self._signs
@@ -94,11 +95,12 @@ class LifeMonitor:
             return False
         before = self._variables
         self._variables = [hash_variables(frame) for frame in frames]
-        return before not in (None, self._variables)
+        return before is not None and before != self._variables
 
 
 def is_script_in_loop(thread: int) -> bool:
     """Return True if any of the script's frames in a thread is inside `for` or `while`. Local."""
+    # A loop is a backward jump over the instruction that the frame is executing.
     return any(
         jump.opcode in dis.hasjrel + dis.hasjabs and jump.argval <= frame.f_lasti <= jump.offset
         for frame in filter(_is_script_frame, get_all_thread_stacks().get(thread, []))
@@ -118,10 +120,11 @@ def _count_output(task: Path, idle_s: float) -> int:
     """
     n_bytes = 0
     with suppress(OSError):  # it has ended, or the system has no such counters
-        n_bytes += int((task / "io").read_text().split()[3])
+        n_bytes += int((task / "io").read_text().split()[3])  # the value of "wchar"
         for pid in (task / "children").read_text().split():
             child = Path(f"/proc/{pid}/task/{pid}")
-            start_ticks = int((child / "stat").read_bytes().rpartition(b")")[2].split()[19])
+            fields_after_name = (child / "stat").read_bytes().rpartition(b")")[2].split()
+            start_ticks = int(fields_after_name[19])  # "starttime" in proc(5)
             age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
             if age_s < idle_s + 1:  # the two clocks were not read at the same moment
                 n_bytes += _count_output(child, idle_s)

@@ -116,7 +116,8 @@ def diagnose_stall(
     if stalled_s < warn_s:
         return None
     stalled = [rank for rank, seconds in enumerate(idle_s) if seconds >= warn_s]
-    furthest = max(((waits[r].step, waits[r].bucket) for r in stalled if r in waits), default=None)
+    positions = [(waits[rank].step, waits[rank].bucket) for rank in stalled if rank in waits]
+    furthest = max(positions, default=None)
     waiting: dict[tuple[str, int], list[int]] = defaultdict(list)
     missing: list[int] = []
     for rank in stalled:
@@ -157,7 +158,10 @@ def _describe_missing(
     groups: dict[tuple[object, ...], list[int]] = defaultdict(list)
     for rank in missing:
         status = heartbeats[rank].status
-        place = (status.phase_and_step_text, "" if silent[rank] else status.at) if status else ()
+        place: tuple[str, ...] = ()
+        if status:
+            line = "" if silent[rank] else status.at
+            place = (status.phase_and_step_text, line)
         groups[place].append(rank)
     ordered = sorted(groups.values(), key=lambda ranks: (not silent[ranks[0]], len(ranks)))
     prefix = "missing: " if len(hosts) > 1 else ""

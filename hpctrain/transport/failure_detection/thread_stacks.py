@@ -24,7 +24,7 @@ _DISK_IO_MODULE = "hpctrain.transport.private_tmpdir"
 _BACKWARD_MODULE = "torch.autograd.graph"
 _DDP_MODULES = (_BACKWARD_MODULE, "torch.nn.parallel.distributed")
 """Modules from which DistributedDataParallel enters its collectives, which run in C++."""
-_SKIPPED = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
+_SKIPPED = frozenset((sys.stdlib_module_names - {"__main__"}) | {"torch", "numpy"})
 _LOOP_WRAPPERS = "hpctrain.custom_loop."
 
 _LOCK = threading.Lock()
@@ -109,8 +109,9 @@ def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bo
     if uses_ddp and stack and module_name(stack[0]) in _DDP_MODULES:
         return True, line
     for hook_stack in _backward_hook_stacks(stack, stacks):
-        if (hook := _find_comm_call_in_stack(hook_stack))[0]:
-            return hook
+        hook_waits, hook_line = _find_comm_call_in_stack(hook_stack)
+        if hook_waits:
+            return True, hook_line
     return waits, line
 
 

@@ -60,6 +60,7 @@ HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 _HEARTBEAT_TIMEOUT_S = 90.0
 _STALL_ENV = "HPCTRAIN_STALL"
 _MIN_BEATS_PER_STALL = 10
+_MAX_NAMED_RANKS = 4
 _REPEATED_STALL_FACTOR = 4
 """A stall that recurs at one place may be a long call, and gets this many times the limit."""
 
@@ -147,7 +148,7 @@ class Watchdog:
         self._step = -1 if startup_phase else 0
         self._phase = "start"
         self._bucket_index = -1
-        self._startup_phase = startup_phase or str
+        self._startup_phase = startup_phase or (lambda: "")
         self._activity = ProcessActivityMonitor()
         self._limits_only_startup = comm.size == 1 and startup_phase is not None
         """True if `abort_s` ceases to apply at the first step."""
@@ -197,7 +198,8 @@ class Watchdog:
         if not self._stall_s:
             return
         self._record_stall = record_stall
-        self._limits_only_startup |= replaces_abort_s
+        if replaces_abort_s:
+            self._limits_only_startup = True
         if self._comm.size == 1 and self._thread is None:
             self._start_thread()
 
@@ -372,7 +374,8 @@ class Watchdog:
             }
         else:
             beat_at_s = {0: self._routes.root_beat_at_s}
-            limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
+            if rank > 1:  # the others wait longer, so that rank 1 reports it for all
+                limit_s += 3 * self._heartbeat_s
         lost = [
             other
             for other, at_s in beat_at_s.items()
@@ -380,8 +383,9 @@ class Watchdog:
         ]
         if not lost:
             return None
-        suffix = f" and {len(lost) - 4} more" if len(lost) > 4 else ""
-        names = ", ".join(f"rank {r} ({self._comm.topology.hosts[r]})" for r in lost[:4])
+        named, unnamed = lost[:_MAX_NAMED_RANKS], lost[_MAX_NAMED_RANKS:]
+        suffix = f" and {len(unnamed)} more" if unnamed else ""
+        names = ", ".join(f"rank {r} ({self._comm.topology.hosts[r]})" for r in named)
         message = (
             f"no heartbeat for {limit_s:.0f} s from {names}{suffix}: ending all "
             "ranks; the run can resume from its last checkpoint. If the process was only busy in "

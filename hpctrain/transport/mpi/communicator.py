@@ -262,7 +262,8 @@ class MpiCommunicator(CommunicatorBase):
             for segment, counts, starts in iter_segments_with_counts(buffer.reshape(-1), lengths):
                 shard = np.empty(counts[self.rank], buffer.dtype)
                 self._comm.Reduce_scatter(segment, shard, counts, MPI.SUM)
-                segment[starts[self.rank] :][: len(shard)] = shard
+                start = starts[self.rank]
+                segment[start : start + len(shard)] = shard
         self._count_allgather_bytes([length * buffer.itemsize for length in lengths])
 
     def allgather(self, buffer: np.ndarray) -> None:

@@ -81,7 +81,7 @@ class ExitChannel:
             for _ in range(_NUM_PROBES):
                 self._receive_codes()
                 time.sleep(_POLL_S)
-        return max(self._neighbor_codes.values(), key=abs)
+        return max(self._neighbor_codes.values(), key=abs)  # sys.exit(-1) has a negative code
 
     def _receive_codes(self) -> None:
         for rank in self._neighbor_codes:

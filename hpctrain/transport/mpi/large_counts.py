@@ -33,5 +33,7 @@ def iter_segments_with_counts(
     """
     edges = [0, *accumulate(counts)]
     for number, segment in enumerate(split_into_segments(vector_N)):
-        inside = [min(max(edge - number * MAX_COUNT, 0), len(segment)) for edge in edges]
-        yield segment, [stop - start for start, stop in pairwise(inside)], inside[:-1]
+        offset = number * MAX_COUNT
+        clipped_edges = [min(max(edge - offset, 0), len(segment)) for edge in edges]
+        lengths = [stop - start for start, stop in pairwise(clipped_edges)]
+        yield segment, lengths, clipped_edges[:-1]

@@ -55,7 +55,8 @@ def register_for_cleanup(
         release: Frees it collectively; must not refer to the users.
     """
     key: Key = comm.bcast((MPI.COMM_WORLD.Get_rank(), next(_serial)))
-    _RESOURCES[key] = FreeableMpiResource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
+    references = [weakref.ref(user) for user in users]
+    _RESOURCES[key] = FreeableMpiResource(key, comm.Get_size(), references, release)
     return _RESOURCES[key]
 
 
@@ -65,7 +66,8 @@ def free_unused_mpi_resources(world: MPI.Intracomm) -> None:
     unused = [r for r in _RESOURCES.values() if all(user() is None for user in r.users)]
     n_ranks: Counter[Key] = Counter()
     unmatched: Counter[Key] = Counter()
-    for key, messages in chain(*world.allgather([(r.key, r.unmatched) for r in unused])):
+    unused_by_rank = world.allgather([(resource.key, resource.unmatched) for resource in unused])
+    for key, messages in chain.from_iterable(unused_by_rank):
         n_ranks[key] += 1
         unmatched[key] += messages
     for resource in sorted(unused, key=lambda resource: resource.key):  # one order on all ranks

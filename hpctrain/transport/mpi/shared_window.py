@@ -6,6 +6,7 @@ checked first, because a rank that touches a page beyond it dies of SIGBUS.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -77,7 +78,8 @@ def _check_shm_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
 
     Collective, so that either all ranks raise `BackendError` or none.
     """
-    needed = comm.allreduce(-(-nbytes // _PAGE_BYTES) * _PAGE_BYTES) + _SPARE_BYTES
+    n_pages = math.ceil(nbytes / _PAGE_BYTES)
+    needed = comm.allreduce(n_pages * _PAGE_BYTES) + _SPARE_BYTES
     for folder in shared_memory_dirs():
         try:
             stats = os.statvfs(folder)

@@ -110,7 +110,8 @@ class HostRoutes:
         The groups together send each other 2 (G - 1) times the vector, whatever their sizes.
         """
         n_slices = len(self.group_of)
-        slices_MB = np.pad(vector_N, (0, -len(vector_N) % n_slices)).reshape(n_slices, -1)
+        padding = -len(vector_N) % n_slices  # up to the next multiple of n_slices
+        slices_MB = np.pad(vector_N, (0, padding)).reshape(n_slices, -1)
         summands = yield from self.to_leaders.send(slices_MB, tag)
         summands = yield from self.to_owners.send(_sum_by_slice(summands, len(self.led)), tag)
         sums_LB = yield from self.from_owners.send(_sum_by_slice(summands, 1), tag)

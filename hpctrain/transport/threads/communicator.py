@@ -204,7 +204,7 @@ class ThreadCommunicator(CommunicatorBase):
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         parts: list[bytes] = self.simulate_collective("allgather_bytes", bytes(payload), list)
-        self._count_allgather_bytes([8] * self.size)
+        self._count_allgather_bytes([8] * self.size)  # MPI gathers the int64 lengths first
         self._count_allgather_bytes(list(map(len, parts)))
         return list(parts)
 
@@ -282,7 +282,7 @@ class ThreadCommunicator(CommunicatorBase):
     ) -> tuple[AsyncOpHandle, _PendingCollective]:
         self.yield_to_other_ranks()
         number = self._calls
-        self._calls = self._calls + 1
+        self._calls += 1
         calls = self._group.collectives
         call = calls.setdefault(number, _PendingCollective(name))
         if call.name != name:

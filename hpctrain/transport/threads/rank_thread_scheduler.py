@@ -47,7 +47,7 @@ class _NumpyRngState:
     second call; that cache has to be read only if numbers were drawn.
     """
 
-    _MT19937_BYTES = 625 * 4
+    _MT19937_BYTES = 625 * 4  # 624 words of state, and the position in them
 
     def __init__(self) -> None:
         self._generator = copy.deepcopy(mtrand.get_bit_generator())

@@ -324,7 +324,7 @@ def test_without_mpirun_the_site_s_srun_starts_the_ranks(
     argv = printed_argv(capsys)
     assert argv[argv.index("srun") :][: 4 + len(way)] == ["srun", *way, "-n", "4", "apptainer"]
     write_echo_program(tools, "srun", "none")
-    with pytest.raises(BackendError, match="this srun starts no"):
+    with pytest.raises(BackendError, match="this srun cannot start"):
         app(["run", str(image), "--ranks", "4"], standalone_mode=False)
 
 

@@ -143,11 +143,11 @@ def test_user_script_under_pbs(fakes):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"node": 2}, r"submit\(node=...\): there are .*nodes"),
+        ({"node": 2}, r"submit\(node=...\): no such option; the options are .*nodes"),
         ({"seeds": "1-3"}, "once per run"),
-        ({"set": "lr.base=1"}, r"a list of texts, such as \['lr.base=1'\]"),
+        ({"set": "lr.base=1"}, r"a list of strings, such as \['lr.base=1'\]"),
         ({"scheduler": None}, "--scheduler slurm or pbs"),
-        ({"nodes": "4"}, r"submit\(nodes='4'\): a whole number"),
+        ({"nodes": "4"}, r"submit\(nodes='4'\): give a whole number"),
         ({"time": 3600}, "write 3600m or 3600s"),
         ({"mem": 1.5, "site": Path("generic-slurm"), "out": None}, "--mem '1.5'"),
         ({"config": {key: RUN[key] for key in RUN if key != "name"}}, "give it a name"),
