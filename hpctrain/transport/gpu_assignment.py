@@ -193,7 +193,7 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
             sharing = [rank for rank in ranks if used_gpu[rank] == shared]
             raise BackendError(
                 f"ranks {', '.join(map(str, sharing))} on {topology.hosts[ranks[0]]} compute on "
-                f"the same GPU, and {len(idle)} of that node do nothing. Put the model on the "
+                f"the same GPU, while {len(idle)} of that node stay idle. Put the model on the "
                 "rank's own GPU before hpctrain gets it: model.to(hpctrain.device())"
             )
 

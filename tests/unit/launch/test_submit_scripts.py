@@ -304,7 +304,7 @@ def test_gpu_type_can_be_requested():
     with pytest.raises(UsageError, match="--gpus-per-node a100:4: PBS has no such request"):
         render_job_script(job, Site(scheduler="pbs"))
     for wrong in ("-1", "a100", "4:a100", "a100:", ""):
-        with pytest.raises(UsageError, match="4, a100:4"):
+        with pytest.raises(UsageError, match="such as 4, .* such as a100:4"):
             parse_gpu_type_and_count(wrong)
 
 
