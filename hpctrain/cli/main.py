@@ -23,7 +23,7 @@ from hpctrain.cli import startup_timeout
 from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.cli.startup_output import mute_output, print_to_real_stderr
-from hpctrain.compat.moved_names import _import_moved_name
+from hpctrain.compat.moved_names import import_moved_name
 from hpctrain.errors import (
     EXIT_COMPLETE,
     EXIT_USAGE,
@@ -177,7 +177,7 @@ def __getattr__(name: str) -> Any:
     if name == "app":
         return _build_app(_ALL_COMMANDS)
     # This function replaces the one through which other modules provide their moved names.
-    return _import_moved_name(__name__, name)
+    return import_moved_name(__name__, name)
 
 
 def run_command_line(arguments: list[str]) -> int:

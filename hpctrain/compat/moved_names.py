@@ -201,6 +201,12 @@ MOVED = {
     "batch.adabatch:AdaBatch": "batch.config:AdaBatch",
     "batch.divebatch:DiveBatch": "batch.config:DiveBatch",
     "batch.goodput:Goodput": "batch.config:Goodput",
+    "cli.console_output:load_run_config": "cli.saved_config:load_run_config",
+    "cli.main:export": "cli.export_model:export",
+    "cli.main:logs": "cli.print_logs:logs",
+    "cli.main:status": "cli.show_status:status",
+    "cli.main:stop": "cli.stop_run:stop",
+    "cli.main:train": "cli.train:train",
     "compress.int4:Bfloat16Codec": "compress.int4.codec:Bfloat16Codec",
     "compress.int4:Codec": "compress.int4.codec:Codec",
     "compress.int4:Int4Codec": "compress.int4.codec:Int4Codec",
@@ -329,11 +335,11 @@ class _MovedAttributeLoader(Loader):
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         spec.loader = self._own_loader
         module = ModuleType(spec.name)
-        vars(module)["__getattr__"] = partial(_import_moved_name, spec.name)
+        vars(module)["__getattr__"] = partial(import_moved_name, spec.name)
         return module
 
 
-def _import_moved_name(module: str, name: str) -> Any:
+def import_moved_name(module: str, name: str) -> Any:
     """Return what `module.name` was in an earlier release, or raise `AttributeError`."""
     location = MOVED.get(f"{module.removeprefix(_PREFIX)}:{name}")
     if location is None:

@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 _Class = TypeVar("_Class", bound=type[Any])
 
+RENAMED_FIELDS_OF_DATA_SETS = {"doubt": "class_error", "question": "hint"}
+"""The current name of each field, by its name up to 0.7.0."""
 _FIELDS_INSERTED_INTO_DATA_SETS = (
     (),
     ("matched_by_value", "warnings"),  # since 0.4.0
@@ -33,7 +35,7 @@ _FIELDS_OF_PARTS = (
 
 
 def accept_released_field_orders(cls: _Class) -> _Class:
-    """Let `DataSets` take positional arguments in the order of any release.
+    """Let `DataSets` take the order and the names that its fields had in any release.
 
     Wherever two orders first differ, only one has a string or a dictionary, which tells them apart.
     """
@@ -47,6 +49,10 @@ def accept_released_field_orders(cls: _Class) -> _Class:
 
     @functools.wraps(init)
     def init_by_name(self: object, *args: Any, **kwargs: Any) -> None:
+        # The old name wins, because `dataclasses.replace` adds the unchanged value by the new one.
+        for old, new in RENAMED_FIELDS_OF_DATA_SETS.items():
+            if old in kwargs:
+                kwargs[new] = kwargs.pop(old)
         for inserted in _FIELDS_INSERTED_INTO_DATA_SETS:
             order = [name for name in annotations if name not in inserted]
             named = dict(zip(order, args, strict=False))
@@ -61,7 +67,16 @@ def accept_released_field_orders(cls: _Class) -> _Class:
         )
 
     cls.__init__ = init_by_name
+    for old, new in RENAMED_FIELDS_OF_DATA_SETS.items():
+        setattr(cls, old, _alias_of_field(new))
     return cls
+
+
+def _alias_of_field(name: str) -> property:
+    return property(
+        fget=lambda self: getattr(self, name),
+        fset=lambda self, value: setattr(self, name, value),
+    )
 
 
 def accept_released_parts(cls: _Class) -> _Class:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compat.renamed_methods import alias_renamed_methods
+from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
@@ -101,7 +101,7 @@ def build_exchange_and_optimizer(
             # This takes all ranks of the job, whereas the exchange knows only its replica's.
             register_horovod_process_sets(comm, horovod_groups, run.watchdog.warn_s)
         # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
-        exchange = alias_renamed_methods(run.exchange.build(context))
+        exchange = alias_exchange_names(run.exchange.build(context))
 
     optimizer: Optimizer | NoOpOptimizer
     if exchange.gives == "update":  # the exchange updates the parameters itself

@@ -54,7 +54,7 @@ def describe_learning_task(data: DataSets) -> str:
         text += f": {', '.join(names[:_MAX_CLASS_NAMES])}"
         if omitted > 0:
             text += f" and {omitted:,} more"
-    return "; ".join(filter(None, (text, data.question, *_describe_missing_classes(data))))
+    return "; ".join(filter(None, (text, data.hint, *_describe_missing_classes(data))))
 
 
 def _describe_missing_classes(data: DataSets) -> Iterator[str]:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpctrain.cli.main import export
+from hpctrain.cli.export_model import export
 from hpctrain.profiling.flops import count_flops
 from hpctrain.profiling.step_times import measure_steps
 from hpctrain.profiling.trace import read_trace

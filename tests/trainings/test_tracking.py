@@ -363,7 +363,7 @@ def test_other_objects_are_refused(tmp_path):
             raise AssertionError("track took it")
 
     run_threads(1, lambda comm: rank_program(comm, mean=nn.Linear(1, 1)))
-    with pytest.raises(RankError, match=r"has besides \['mean'\]"):
+    with pytest.raises(RankError, match=r"holds \['mean'\], which the script does not give"):
         run_threads(1, rank_program)
     with pytest.raises(RankError, match=r"lacks \['ema'\]") as caught:
         run_threads(1, lambda comm: rank_program(comm, ema=nn.Linear(1, 1)))

@@ -428,7 +428,7 @@ class GradientReducer(LoopExchange):
             self._settle_residual()
             state = self._rollback.without_unapplied(self.exchange.committed_state())
             settled = error_feedback_by_parameter(state, self.flat, self._aux_comm)
-            self.exchange.forget()
+            self.exchange.drop_residual_snapshot()
             residuals = error_feedback_by_parameter(
                 self.exchange.state(), self.flat, self._aux_comm
             )

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
-from hpctrain.compat.renamed_methods import alias_renamed_methods
+from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
@@ -260,7 +260,7 @@ class LoopExchange:
                 scopes=self._scopes,
             )
             self._bucket_sizing = context.bucket_sizing
-            self.exchange: Exchange = alias_renamed_methods(self._effective_config.build(context))
+            self.exchange: Exchange = alias_exchange_names(self._effective_config.build(context))
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
         if self._may_use_adam_rule and isinstance(self.exchange, Exchange):
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
@@ -310,7 +310,7 @@ class LoopExchange:
             self._adam_rule.loss_scale = scale
             # A hook of the script may clip or zero the gradient from which momentum is paid.
             self._update_hooks.runs_innermost = True
-        self.exchange.remember()
+        self.exchange.take_residual_snapshot()
 
     def _settle_residual(self) -> None:
         """Keep the residual of applied gradients, and roll back that of discarded ones. Local."""
@@ -426,7 +426,7 @@ class LoopExchange:
 
         The GradScaler loss scale in which it is expressed is restored with it.
         """
-        self.exchange.forget()
+        self.exchange.drop_residual_snapshot()
         self._rollback = ResidualRollback(self.exchange, self.flat.slices)
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))

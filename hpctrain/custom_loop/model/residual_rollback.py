@@ -59,7 +59,7 @@ class ResidualRollback:
     def settle(self) -> None:
         """Keep or roll back the state as the loop has decided. Call it before each exchange."""
         if self._discarded and not (self.has_applied or self.pending):
-            self._exchange.undo()
+            self._exchange.roll_back_residual()
         elif self._discarded or self.has_applied:
             self.release_snapshot()
         if restored := self._discarded & self._saved.keys():
@@ -76,7 +76,7 @@ class ResidualRollback:
             state = self._exchange.committed_state()
             for position in missing:
                 self._saved[position] = [part.clone() for part in self._views(state, position)]
-        self._exchange.forget()
+        self._exchange.drop_residual_snapshot()
 
     def rescale(self, factor: float) -> None:
         """Multiply the residual by `factor`, also as a rollback would leave it."""

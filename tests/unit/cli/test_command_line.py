@@ -40,7 +40,7 @@ def test_a_mistyped_command_is_answered_with_what_to_write(
     typed, answer, tmp_path, monkeypatch, capfd
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(typed.split()) in (2, 78)
     output = capfd.readouterr().err
     assert answer in output

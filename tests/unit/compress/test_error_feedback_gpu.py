@@ -83,11 +83,11 @@ def test_an_exchange_of_tensors_equals_that_of_the_host(algorithm, gives, optimi
         exchange = config.build(ExchangeContext(flat, comm, lambda *_: None, optimiser))
         for step in range(4):
             flat.zero_grad()
-            exchange.look_ahead()
+            exchange.shift_parameters()
             exchange.arm(0.1)
             generator = torch.Generator().manual_seed(10 * step + comm.rank)
             flat.module(torch.randn(4, 64, generator=generator)).square().sum().backward()
-            exchange.look_back()
+            exchange.restore_shifted_parameters()
             assert exchange.finish()
             exchange.apply(keep=True)
         results = flat.params_P.clone(), flat.grads_P.clone()

@@ -16,7 +16,7 @@ from hpctrain.compress.topk.sparse_codec import (
     seal_messages,
     split_into_slots,
 )
-from hpctrain.compress.topk.sparse_codec_gpu import GpuSparseCodec
+from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
 
 N = 200_000
 CAPACITY = 21
@@ -34,7 +34,7 @@ def make_rows(scale=1.0):
 
 
 def seal(rows):
-    messages_MB = GpuSparseCodec(N, CAPACITY, SparseEncoding()).encode(rows)[0].numpy()
+    messages_MB = BatchedSparseCodec(N, CAPACITY, SparseEncoding()).encode(rows)[0].numpy()
     seal_messages(messages_MB, 3, 5, HEADER)
     return messages_MB
 
@@ -44,7 +44,7 @@ def seal(rows):
 @pytest.mark.parametrize("index", ["uint32", "block16"])
 def test_each_codec_reads_the_messages_of_the_other(index, value, scale):
     coding = SparseEncoding(index, value)
-    codec = GpuSparseCodec(N, CAPACITY, coding)
+    codec = BatchedSparseCodec(N, CAPACITY, coding)
     rows = make_rows(scale)
     messages_MB, sent_MC = codec.encode(rows)
     seal_messages(messages_MB.numpy(), 3, 5, HEADER)

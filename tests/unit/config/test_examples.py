@@ -106,7 +106,7 @@ def test_the_long_list_has_every_current_example_with_its_data_set(capsys):
     [(["flagshp"], "did you mean flagship?"), (["digits", "--set", "seed=1"], "Save the example")],
 )
 def test_a_wrong_request_prints_no_example(argv, message, capfd, monkeypatch):
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(["config", "--example", *argv]) == 2
     output = capfd.readouterr()
     assert not output.out

@@ -80,7 +80,9 @@ def data(capsys, monkeypatch):
     """Runs the command; returns its exit code and all that it printed."""
 
     def run(*argv):
-        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(
+            "hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr)
+        )
         return run_command_line(["data", *argv]), "".join(capsys.readouterr())
 
     return run

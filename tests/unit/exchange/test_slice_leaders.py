@@ -66,9 +66,9 @@ def run_attempt(comm, row, folder, attempt, events):
             assert rig.step([grad_P], keep=False)
         elif event == "undo":
             applied_P = rig.total_applied()
-            rig.exchange.remember()
+            rig.exchange.take_residual_snapshot()
             assert rig.step([grad_P])
-            rig.exchange.undo()
+            rig.exchange.roll_back_residual()
             rig.output_P = applied_P
         else:
             assert rig.step([grad_P])

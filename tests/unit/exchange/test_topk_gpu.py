@@ -49,7 +49,7 @@ def run_exchange(comm, device, config, optimizer, steps=4, groups="node"):
     seen = []
     for step in range(steps):
         flat.zero_grad()
-        exchange.look_ahead()
+        exchange.shift_parameters()
         seen.append(flat.params_P.cpu().clone())
         exchange.arm(0.25)
         unreached = [0] if step == 2 else []
@@ -57,7 +57,7 @@ def run_exchange(comm, device, config, optimizer, steps=4, groups="node"):
         if (step, comm.rank) == (1, 1):
             loss = loss + math.inf * flat.parameters[0][0, 0]
         loss.backward()
-        exchange.look_back()
+        exchange.restore_shifted_parameters()
         assert exchange.finish() == (step != 1)
         exchange.apply(keep=step != 1, unreached=unreached)
     results = {name: p.tensor.cpu().clone() for name, p in exchange.state().tensors.items()}

@@ -47,7 +47,7 @@ def fake_commands(login: FakePrograms, responses: dict[str, str]) -> None:
 def test_slurm_with_open_mpi(login, capsys, monkeypatch):
     fake_commands(login, COMMAND_OUTPUTS)
     monkeypatch.setenv("LOADEDMODULES", "gcc/12:openmpi/4.1")
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(["site", "new", "mine"]) == 0
     text = capsys.readouterr().out
     site = load_site_profile("mine")
@@ -171,7 +171,7 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("NEEDS", environment.get("SLURM_CLUSTERS", ""))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     code = run_command_line(["site", "new", "mine", "--try"])
     out, err = capsys.readouterr()
     assert (code, err) == (0, "")
@@ -192,7 +192,7 @@ def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
     login.add("srun", SRUN.replace('echo "ranks', 'exit 69\necho "ranks'))
     (login.folder / "way").write_text("pmix")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     for _ in range(2):
         assert run_command_line(["site", "new", "mine", "--try", "--gpus-per-node", "4"]) == 69
         out, err = capsys.readouterr()

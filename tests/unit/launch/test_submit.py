@@ -44,7 +44,9 @@ def submit(fakes, monkeypatch, capsys):
 
     def run(*argv: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["hpctrain", "submit", *argv])
-        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(
+            "hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr)
+        )
         code = run_command_line(["submit", *argv])
         return code, *capsys.readouterr()
 

@@ -59,7 +59,9 @@ def submit(pbs, monkeypatch, capsys):
     def run(*argv: str) -> tuple[int, str]:
         argv = ("submit", CONFIG, "--scheduler", "pbs", *argv)
         monkeypatch.setattr(sys, "argv", ["hpctrain", *argv])
-        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(
+            "hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr)
+        )
         code = run_command_line(list(argv))
         return code, capsys.readouterr().err
 

@@ -197,7 +197,7 @@ def test_plain_ddp_script_starts_under_mpirun(tmp_path):
 
 
 def test_under_torchrun_the_option_is_refused(monkeypatch, capsys):
-    monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+    monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     monkeypatch.setenv(RUN_ID, "none")
     assert detect_torch_launcher() == "torchrun"
     assert run_command_line(["run", "--ddp", "train.py"]) == 2

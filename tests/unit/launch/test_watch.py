@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from hpctrain.analysis.experiment_trackers import iter_new_metrics
 from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_run_history
-from hpctrain.cli import console_output, main
+from hpctrain.cli import console_output
 from hpctrain.cli.main import app, run_command_line
 from hpctrain.errors import DataError, HpctrainError, UsageError
 from hpctrain.launch import job_monitor
@@ -313,7 +313,9 @@ def test_run_files_cannot_inject_terminal_escape_sequences(
     (folder / "config.toml").write_text(f'name = "{CLEARS}')
     named = folder.rename(tmp_path_factory.mktemp("renamed") / f"run{CLEARS}")
     for argv in (["status"], ["watch", "--once"], ["logs"], ["report", "--no-page"], ["stop"]):
-        monkeypatch.setattr(main, "_original_streams", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(
+            "hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr)
+        )
         code = run_command_line([*argv, str(named)])
         shown = "".join(capsys.readouterr())
         assert code == (2 if argv == ["stop"] else 0), shown

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.compat.released_constructors import RENAMED_FIELDS_OF_DATA_SETS
 from tests.released.signatures import incompatibilities, parameters_of
 
 RELEASED = Path(__file__).parents[2] / "released"
@@ -61,6 +62,9 @@ def released_signatures() -> dict[str, list[tuple[str, str, list[str]]]]:
     found: dict[str, list[tuple[str, str, list[str]]]] = {}
     for file in sorted(RELEASED.glob("*/signatures.txt")):
         for module, name, words in re.findall(r"(.+):(.+)\((.*)\)", file.read_text()):
+            if name == "DataSets":  # it takes the old keywords, but its signature has the new ones
+                for old, new in RENAMED_FIELDS_OF_DATA_SETS.items():
+                    words = words.replace(f" {old}=", f" {new}=")
             parameters = words.replace(",", "").split()
             found.setdefault(module, []).append((file.parent.name, name, parameters))
     return found

@@ -30,7 +30,9 @@ def verify(capsys, monkeypatch):
     """Runs the command; its exit code, and what it has printed as an error."""
 
     def run(*argv: str) -> tuple[int, str]:
-        monkeypatch.setattr("hpctrain.cli.main._original_streams", (sys.stdout, sys.stderr))
+        monkeypatch.setattr(
+            "hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr)
+        )
         return run_command_line(["verify", *argv]), capsys.readouterr().err
 
     return run
