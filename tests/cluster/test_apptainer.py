@@ -43,7 +43,9 @@ def test_two_nodes_train_in_containers_as_they_do_outside(
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_a_job_with_a_container(launcher: str, slurm: Slurm, site: Site, built: Image) -> None:
+def test_a_submitted_container_job_completes_on_two_nodes(
+    launcher: str, slurm: Slurm, site: Site, built: Image
+) -> None:
     config = "digits.toml"
     (site.folder / config).write_text(slurm.call("hpctrain", "config"))
     job = site.submit(
@@ -60,7 +62,7 @@ def test_a_job_with_a_container(launcher: str, slurm: Slurm, site: Site, built: 
 def test_run_with_all_methods_resumes_on_half_the_ranks(
     slurm: Slurm, site: Site, built: Image
 ) -> None:
-    """Every axis of hpctrain at once, on the digits: 4 nodes x 2 ranks, then 4 nodes x 1."""
+    """All methods train on 4 nodes with 2 ranks each, and then with 1 rank each."""
     for name in ("flagship.toml", "fashion-cnn.toml"):
         shutil.copy(ROOT / "configs" / name, site.folder)
     run = site.folder / "runs/flagship"
@@ -97,7 +99,7 @@ def test_run_with_all_methods_resumes_on_half_the_ranks(
     assert {line["batch_global"] for line in decided} > {64}, "it pays to grow: steps are tiny"
 
 
-def test_the_wrong_family_is_refused_before_it_is_queued(
+def test_an_image_of_another_mpi_family_is_refused_before_the_job_is_queued(
     slurm: Slurm, site: Site, built: Image
 ) -> None:
     profile = site.folder / "mpich.toml"

@@ -31,7 +31,9 @@ dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_its_ranks_find_each_other_at_every_start(launcher: str, site: Site, slurm: Slurm) -> None:
+def test_ddp_ranks_connect_at_the_first_start_and_after_a_requeue(
+    launcher: str, site: Site, slurm: Slurm
+) -> None:
     (site.folder / "train.py").write_text(SCRIPT)
     job = site.submit(
         "--nodes=4", "--time=10m", f"--launcher={launcher}", "--ddp", "--", "train.py"
@@ -51,7 +53,7 @@ def test_its_ranks_find_each_other_at_every_start(launcher: str, site: Site, slu
 def test_resume_after_time_limit_and_node_failure_is_bitwise_identical(
     site: Site, slurm: Slurm
 ) -> None:
-    """Two ranks: more would add up in another order after DDP's first step of each start."""
+    """Uses two ranks, because with more the order of DDP's sums changes at each start."""
     (site.folder / "train.py").write_text(TRACKED)
     run, nodes = site.folder / "runs/train", ("--nodes=2", "--spare=1")
     job = site.submit(*nodes, "--time=10m", "--ddp", "--", "train.py", "0.4", "ended.pt")

@@ -48,7 +48,7 @@ def test_nodes_are_separate_hosts(cluster: Cluster, shared: Path) -> None:
         assert "10.77.0.4" in cluster.on(name, ["getent", "hosts", "node4"])
 
 
-def test_commands_end_as_they_do_anywhere(cluster: Cluster) -> None:
+def test_remote_commands_keep_their_arguments_exit_codes_and_timeouts(cluster: Cluster) -> None:
     with pytest.raises(ClusterError, match=r"code 7"):
         cluster.on("node1", ["bash", "-c", "exit 7"])
     with pytest.raises(ClusterError, match=r"node9 is down or unknown"):
@@ -71,7 +71,7 @@ print(comm.topology.describe())
 """
 
 
-def test_bytes_over_a_link_are_those_of_the_algorithm(cluster: Cluster) -> None:
+def test_link_traffic_matches_the_formula_of_a_ring_allreduce(cluster: Cluster) -> None:
     before = cluster.link_bytes()
     out = cluster.run([sys.executable, "-c", RING], ranks=4, per_node=1)
     assert "4 ranks on 4 nodes (1+1+1+1)" in out
@@ -84,7 +84,7 @@ def test_bytes_over_a_link_are_those_of_the_algorithm(cluster: Cluster) -> None:
 
 
 def test_ranks_connect_although_all_nodes_have_the_same_bridge() -> None:
-    """Names on a slow network, data on a fast one, and nobody said which one to take."""
+    """Host names resolve to a slow network, a fast one exists too, and neither is selected."""
     if reason := missing():
         refuse(reason)
     with Cluster.up(2, "100mbit", data_rate="1gbit") as cluster:
@@ -113,14 +113,16 @@ print("sum", bucket.item(), "lost nodes:", mpi.get_mpi_info()["lost_node"])
 """
 
 
-def test_nodes_find_the_first_one_where_its_name_leads_elsewhere(cluster: Cluster) -> None:
+def test_nodes_reach_the_first_node_although_its_name_resolves_to_loopback(
+    cluster: Cluster,
+) -> None:
     """On Debian a host's own name is 127.0.1.1, which every node takes for itself."""
     out = cluster.run([sys.executable, "-c", MISNAMED], ranks=4, per_node=2)
     assert out.count("sum 4.0 lost nodes: after 20 s") == 4
 
 
-def test_a_node_dies_and_comes_back() -> None:
-    """On a cluster of its own: SLURM's daemon would die along."""
+def test_a_killed_node_is_unreachable_until_it_is_restarted() -> None:
+    """Uses a separate cluster, because killing a node also kills its SLURM daemon."""
     if reason := missing():
         refuse(reason)
     with Cluster.up(2, "none") as cluster:
@@ -149,7 +151,9 @@ time.sleep(60)
 """
 
 
-def test_nothing_is_left_when_its_user_is_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_killing_the_process_that_owns_a_cluster_leaves_no_processes_or_mounts(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", CRASHES, str(tmp_path / "state")],
         cwd=ROOT, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdout=subprocess.PIPE, text=True,
@@ -197,7 +201,7 @@ def test_impossible_rates_are_refused(rate: str) -> None:
         Plan("/nowhere", rate=rate)
 
 
-def test_nodes_hang_on_switches_behind_slower_links() -> None:
+def test_nodes_on_different_switches_are_limited_by_the_uplink_rate() -> None:
     tree = Plan("/nowhere", nodes=5, rate="1gbit", switches=2, uplink="20mbit")
     assert [tree.switch(name) for name in tree.names] == ["leaf1"] * 3 + ["leaf2"] * 2
     assert tree.bits_between("node1", "node2") == 1e9
@@ -224,7 +228,7 @@ def test_uplink_limits_only_traffic_between_switches() -> None:
 def test_training_on_four_nodes_equals_training_on_one(
     cluster: Cluster, tmp_path: Path, shared: Path
 ) -> None:
-    """Same ranks, other nodes: the losses agree to the rounding of the sums' order."""
+    """The losses differ only by rounding, because the order of the sums changes."""
     site = Site(tmp_path, None)
     result = []
     for per_node in (1, 4):

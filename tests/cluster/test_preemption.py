@@ -35,13 +35,15 @@ def preempt_once(site: Site, slurm: Slurm, *options: str) -> str:
 
 
 @PARTITIONS
-def test_under_mpirun(partition: str, site: Site, slurm: Slurm) -> None:
+def test_a_preempted_mpirun_job_saves_and_resumes(partition: str, site: Site, slurm: Slurm) -> None:
     preempt_once(site, slurm, "--launcher=mpirun", f"--queue={partition}")
 
 
 @PARTITIONS
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
-def test_in_a_container(launcher: str, partition: str, site: Site, slurm: Slurm) -> None:
+def test_a_preempted_container_job_resumes_and_removes_its_unpacked_image(
+    launcher: str, partition: str, site: Site, slurm: Slurm
+) -> None:
     hand_to_user(site)
     container = f"--container={image('openmpi').path}"
     log = preempt_once(site, slurm, f"--launcher={launcher}", f"--queue={partition}", container)

@@ -41,7 +41,7 @@ def test_a_job_of_four_nodes_completes(
     assert losses(site.folder / "runs/job") == expected
 
 
-def test_another_user_who_takes_the_names_of_mpirun_on_all_nodes_stops_no_job(
+def test_a_job_completes_although_another_user_owns_the_session_folders_of_mpirun(
     site: Site, slurm: Slurm
 ) -> None:
     soon = "{$$..$(($$ + 300))}"  # numbers of processes
@@ -205,7 +205,7 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(site: Site, slurm: Slurm) -> 
 
 
 @pytest.mark.timeout(400)
-def test_a_job_with_a_spare_node_is_requeued_when_that_of_its_script_is_lost(
+def test_losing_the_batch_host_requeues_a_job_despite_its_spare_node(
     site: Site, slurm: Slurm
 ) -> None:
     run = site.folder / "runs/job"
@@ -248,7 +248,7 @@ def test_a_preempted_job_saves_within_its_grace_time(
 
 
 def test_duplicate_job_whose_start_fails_is_not_requeued(site: Site, slurm: Slurm) -> None:
-    """Requeued, it would train on as soon as the first one is stopped."""
+    """If it were requeued, it would continue the run as soon as the first job is stopped."""
     run = site.folder / "runs/job"
     first = site.submit(site.config(2000, 0.1), *FOUR)
     reach(slurm, first, run, 25)
@@ -268,7 +268,7 @@ def test_duplicate_job_whose_start_fails_is_not_requeued(site: Site, slurm: Slur
     slurm.wait(first)
 
 
-def test_scancel_ends_everything(site: Site, slurm: Slurm) -> None:
+def test_scancel_stops_the_run_and_leaves_no_rank_behind(site: Site, slurm: Slurm) -> None:
     run = site.folder / "runs/job"
     job = site.submit(site.config(2000, 0.1), *FOUR)
     reach(slurm, job, run, 5)
@@ -284,7 +284,7 @@ def test_scancel_ends_everything(site: Site, slurm: Slurm) -> None:
     assert status(run)["state"] == "stopped"
 
 
-def test_seeds_are_an_array_with_a_run_each(site: Site, slurm: Slurm) -> None:
+def test_several_seeds_become_a_job_array_with_one_run_each(site: Site, slurm: Slurm) -> None:
     job = site.submit(
         site.config(5), "--nodes", "1", "--ranks-per-node", "2", "--time", "5m", "--seeds", "3,5"
     )
@@ -307,7 +307,9 @@ def test_an_impossible_job_is_refused_before_it_is_queued(site: Site, slurm: Slu
 SWITCHES = [["core", "leaf1"], ["core", "leaf1"], ["core", "leaf2"], ["core", "leaf2"]]
 
 
-def test_topology_has_the_switches_that_every_rank_proves(site: Site, slurm: Slurm) -> None:
+def test_the_topology_command_reports_the_switches_of_each_node_under_srun(
+    site: Site, slurm: Slurm
+) -> None:
     step = ["srun", "--mpi=pmix", "-N4", "-n8", "--ntasks-per-node=2"]
     draw = ["hpctrain", "topology", "--groups", "switch", "--json"]
     result = json.loads(slurm.call(*step, *draw, cwd=site.folder))
@@ -317,8 +319,10 @@ def test_topology_has_the_switches_that_every_rank_proves(site: Site, slurm: Slu
 
 
 @pytest.mark.parametrize("by", ["slurm", "agent"])
-def test_addresses_of_ranks_that_mpirun_starts(by: str, site: Site, slurm: Slurm) -> None:
-    """SLURM tells mpirun's daemons where each is; those an agent starts repeat mpirun's own."""
+def test_switches_are_known_under_mpirun_only_if_slurm_starts_its_daemons(
+    by: str, site: Site, slurm: Slurm
+) -> None:
+    """Daemons that are started over ssh inherit the topology address of mpirun's node."""
     script = site.folder / "job.sh"
     agent = "export OMPI_MCA_plm=rsh PRTE_MCA_plm=ssh\n" if by == "agent" else ""
     start = "mpirun -n 4 --map-by ppr:1:node hpctrain topology --json"

@@ -11,7 +11,9 @@ from tests.support import tutorial_pages as pages
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("page", pages.TUTORIALS)
-def test_the_job_of_a_tutorial(page: str, slurm: Slurm, site: Site) -> None:
+def test_the_slurm_commands_of_a_tutorial_print_what_its_page_shows(
+    page: str, slurm: Slurm, site: Site
+) -> None:
     pages.save_files(page, site.folder)
     steps = pages.read_steps(page)
     assert any(step.needs == "SLURM" for step in steps)

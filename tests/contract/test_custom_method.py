@@ -20,12 +20,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize("check", checks.values(), ids=list(checks))
 
 
-def test_contract(check: Check) -> None:
+def test_a_custom_method_passes_the_contract_check(check: Check) -> None:
     check()
 
 
 @pytest.mark.parametrize("entry_point", DDP_ENTRY_POINTS)
-def test_launched_with_ddp(entry_point, pytestconfig, run_ranks, tmp_path) -> None:
+def test_a_custom_method_works_in_a_launched_ddp_script(
+    entry_point, pytestconfig, run_ranks, tmp_path
+) -> None:
     kind, keys = (pytestconfig.getoption(name) for name in ("own", "keys"))
     if not kind or not fits_ddp(load_method(kind, keys)[1]):
         pytest.skip("needs --own with an exchange or a rule that DDP scripts accept")

@@ -34,7 +34,7 @@ def notes(folder):
     return "\n".join(row["text"] for row in rows if row["kind"] == "note")
 
 
-def test_configured_runs_attach_and_reconcile(run_ranks, tmp_path):
+def test_train_attach_and_reconcile_report_a_slow_rank_and_a_loss_spike_once(run_ranks, tmp_path):
     tracked = ["train", "replicas", "attach", "reconcile"]
     done = run_ranks(2, TRAINING, "--out", tmp_path, *FAULTS, *tracked, "untracked")
     assert done.returncode == 0, done.stderr
@@ -44,7 +44,7 @@ def test_configured_runs_attach_and_reconcile(run_ranks, tmp_path):
     assert (done.stderr.count(SLOW), done.stderr.count(SPIKE)) == (5, 4), done.stderr
 
 
-def test_asynchronous_replicas(run_ranks, tmp_path):
+def test_a_slow_asynchronous_replica_is_reported(run_ranks, tmp_path):
     faults = ["--steps=120", "--window-steps=5", "--wait-s=0.01", "--factor=4"]
     done = run_ranks(2, TRAINING, "--out", tmp_path, *faults, "asynchronous")
     assert done.returncode == 0, done.stderr
@@ -52,7 +52,7 @@ def test_asynchronous_replicas(run_ranks, tmp_path):
 
 
 @pytest.mark.parametrize("entry", ["ddp", *framework_params("lightning", "transformers")])
-def test_scripts_with_ddp(entry, run_ranks, tmp_path):
+def test_a_ddp_script_reports_a_slow_rank_and_a_loss_spike_once(entry, run_ranks, tmp_path):
     command = ["-m", "hpctrain", "run", "--ddp", "--out", tmp_path / entry, TRAINING]
     done = run_ranks(2, *command, "--out", tmp_path, *FAULTS, entry)
     assert done.returncode == 0, done.stderr
@@ -72,7 +72,9 @@ def slow_gpu(monkeypatch):
         yield here
 
 
-def test_the_deferred_step_of_a_gpu(slow_gpu, tmp_path, monkeypatch):
+def test_a_configured_run_on_gpus_reports_a_slow_node_and_a_loss_spike(
+    slow_gpu, tmp_path, monkeypatch
+):
     backward = train_step._backward_micro_batch
 
     def backward_with_spike(ctx, *arguments):
@@ -93,7 +95,9 @@ def test_the_deferred_step_of_a_gpu(slow_gpu, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("samples", [(4, 4), (4, 6)], ids=["equal", "larger batch"])
-def test_attach_on_a_gpu(samples, slow_gpu, tmp_path):
+def test_attach_on_gpus_reports_a_loss_spike_and_with_equal_batches_a_slow_rank(
+    samples, slow_gpu, tmp_path
+):
     def rank_program(comm):
         slow_gpu.rank = comm.rank
         model = nn.Linear(4, 2).to("cuda")

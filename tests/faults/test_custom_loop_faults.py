@@ -84,8 +84,10 @@ def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
         ("True", "raise SystemExit(3)", 3, ""),
     ],
 )
-def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, output, run_ranks, tmp_path):
-    """Also by `raise SystemExit`, of which Python tells nobody; and any rank's end is kept."""
+def test_an_exit_inside_the_training_loop_marks_the_run_as_failed(
+    which, does, code, output, run_ranks, tmp_path
+):
+    """This holds for any rank, and for `raise SystemExit`, which calls no exception hook."""
     script, run = tmp_path / "train.py", tmp_path / "run"
     ends = f"        if _epoch == 1 and {which}: {does}\n        optimizer.zero_grad()"
     script.write_text(SCRIPT.replace("        optimizer.zero_grad()", ends))

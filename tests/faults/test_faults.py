@@ -115,7 +115,7 @@ def test_a_stop_request_checkpoints_exits_75_and_resumes_bitwise(jobs, undisturb
     assert newest.parent.name in output
 
 
-def test_a_deadline_saves_in_time(jobs):
+def test_a_run_saves_and_stops_before_its_walltime(jobs):
     run = jobs.folder / "run"
     slow = CALM + "sleep_s = 1.0\n"
     assert_stopped(jobs.start(2, "--out", str(run), "--walltime", "20s", config=slow), run)
@@ -205,7 +205,7 @@ def test_stalled_rank_is_named_and_ends_the_job(quick_folder, jobs):
         assert "body." in text, "the bucket's tensors are named"
 
 
-def test_data_that_never_come_end_the_job_and_slow_ones_do_not(jobs):
+def test_hung_data_loading_ends_the_job_but_slow_loading_does_not(jobs):
     """All others wait for the rank that reads."""
     watched = "[train]\nsteps = 2\n[watchdog]\nheartbeat_s = 0.2\nwarn_s = 4\nabort_s = 8\n"
     pauses = "pauses = 30\npause_s = 0.5\n"

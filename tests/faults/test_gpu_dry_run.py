@@ -7,7 +7,7 @@ import sys
 from tests.faults.conftest import ROOT
 
 
-def test_the_dry_run_finds_nothing_wrong(tmp_path):
+def test_the_gpu_benchmark_passes_all_checks_in_tiny_mode(tmp_path):
     command = [sys.executable, "-m", "benchmarks.gpu", "--tiny", "--out", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]

@@ -70,7 +70,7 @@ def test_doctor_prints_once(run_ranks, tmp_path):
     assert re.search(r"^fault", done.stdout, re.MULTILINE) is None
 
 
-def test_a_fault_ends_all_ranks_with_69(run_ranks):
+def test_a_fault_that_doctor_finds_ends_all_ranks_with_exit_code_69(run_ranks):
     done = run_ranks(2, "-m", "hpctrain", "doctor", "--json", "--out", "/proc/sys")
     assert done.returncode == 69, done.stderr
     content = json.loads(done.stdout)
@@ -128,7 +128,7 @@ def test_topology_is_drawn_once(run_ranks):
     assert "SLURM_TOPOLOGY_ADDR" in refused.stderr
 
 
-def test_one_table_and_one_file(run_ranks, tmp_path):
+def test_diversity_on_two_ranks_prints_one_table_and_writes_one_file(run_ranks, tmp_path):
     record = tmp_path / "found.json"
     arguments = ("-m", "hpctrain", "diversity", "--samples", "64", "--erank", "0")
     done = run_ranks(2, *arguments, "--json", record)

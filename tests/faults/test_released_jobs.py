@@ -109,7 +109,7 @@ def test_a_requeued_job_resumes_from_the_programs_own_checkpoint(fakes, stopped_
 
 
 @pytest.mark.cold
-def test_a_checkpoint_that_a_released_attempt_tore_is_moved_aside(fakes, stopped_job):
+def test_a_truncated_checkpoint_of_a_released_job_is_moved_aside(fakes, stopped_job):
     whole, torn = stopped_job / "out/step_12.pt", stopped_job / "out/step_16.pt"
     torn.write_bytes(whole.read_bytes()[:40])
     shutil.copystat(whole, torn)

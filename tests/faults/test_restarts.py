@@ -79,7 +79,9 @@ def test_a_bug_costs_one_more_attempt_and_status_shows_its_traceback(fakes, tmp_
         pytest.param(TRAINING.format("pass") + "1 / 0", (70, 2), id="after the last step"),
     ],
 )
-def test_which_failures_are_retried_outside_training(program, expected, fakes, tmp_path):
+def test_a_failure_outside_training_is_retried_only_if_it_may_be_transient(
+    program, expected, fakes, tmp_path
+):
     RunFolder(tmp_path / "runs/run").write_startup_files(None, {})  # it has started, without a step
     code, attempts, log = run_program(fakes, tmp_path, program)
     assert (code, attempts) == expected, log
@@ -177,7 +179,7 @@ def test_a_spare_replaces_a_failed_gpu_under_pbs(site, hosts, fakes, tmp_path):
     ("plan", "requeues"),
     [(["kill"] * 3, 2), ([75] * 4, 3), (["stop:75"], 0), ([78], 0), ([0], 0)],
 )
-def test_without_the_decision_the_job_requeues_within_its_limits(
+def test_a_job_requeues_within_its_limits_when_the_restart_decision_fails(
     plan, requeues, broken, fakes, tmp_path
 ):
     fakes.add("job-script", f"#!/bin/bash\nexit {broken}")

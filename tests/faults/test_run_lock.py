@@ -59,7 +59,7 @@ def test_of_two_jobs_started_at_once_one_trains(jobs):
     assert_each_step_once(run)
 
 
-def test_a_run_moves_between_nodes(jobs):
+def test_only_a_restart_or_successor_of_a_job_takes_its_run_over_on_another_node(jobs):
     run = jobs.folder / "run"
     first = start(jobs, run, "node1", SLURM_JOB_ID="12")
     wait_for_steps(run, 6, first)
@@ -85,7 +85,7 @@ def test_a_run_moves_between_nodes(jobs):
     assert read_status(run).host == "node3"
 
 
-def test_of_28_pairs_of_starts_with_slow_files_one_trains_at_a_time():
-    """Every order of renaming, reading, renewing and removing: benchmarks/faults/lock_races.py."""
+def test_only_one_of_two_racing_jobs_trains_at_a_time_on_a_slow_file_system():
+    """Varies the order of the lock's file operations, as benchmarks/faults/lock_races.py does."""
     results = lock_races.run_pairs(28, seed=3, parallel=7)
     assert not [result for result in results if not result["good"]]

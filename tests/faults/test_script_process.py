@@ -57,7 +57,7 @@ def state() -> str:
         ([*RUN, "train.py"], "try: sys.exit(main())\nexcept SystemExit: pass", (0, "complete")),
     ],
 )
-def test_the_state_follows_the_exit_code(command, ending, expected):
+def test_the_run_state_matches_the_exit_code_of_the_script(command, ending, expected):
     Path("train.py").write_text(TRAINING + ending)
     code, _, errors = python(*command, "0")
     assert (code, state()) == expected, errors
@@ -84,7 +84,7 @@ def run(error, code=1):
         (FRAMEWORK + "run(OSError(5, 'Input/output error'))", "io"),
     ],
 )
-def test_a_job_learns_of_the_exception_behind_an_exit_unless_that_is_deliberate(script, kind):
+def test_an_exception_hidden_by_sys_exit_is_reported_unless_the_exit_is_deliberate(script, kind):
     Path("framework.py").write_text(FRAMEWORK)
     Path("train.py").write_text(script)
     python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")
@@ -92,13 +92,13 @@ def test_a_job_learns_of_the_exception_behind_an_exit_unless_that_is_deliberate(
 
 
 @pytest.mark.cold
-def test_an_exit_after_the_loss_of_a_peer_has_the_code_of_that_loss():
+def test_an_nccl_error_hidden_by_sys_exit_gives_code_71_and_no_failure_report():
     Path("train.py").write_text(FRAMEWORK + "run(RuntimeError('NCCL error'))")
     assert python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")[0] == 71
     assert not read_reports(Path("reports"))
 
 
-def test_a_tracked_script_ends_as_the_exception_behind_its_exit_would():
+def test_a_cuda_error_hidden_by_sys_exit_is_reported_as_a_device_failure():
     Path("train.py").write_text(TRAINING + FRAMEWORK + "main(); run(RuntimeError('CUDA error'))")
     code, _, errors = python("train.py", "0", HPCTRAIN_REPORTS="reports")
     assert code == 71, errors
@@ -106,7 +106,7 @@ def test_a_tracked_script_ends_as_the_exception_behind_its_exit_would():
 
 
 @pytest.mark.parametrize("before", ["hpctrain.rank()", "main(); track.join()"])
-def test_an_exception_behind_an_exit_ends_all_ranks_outside_a_training(before, jobs):
+def test_an_exception_hidden_by_sys_exit_ends_all_ranks_outside_training(before, jobs):
     ending = """
 if hpctrain.rank() == 1:
     run(OSError(5, "Input/output error"))
@@ -124,7 +124,7 @@ print("still waiting")
 
 
 @pytest.mark.parametrize("fail", ["raise ", "run"])
-def test_an_exception_after_join_leaves_the_same_state_if_an_exit_hides_it(fail):
+def test_an_exception_after_join_leaves_the_run_complete_and_the_script_unfinished(fail):
     ending = f"main(); track.join(); {fail}(OSError(5, 'Input/output error'))"
     Path("train.py").write_text(TRAINING + FRAMEWORK + ending)
     code, _, errors = python("train.py", HPCTRAIN_REPORTS="reports")
@@ -133,7 +133,7 @@ def test_an_exception_after_join_leaves_the_same_state_if_an_exit_hides_it(fail)
 
 
 @pytest.mark.cold
-def test_a_complete_run_may_miss_its_loops_variables_behind_an_exit():
+def test_an_unset_loop_variable_hidden_by_sys_exit_does_not_fail_a_complete_run():
     Path("framework.py").write_text(FRAMEWORK.replace("raise error", "error()"))
     Path("train.py").write_text(TRAINING + "    print(step)\nimport framework; framework.run(main)")
     for _ in range(2):

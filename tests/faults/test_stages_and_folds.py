@@ -98,7 +98,7 @@ def test_a_kill_between_two_folds_does_not_complete_the_script(launch):
     assert launch(FOLDS).returncode == EXIT_INTERNAL
 
 
-def test_new_names_after_a_kill_between_two_folds_warn_once(launch):
+def test_renaming_the_folds_after_a_kill_warns_once_that_they_start_over(launch):
     assert launch(FOLDS, AFTER_1="SIGKILL").returncode
     renamed = launch(FOLDS, STAMP="-noon")
     assert renamed.returncode == 0, renamed.stderr

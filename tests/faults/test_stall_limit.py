@@ -55,7 +55,7 @@ def test_sleeping_loader_workers_end_the_attempt_after_the_stacks(jobs):
     assert "_try_get_data" in (jobs.folder / "run/logs/rank-00001.log").read_text()
 
 
-def test_one_rank_is_ended_once_at_a_place_and_never_after_its_loop(jobs):
+def test_a_single_rank_is_not_aborted_twice_for_the_same_stall_nor_after_its_loop(jobs):
     code, output = launch(jobs, 1, "60", "plain")
     assert code == 71, output
     code, output = launch(jobs, 1, "8", "plain")
@@ -64,7 +64,7 @@ def test_one_rank_is_ended_once_at_a_place_and_never_after_its_loop(jobs):
     assert len(json.loads((jobs.folder / "run/stalls.json").read_text())["places"]) == 1
 
 
-def test_a_silent_evaluation_on_rank_0_and_a_call_after_the_last_step_are_left_alone(jobs):
+def test_evaluation_on_rank_0_and_work_after_the_last_step_are_not_stalls(jobs):
     code, output = launch(jobs, 2, "0", "evaluate")
     assert code == 0, output
     assert STALLED not in output

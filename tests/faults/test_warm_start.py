@@ -40,7 +40,7 @@ def wait_until_gone(pid):
         time.sleep(0.02)
 
 
-def test_only_torch_and_its_like_are_preloaded(is_warm):
+def test_torch_is_preloaded_but_hpctrain_and_mpi4py_are_not(is_warm):
     process = python("print([name in sys.modules for name in ('torch', 'hpctrain', 'mpi4py')])")
     assert process.communicate()[0] == f"[{is_warm}, False, False]\n"
 
@@ -58,7 +58,7 @@ def test_only_torch_and_its_like_are_preloaded(is_warm):
         ("os.execvp('sh', ['sh', '-c', 'exit 3'])", 3),
     ],
 )
-def test_the_exit_status_arrives(is_warm, code, status):
+def test_the_caller_gets_the_exit_status_of_the_fork(is_warm, code, status):
     with python(code) as process:
         assert process.wait() == status
 
@@ -115,7 +115,7 @@ def test_ranks_share_no_seed(run_ranks):
     assert done.returncode == 0, done.stderr
 
 
-def test_the_switch_starts_everything_cold(monkeypatch):
+def test_the_cold_start_variable_disables_the_fork_servers(monkeypatch):
     monkeypatch.setenv(warm_start.COLD_VAR, "1")
     with pytest.raises(warm_start.CannotStartWarm, match="COLD_START=1"), warm_start.fork_servers():
         pass

@@ -39,7 +39,7 @@ def plan(folder: Path) -> list[dict[str, Any]]:
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])
 def test_goodput_is_replayed_bitwise(comm, rank_tmp_path, backend):
-    """By measured times, so that no two runs decide alike; the plan holds what was decided."""
+    """Goodput decides by measured times, so only the recorded plan can repeat a run."""
     exchange = {"dense_backend": backend, "bucket_mib": 0.002}
     batch = {"kind": "goodput", "batch_global": 8, "batch_max": 64, "micro_batch": SHARE}
     tree = TREE | {"exchange": exchange, "batch": batch}

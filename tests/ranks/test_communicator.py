@@ -14,13 +14,15 @@ from hpctrain.transport.topology import Topology
 
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
-def test_contract(check: Callable[[Communicator], None], comm: Communicator) -> None:
+def test_the_mpi_communicator_passes_the_contract_check(
+    check: Callable[[Communicator], None], comm: Communicator
+) -> None:
     check(comm)
 
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
-def test_contract_on_a_sub_communicator(
+def test_a_sub_communicator_passes_the_contract_check(
     check: Callable[[Communicator], None], comm: Communicator
 ) -> None:
     part = comm.split(0 if comm.rank != 1 else None, key=-comm.rank)

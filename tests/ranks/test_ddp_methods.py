@@ -69,7 +69,7 @@ def test_a_dense_exchange_equals_ddps_own_all_reduce(world, folder, options):
 
 
 @pytest.mark.parametrize("exchange", [INT4, TOPK], ids=["int4", "topk"])
-def test_compression_gives_the_bits_of_attach(world, folder, exchange):
+def test_compression_under_ddp_is_bitwise_identical_to_attach(world, folder, exchange):
     hooked = Script({"exchange": exchange}, SMALL_BUCKETS, epochs=1, discards=(4,))
     net, data = Net(), dataset()
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
@@ -270,7 +270,7 @@ def test_top_k_on_gpus_sums_within_each_node_as_on_cpus(world, folder):
     torch.testing.assert_close(found, vector(expected))
 
 
-def test_objects_under_the_new_names_are_still_saved(world, folder):
+def test_user_objects_named_like_the_method_arguments_of_track_are_still_saved(world, folder):
     names = ("exchange", "sync", "groups", "batch", "lr_scaling", "diversity")
     for expected in (0, 1):
         model, held = DistributedDataParallel(Net()), {name: {"count": 0} for name in names}
@@ -315,7 +315,7 @@ def sharded():
         (None, {"sync": Average(), "groups": "size:2"}, "has no effect"),
     ],
 )
-def test_what_cannot_be_combined_is_refused(world, folder, build, methods, message):
+def test_incompatible_models_and_methods_are_refused(world, folder, build, methods, message):
     model = build() if build else DistributedDataParallel(Net())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     # If the call were accepted, an open handle would make all later tests fail as well.
@@ -366,7 +366,7 @@ def test_rules_refuse_an_optimizer_that_is_sharded_over_all_ranks(world, folder)
         hpctrain.track(model, optimizer, out=folder, **alone(SPARSE))
 
 
-def test_rules_on_one_node_say_that_they_do_nothing(world, folder, capfd):
+def test_sync_rules_on_one_node_warn_that_they_have_no_effect(world, folder, capfd):
     Script({"sync": [SPARSE]}, epochs=1).run(world, folder)
     assert ("exchange=NoExchange()" in capfd.readouterr().err) == (world.rank == 0)
 
@@ -403,7 +403,7 @@ def test_a_static_graph_may_begin_with_several_buckets(world, folder):
 
 
 @pytest.mark.parametrize("methods", [{}, {"exchange": TOPK}], ids=["ddp", "topk"])
-def test_a_static_graph_accumulates_for_a_batch_size(world, folder, methods):
+def test_gradient_accumulation_gives_the_same_weights_with_a_static_graph(world, folder, methods):
     methods = methods | {"batch": Fixed(batch_global=48)}
     options = {"static_graph": True, "gradient_as_bucket_view": True}
     static = Script(methods, options, epochs=1, sgd=True).run(world, folder / "static")
@@ -411,7 +411,7 @@ def test_a_static_graph_accumulates_for_a_batch_size(world, folder, methods):
     torch.testing.assert_close(vector(static), vector(plain))
 
 
-def test_each_update_of_the_scaler_counts_once(world, folder):
+def test_each_grad_scaler_update_counts_as_one_step(world, folder):
     """The model is called between two optimizers, and the second overflows on one replica."""
     net = Net()
     model, scaler = DistributedDataParallel(net), torch.amp.GradScaler("cpu", 4.0)
@@ -452,7 +452,7 @@ def test_loaded_weights_stay_although_a_replica_skips_the_next_step(world, folde
     assert net.body[1].running_mean.eq(1.5).all()
 
 
-def test_join_spreads_what_rank_zero_has_loaded_after_the_loop(world, folder):
+def test_join_broadcasts_weights_that_rank_zero_loaded_after_the_loop(world, folder):
     net, best = Net(norm=True), Net(norm=True).state_dict()
     model, optimizer = DistributedDataParallel(net), torch.optim.SGD(net.parameters(), lr=0.1)
     with hpctrain.track(model, optimizer, out=folder, **alone(Average())) as track:
@@ -465,7 +465,9 @@ def test_join_spreads_what_rank_zero_has_loaded_after_the_loop(world, folder):
 
 
 @pytest.mark.parametrize("exchange", [None, NoExchange()], ids=["node", "rank"])
-def test_rules_alone_need_no_hook_and_no_gradient_vector(world, folder, exchange):
+def test_sync_rules_without_compression_need_no_ddp_hook_or_gradient_buffer(
+    world, folder, exchange
+):
     model = DistributedDataParallel(nn.Linear(1, 1, bias=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     methods = {"exchange": exchange, "sync": Average(every=2), "diversity": True}
@@ -479,7 +481,7 @@ def test_rules_alone_need_no_hook_and_no_gradient_vector(world, folder, exchange
     assert "grads_P" not in vars(track.model.flat)
 
 
-def test_rules_alone_resume_with_the_all_reduce_that_they_began_with(world, folder, monkeypatch):
+def test_sync_rules_without_compression_keep_their_allreduce_on_resume(world, folder, monkeypatch):
     script = Script({"sync": Average(every=5, outer=Nesterov())}, SMALL_BUCKETS, epochs=4)
     by_ddp = script.assert_resumes_exactly(world, folder)
     with monkeypatch.context() as patch:

@@ -120,7 +120,9 @@ def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, nam
 @pytest.mark.parametrize(
     ("metric", "exchange"), [("euclidean", EXCHANGES["topk"]), ("optimizer", Auto())]
 )
-def test_the_diversity_of_a_bfloat16_model_on_a_gpu(world, folder, metric, exchange):
+def test_gradient_noise_of_a_bfloat16_model_on_a_gpu_is_close_to_the_cpu_value(
+    world, folder, metric, exchange
+):
     batch = NormTest(batch_max=16, measure="on", metric=metric)  # is not throttled
     methods = {"exchange": exchange, "diversity": metric, "batch": batch}
     epochs = 2 if metric == "optimizer" else 1  # that metric needs a warm-up

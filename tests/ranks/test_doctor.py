@@ -16,7 +16,9 @@ from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 
 @pytest.mark.ranks(1, 2, 3, 4, limit_s=60)
-def test_one_report_and_one_exit_code(comm: Communicator, rank_tmp_path: Path) -> None:
+def test_rank_0_alone_prints_the_report_and_all_ranks_share_its_exit_code(
+    comm: Communicator, rank_tmp_path: Path
+) -> None:
     local = collect_rank_system_info(
         detect_launcher_from_env(), {}, without_mpi=False, first_on_node=False
     )

@@ -46,7 +46,9 @@ LATE = [
 
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("row", ROWS, ids=str)
-def test_contract(row: ExchangeCase, comm: Communicator) -> None:
+def test_each_exchange_passes_the_contract_checks_under_mpi(
+    row: ExchangeCase, comm: Communicator
+) -> None:
     for check in exchanges.CHECKS[: 3 if comm.size < 4 else 1]:
         check(exchanges.replica_comm(comm, row), row)
 
@@ -54,19 +56,23 @@ def test_contract(row: ExchangeCase, comm: Communicator) -> None:
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("row", [without_hierarchy(row) for row in topk.ROWS[::4]], ids=str)
 @pytest.mark.parametrize("check", COUNTED, ids=lambda check: check.__name__)
-def test_topk(check: Check, row: ExchangeCase, comm: Communicator) -> None:
+def test_topk_passes_its_contract_check_under_mpi(
+    check: Check, row: ExchangeCase, comm: Communicator
+) -> None:
     check(comm, row)
 
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("row", topk.TEXTBOOK, ids=str)
-def test_textbook(row: ExchangeCase, comm: Communicator) -> None:
+def test_topk_allgather_matches_the_reference_algorithm(
+    row: ExchangeCase, comm: Communicator
+) -> None:
     topk.gather_is_the_textbook_algorithm(comm, row)
 
 
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("row", [row for row in LATE if not isinstance(row.config, Auto)], ids=str)
-def test_delays_change_nothing(row: ExchangeCase, comm: Communicator) -> None:
+def test_delaying_ranks_does_not_change_the_result(row: ExchangeCase, comm: Communicator) -> None:
     exchanges.delays_change_nothing(comm, row)
 
 

@@ -44,7 +44,7 @@ def nodes(world):
 
 
 @needs_horovod
-def test_all_methods_act_and_resume_with_the_same_bits(nodes, folder):
+def test_all_four_methods_take_effect_and_resume_bitwise(nodes, folder):
     SCRIPT.assert_resumes_exactly(nodes, folder, stop_at=50)
     last = step_lines(nodes, folder / "whole")[-1]
     assert last["horovod_allreduces"] > 0
@@ -54,7 +54,7 @@ def test_all_methods_act_and_resume_with_the_same_bits(nodes, folder):
 
 
 @needs_horovod
-def test_slice_leaders_resume_exactly_beside_the_backward_pass(nodes, folder, monkeypatch, capsys):
+def test_slice_leaders_overlapped_with_backward_resume_bitwise(nodes, folder, monkeypatch, capsys):
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
     replace(SCRIPT, methods=WITH_SLICE_LEADERS, epochs=2).assert_resumes_exactly(nodes, folder)
     last = step_lines(nodes, folder / "whole")[-1]

@@ -164,7 +164,7 @@ def test_sharded_training_reaches_the_weights_of_a_single_process(loop, comm, me
             torch.testing.assert_close(rows.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
 
 
-def test_gradients_are_those_that_torch_has_finished(comm, mesh):
+def test_gradients_match_a_single_process_when_fsdp_casts_the_outputs(comm, mesh):
     """If torch casts the model's outputs, its end-of-backward callback is queued after ours."""
     alone, model = (
         build(dtype=torch.float32),
@@ -183,7 +183,7 @@ def test_gradients_are_those_that_torch_has_finished(comm, mesh):
                 torch.testing.assert_close(rows.grad.full_tensor(), theirs.grad)
 
 
-def test_sparse_exchange_keeps_the_pairs_equal(comm, mesh):
+def test_topk_keeps_sharded_replicas_identical_and_lowers_the_loss(comm, mesh):
     model = build(mesh, torch.float32)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     exchange = Topk(gives="gradient", density=0.2, dense_below=4)
@@ -203,7 +203,7 @@ def test_sparse_exchange_keeps_the_pairs_equal(comm, mesh):
     assert losses[-1] < 0.7 * losses[0]
 
 
-def test_pairs_that_average_at_every_step_equal_one_process(comm, mesh):
+def test_sharded_replicas_that_average_at_every_step_match_one_process(comm, mesh):
     """The mean of SGD's updates is the update by the mean gradient."""
     alone, model = build(), build(mesh)
     two_passes(alone, torch.optim.SGD(alone.parameters(), lr=0.1), None, slice(0, SAMPLES))
@@ -214,7 +214,7 @@ def test_pairs_that_average_at_every_step_equal_one_process(comm, mesh):
         torch.testing.assert_close(rows.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
 
 
-def test_pairs_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
+def test_sharded_replicas_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
     def one_step(model, rows):
         square(model, 0, rows).backward()
         return nn.utils.clip_grad_norm_(model.parameters(), 0.01)
@@ -300,7 +300,7 @@ def test_track_synchronizes_sharded_replicas_as_whole_ones(comm, mesh, rule, tmp
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_a_pair_follows_a_leader_as_one(comm, mesh):
+def test_all_shards_of_a_replica_adopt_the_leaders_weights_in_a_round(comm, mesh):
     model = build(mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = reconcile(model, optimizer, Leader(every=4, pull=1.0))
@@ -496,7 +496,7 @@ def on_device(device, kind, mesh, comm, out, steps):
 
 @pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")  # as all simulated results are
 @pytest.mark.parametrize("kind", ["track", "dense", "int4", "topk", "average"])
-def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
+def test_a_sharded_model_on_a_gpu_resumes_and_matches_the_cpu(
     comm, mesh, kind, tmp_path_factory, monkeypatch
 ):
     from tests.support.fake_gpu_dtensor import with_dtensors
@@ -538,7 +538,9 @@ def test_tensor_parallelism_below_fully_shard_is_refused(mesh):
         get_module_state(layer)
 
 
-def test_rules_follow_a_sharded_model_that_is_set_and_resized(comm, mesh, tmp_path_factory):
+def test_sync_rules_keep_sharded_weights_after_an_assignment_or_a_resize(
+    comm, mesh, tmp_path_factory
+):
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp("resized")))
 
     def gathered(model):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.ranks(4)
 
 
 @pytest.mark.parametrize("exchange", [Topk(density=0.1, dense_below=100), Dense(wire_dtype="int4")])
-def test_a_begun_script_keeps_its_groups_on_the_same_nodes(exchange, world, folder, monkeypatch):
+def test_a_resumed_script_keeps_its_groups_on_the_same_nodes(exchange, world, folder, monkeypatch):
     nodes = world.duplicate()
     nodes.topology = Topology.from_node_labels(range(4))
     switches = network_hierarchy.NetworkSwitchPaths(tuple((leaf,) for leaf in "aabc"), "")

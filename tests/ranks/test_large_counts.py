@@ -46,7 +46,7 @@ def vector(rank, n):
     return np.arange(n, dtype=np.float32) + 100 * rank
 
 
-def test_sums(narrow):
+def test_reductions_are_correct_above_the_count_limit(narrow):
     for n in LENGTHS:
         expected = sum(vector(rank, n) for rank in range(narrow.size))
         blocking, started, sharded = (vector(narrow.rank, n) for _ in range(3))
@@ -59,7 +59,7 @@ def test_sums(narrow):
         np.testing.assert_array_equal([blocking, started, sharded], [expected] * 3)
 
 
-def test_gathers(narrow):
+def test_allgather_and_alltoall_are_correct_above_the_count_limit(narrow):
     ranks = range(narrow.size)
     for n in LENGTHS:
         gathered, exchanged = np.empty((2, narrow.size, n), np.float32)
@@ -73,7 +73,7 @@ def test_gathers(narrow):
         assert narrow.allgather_bytes(texts[narrow.rank]) == texts
 
 
-def test_messages(narrow):
+def test_sends_broadcasts_and_mailboxes_are_correct_above_the_count_limit(narrow):
     source, dest = ((narrow.rank + step) % narrow.size for step in (-1, 1))
     mailbox = narrow.mailbox()
     for n in LENGTHS:
@@ -89,7 +89,7 @@ def test_messages(narrow):
 
 
 @pytest.mark.ranks(2)
-def test_a_message_with_a_segment_too_many_is_noticed(narrow):
+def test_a_message_one_segment_longer_than_its_buffer_is_refused(narrow):
     peer = 1 - narrow.rank
     sending = narrow.isend(np.zeros(2 * LIMIT, np.uint8), peer)
     with pytest.raises(ValueError, match="must fill its buffer exactly"):

@@ -61,7 +61,9 @@ def train_script(world, folder, steps):
 
 @pytest.mark.parametrize("train", [train_config, train_script])
 @pytest.mark.parametrize(("began", "is_ring"), [(None, False), ("never", False), ("", True)])
-def test_a_begun_run_keeps_its_algorithm(rank_tmp_path, ring_calls, train, began, is_ring):
+def test_a_resumed_run_keeps_its_allreduce_algorithm(
+    rank_tmp_path, ring_calls, train, began, is_ring
+):
     folder = rank_tmp_path / "run"
     train(make_world(began), folder, 1)
     for steps in (2, 3):
@@ -75,7 +77,7 @@ def test_a_begun_run_keeps_its_algorithm(rank_tmp_path, ring_calls, train, began
 
 
 @pytest.mark.parametrize("mode", ["auto", "always"])
-def test_only_always_gives_a_ring_on_one_node(ring_calls, mode):
+def test_one_node_uses_the_ring_only_in_the_mode_always(ring_calls, mode):
     values = np.ones(1 << 18, np.float32)
     make_world(mode, (0, 0)).duplicate().allreduce(values)
     assert (values == 2).all()

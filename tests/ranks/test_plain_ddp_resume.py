@@ -48,7 +48,7 @@ class Hooked(Script):
     ],
     ids=["buckets", "views", "fp16 hook"],
 )
-def test_it_is_stopped_twice_and_its_hooks_see_no_extra_pass(world, folder, options):
+def test_a_script_stopped_twice_resumes_bitwise_without_extra_hook_calls(world, folder, options):
     whole, parts = (Hooked(epochs=1, batch=6, **options) for _ in range(2))
     expected = whole.run(world, folder / "whole")
     for stop_at in (1, 6):
@@ -57,7 +57,7 @@ def test_it_is_stopped_twice_and_its_hooks_see_no_extra_pass(world, folder, opti
     assert parts.calls == whole.calls
 
 
-def test_a_checkpoint_after_the_first_step_has_the_order_of_the_second(world, folder):
+def test_a_resume_after_the_first_step_is_bitwise_identical(world, folder):
     def train(out, steps):
         model = Script(ddp=SMALL_BUCKETS).wrap(ddp_scripts.Net())
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -143,7 +143,7 @@ def test_a_large_allreduce_in_a_set_is_a_ring(comm):
     assert sorted(began) == [0, 1, 2]
 
 
-def test_all_four_methods_of_the_full_configuration_act(comm, rank_tmp_path):
+def test_all_four_methods_of_the_full_configuration_take_effect(comm, rank_tmp_path):
     tree = tomllib.loads(FULL.read_text()) | {key: MLP[key] for key in ("data", "model", "record")}
     # Every method acts in the first group, which has two nodes, one of them with two ranks.
     comm = on_nodes(comm, (0, 0, 1, 2))

@@ -51,13 +51,15 @@ all_sizes = pytest.mark.ranks(1, 2, 3, 4)
     ],
     ids=lambda check: check.__name__,
 )
-def test_contract(check: Callable[..., None], make: reducers.Make, comm: Communicator) -> None:
+def test_each_reducer_passes_the_contract_check(
+    check: Callable[..., None], make: reducers.Make, comm: Communicator
+) -> None:
     check(comm, make)
 
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("make", [MpiReducer, make_gloo], ids=["mpi", "gloo"])
-def test_reduce_scatter(make: reducers.Make, comm: Communicator) -> None:
+def test_reduce_scatter_leaves_each_rank_its_shard(make: reducers.Make, comm: Communicator) -> None:
     reducers.reduce_scatter_leaves_each_rank_its_shard(comm, make)
 
 
@@ -90,7 +92,7 @@ def test_starting_an_allreduce_does_not_block_on_a_busy_rank(
 
 
 @pytest.mark.ranks(2, 3)
-def test_several_models_have_a_group_each(comm: Communicator) -> None:
+def test_reducers_of_several_models_use_separate_process_groups(comm: Communicator) -> None:
     reducers = [make_gloo(comm, names=["a"]) for _ in range(3)]
     assert default_group_creator(comm) not in ("", FOREIGN_GROUP)
     buckets = [torch.full((2,), 10.0**place) for place in range(3)]
@@ -114,7 +116,9 @@ def test_several_models_have_a_group_each(comm: Communicator) -> None:
 @all_sizes
 @pytest.mark.parametrize("wire_dtype", ["float16", "bfloat16"])
 @pytest.mark.parametrize("make", MAKES)
-def test_half_precision(wire_dtype: str, make: reducers.Make, comm: Communicator) -> None:
+def test_half_precision_sums_stay_within_their_rounding_bounds(
+    wire_dtype: str, make: reducers.Make, comm: Communicator
+) -> None:
     as_bytes = make is MpiReducer or (make is HorovodReducer and wire_dtype == "bfloat16")
     roundings = 2 if as_bytes else comm.size + 1
     reducers.half_precision_rounds_within_bounds(comm, make, wire_dtype, roundings=roundings)

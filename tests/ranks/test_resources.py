@@ -21,7 +21,7 @@ def free_unused() -> set[resource_cleanup.Key]:
 
 
 @pytest.mark.ranks(2)
-def test_only_what_no_rank_can_use_is_freed(comm):
+def test_an_mpi_resource_is_freed_only_when_no_rank_can_use_it(comm):
     before = free_unused()
     retained, unmatched = comm.duplicate(), comm.duplicate()
     mailbox, view = comm.mailbox(), comm.node().window(8).slices[0][2:]
@@ -42,7 +42,7 @@ def test_only_what_no_rank_can_use_is_freed(comm):
 
 
 @pytest.mark.ranks(2)
-def test_a_training_frees_what_the_earlier_ones_left(comm, rank_tmp_path):
+def test_repeated_trainings_do_not_accumulate_mpi_resources(comm, rank_tmp_path):
     def script(out):
         model = torch.nn.Linear(1, 1)
         with hpctrain.reconcile(model, torch.optim.SGD(model.parameters()), Average()) as sync:

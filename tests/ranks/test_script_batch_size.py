@@ -110,7 +110,7 @@ def test_all_samples_have_the_same_weight_and_the_last_ones_are_applied(world, f
 
 
 @pytest.mark.ranks(1)
-def test_a_batch_is_weighed_by_the_loader_that_gave_it(world, folder):
+def test_batches_of_several_loaders_are_weighted_by_their_sample_counts(world, folder):
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     loaders = {"first": DataLoader(dataset(6), 4), "second": DataLoader(dataset(5), 4)}
@@ -173,7 +173,9 @@ def test_the_diversity_policy_resumes_bitwise(world, folder):
 
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("policy", [Diversity, Goodput])
-def test_the_bound_of_the_diversity_is_kept_or_reported(world, folder, policy, monkeypatch, capfd):
+def test_the_diversity_policy_obeys_the_batch_bound_and_goodput_warns_above_it(
+    world, folder, policy, monkeypatch, capfd
+):
     """A diversity of 56 permits 19 samples, which is nearer to five passes than to four."""
     monkeypatch.setattr(noise_history.NoiseAverage, "estimate", lambda _: make_noise(56.0))
     monkeypatch.setattr(StepTimeEstimator, "step_times", make_times(5000.0))

@@ -112,7 +112,7 @@ def test_a_sharded_model_takes_no_operation_per_tensor(world, folder, rule):
     assert between.operations - alone.operations <= 30
 
 
-def test_two_readings_take_at_most_a_hundredth_of_25_million_parameters():
+def test_the_weight_watcher_reads_at_most_one_percent_of_the_parameters_per_step():
     block = list(nn.TransformerEncoderLayer(512, 4).parameters())
     parameters = block * 8
     watcher = WeightWatcher(parameters, 1)

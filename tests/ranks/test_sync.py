@@ -35,12 +35,12 @@ def under(rule: dict[str, Any], **tables: Any) -> dict[str, Any]:
 
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("name", rules.CASES)
-def test_textbook(name: str, comm: Communicator) -> None:
+def test_sync_rules_match_their_reference_formulas(name: str, comm: Communicator) -> None:
     rules.equals_textbook(comm, rules.CASES[name])
 
 
 @pytest.mark.ranks(2, 3, 4)
-def test_two_levels(comm: Communicator) -> None:
+def test_two_level_averaging_matches_its_reference_formula(comm: Communicator) -> None:
     rules.two_level_averaging_equals_textbook(comm)
 
 
@@ -60,7 +60,7 @@ def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("rule", ASYNCHRONOUS, ids=lambda rule: rule["kind"])
-def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
+def test_asynchronous_replicas_of_two_ranks_each_train_to_completion(rule, comm, rank_tmp_path):
     exchange = {"kind": "dense", "scope": "group", "dense_backend": "mpi"}
     tree = under(rule, exchange=exchange, topology={"groups": "size:2"}, train={"steps": 120})
     outcome = run_training(
@@ -73,7 +73,7 @@ def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
 
 
 @pytest.mark.ranks(2, 3)
-def test_a_standalone_process_group_takes_the_calls_that_rounds_make(comm, monkeypatch):
+def test_a_standalone_process_group_supports_the_collectives_of_sync_rounds(comm, monkeypatch):
     """Gloo has the interface of NCCL."""
     monkeypatch.setattr(dist, "ProcessGroupNCCL", dist.ProcessGroupGloo, raising=False)
     group = tensor_collectives._create_process_group(comm)

@@ -50,7 +50,7 @@ def test_losses_equal_the_golden_ones(comm, rank_tmp_path, backend):
 
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])
-def test_resume_is_bitwise_whatever_the_delays(comm, rank_tmp_path, backend):
+def test_resume_is_bitwise_identical_despite_random_delays(comm, rank_tmp_path, backend):
     tree = MLP | {
         "exchange": {"dense_backend": backend, "bucket_mib": 0.002},
         "model": {"kind": f"{__name__}:jittery", "args": {"widths": [24, 16], "dropout": 0.2}},
@@ -70,7 +70,9 @@ def test_resume_is_bitwise_whatever_the_delays(comm, rank_tmp_path, backend):
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("wire", ["float16", "bfloat16"])
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])
-def test_half_precision_on_the_wire_stays_close(comm, rank_tmp_path, backend, wire):
+def test_half_precision_communication_keeps_losses_within_two_percent(
+    comm, rank_tmp_path, backend, wire
+):
     tree = MLP | {"train": {"steps": 10}}
     exact = run(comm, tree, rank_tmp_path / "exact")
     exchange = {"dense_backend": backend, "wire_dtype": wire}

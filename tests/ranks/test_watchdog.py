@@ -145,7 +145,7 @@ def test_other_ranks_report_when_rank_0_is_frozen(comm: Communicator) -> None:
 def test_a_rank_that_hangs_before_the_first_step_ends_all(
     reader: int, comm: Communicator, rank_tmp_path: Path
 ) -> None:
-    """Also where it is rank 0, which judges; the others wait for it in a collective."""
+    """This includes a hang of rank 0, whose watchdog decides for all ranks."""
     fifo = rank_tmp_path / "fifo"
     if comm.rank == reader:
         os.mkfifo(fifo)

@@ -31,7 +31,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_equals_hpctrain(name, tmp_path):
+def test_the_batched_simulation_matches_the_loss_and_accuracy_of_hpctrain(name, tmp_path):
     loaded = load_config_from_dict(BASE | CASES[name])
     options = TrainCommandOptions(out=tmp_path / "run")
     run_threads(

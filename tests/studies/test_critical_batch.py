@@ -9,7 +9,7 @@ from studies import critical_batch as study
 
 
 @pytest.mark.parametrize("blocks", [2, 32])
-def test_the_noise_of_blocked_rows_is_the_same_everywhere(blocks):
+def test_the_blocked_problem_has_the_same_noise_scale_at_every_point(blocks):
     problem = study.blocked(blocks, seed=3)
     assert problem.noise_range() == pytest.approx((31.0, 31.0))
     points = np.random.default_rng(0).standard_normal((5, study.D))
@@ -28,7 +28,7 @@ def test_trajectories_follow_the_expected_loss():
         assert result == pytest.approx(count, rel=0.05)
 
 
-def test_knees_of_the_laws_are_found():
+def test_fit_knee_recovers_the_knee_of_exact_batch_and_delay_curves():
     assert study.fit_knee([1, 8, 64], [5 * (1 + 20 / b) for b in (1, 8, 64)], delay=False) == (
         pytest.approx(20, rel=1e-3)
     )
@@ -37,7 +37,7 @@ def test_knees_of_the_laws_are_found():
     )
 
 
-def test_the_limit_is_where_the_expected_loss_turns():
+def test_the_expected_loss_falls_below_the_stability_limit_and_not_above_it():
     assert study.stability_limit(31, 0) == pytest.approx(2 / 31)
     assert study.stability_limit(1e-9, 100) == pytest.approx(np.pi / 200, rel=1e-3)
     limit = study.stability_limit(400, 400)

@@ -24,7 +24,7 @@ def sparse(n: int, d: int, per_row: int, seed: int) -> np.ndarray:
     return x
 
 
-def test_random_features_of_two_values():
+def test_the_diversity_bound_of_random_sign_features_matches_its_formula():
     x = signs(2000, 200)
     bound = glm.feature_bound(x)
     assert bound == pytest.approx(116.1, rel=0.02)
@@ -35,7 +35,7 @@ def test_random_features_of_two_values():
 
 
 @given(st.integers(3, 30), st.integers(1, 8), st.integers(0, 1000))
-def test_nothing_falls_below_the_bound(n, d, seed):
+def test_gradient_diversity_is_never_below_the_feature_bound(n, d, seed):
     rng = np.random.default_rng(seed)
     x, residual = rng.standard_normal((n, d)), rng.standard_normal(n)
     result = glm.b_s(x, residual)
@@ -45,15 +45,15 @@ def test_nothing_falls_below_the_bound(n, d, seed):
     )
 
 
-def test_conflict_graph():
+def test_the_conflict_degree_and_its_bound_match_a_worked_example():
     x = np.array([[1.0, 0, 0], [2, 3, 0], [0, 1, 0], [0, 0, 5]])
     assert glm.conflicts(x) == 2
     assert glm.conflict_bound(x) == pytest.approx(4 / 3)
     assert glm.conflicts(np.eye(5)) == 0
 
 
-def test_sparse_features():
-    """n = 300 with a busiest sample of 8 neighbours: bound 33.3, measured far above."""
+def test_diversity_of_sparse_features_is_far_above_the_conflict_bound():
+    """With 300 samples and at most 8 conflicts per sample, the bound is 300 / 9."""
     x = sparse(300, 900, 2, seed=221)
     assert glm.conflicts(x) == 8
     bound = glm.conflict_bound(x)

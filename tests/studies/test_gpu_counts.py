@@ -27,7 +27,9 @@ def test_the_counter_sees_operations_transfers_and_memory():
 @pytest.mark.parametrize(
     ("kernel", "max_operations", "max_traffic"), [("torch", 4000, 180), ("triton", 1000, 45)]
 )
-def test_a_4_bit_step(kernel, max_operations, max_traffic):
+def test_a_4_bit_step_stays_within_its_operation_and_traffic_limits(
+    kernel, max_operations, max_traffic
+):
     job = Job(width=768, vocabulary=18_864)
     operations, traffic = int4.count_step(job, Dense(wire_dtype="int4", gpu_kernel=kernel))
     assert max_operations / 3 < operations <= max_operations
@@ -39,7 +41,7 @@ def test_a_4_bit_step(kernel, max_operations, max_traffic):
     [SparseLoCo(), DiLoCo(), OrthoLoCo(rule="scheduled"), Leader()],
     ids=lambda rule: rule.kind,
 )
-def test_a_round(rule):
+def test_a_sync_round_stays_within_its_transfer_and_memory_limits(rule):
     counts = rounds.count_round(Job(layers=8), rule)
     if rule.kind == "sparseloco":
         assert 0.05 < counts.transfer_bytes / counts.n_params < 0.15

@@ -27,7 +27,7 @@ def test_all_messages_of_a_bucket_are_handled_at_once(algorithm, limit, monkeypa
 
 
 def test_only_encoded_messages_reach_the_host():
-    """At 4 bytes each, a GPU moves its quarter of 1 % 2.25 times, and reads all results."""
+    """A GPU transfers its quarter of the 1% selection 2.25 times and the whole result once."""
     counter, n_params = count_step(JOB, bucket_mib=ONE_BUCKET)
     assert counter.transfer_bytes == pytest.approx(0.04 * n_params * (2.25 / 4 + 1), rel=0.05)
 

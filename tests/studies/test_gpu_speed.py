@@ -32,7 +32,7 @@ def test_both_sides_are_timed_by_the_ends_of_the_same_blocks(tmp_path, monkeypat
     assert len(waits) == speed.BLOCKS
 
 
-def test_the_first_third_warms_up():
+def test_the_median_step_time_ignores_the_first_third_as_warmup():
     seconds = [0.0, 9.0, 18.0, 18.1, 18.2, 18.3, 18.4]
     ends = [(at, 10 * block) for block, at in enumerate(seconds)]
     assert speed._median_step_ms(ends) == pytest.approx(10.0)

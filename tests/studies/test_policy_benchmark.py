@@ -20,19 +20,19 @@ from hpctrain.noise.noise_scale_estimate import GroupSums
 CURVE = [[0, 0, 9.0], [10, 100, 3.0], [20, 200, 1.0], [30, 300, 2.0], [40, 400, 1.0]]
 
 
-def test_the_level_of_a_loss_is_its_mean_over_a_span_of_samples():
+def test_the_smoothed_loss_is_the_mean_over_a_span_of_samples():
     assert smoothed_loss(CURVE, 100) == 1.5  # at least two evaluations
     assert smoothed_loss(CURVE, 300) == pytest.approx(4 / 3)
     assert smoothed_loss(CURVE[:1], 1e9) == math.inf
 
 
-def test_a_single_good_evaluation_is_no_arrival():
+def test_a_single_good_evaluation_does_not_count_as_reaching_the_target():
     assert first_at_target(CURVE, 300, 1.5) == (40, 400)
     assert first_at_target(CURVE, 100, 1.5) == (30, 300)
     assert first_at_target(CURVE, 300, 1.0) is None
 
 
-def test_the_line_through_exact_times_is_found(tmp_path):
+def test_the_step_time_fit_recovers_fixed_and_per_sample_costs_despite_outliers(tmp_path):
     log = Log(tmp_path / "log.jsonl")
     with pytest.raises(LookupError, match="times"):
         fit_step_times(log, "convex")
@@ -47,7 +47,7 @@ def test_the_line_through_exact_times_is_found(tmp_path):
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_every_method_is_a_configuration(task):
+def test_every_method_has_a_valid_configuration(task):
     assert FIXED_START in methods_for(TASKS[task])
     for name in methods_for(TASKS[task]):
         for stage in ("run", "final"):
@@ -62,7 +62,7 @@ def test_step_times_enter_the_fingerprint_only_if_given():
     assert fingerprint(case, times) != fingerprint(replace(case, seed=1), times)
 
 
-def test_the_seconds_of_a_training_are_those_of_its_steps_and_samples():
+def test_training_time_is_computed_from_steps_and_samples():
     line = {
         "task": "convex",
         "seed": 0,
@@ -73,7 +73,7 @@ def test_the_seconds_of_a_training_are_those_of_its_steps_and_samples():
     assert (result["seconds"], result["reached"]) == ([2.0 * 5 + 0.5 * 160], [False])
 
 
-def test_the_fastest_to_reach_the_target_represents_its_family():
+def test_the_fastest_run_that_reaches_the_target_is_the_baseline_of_its_method():
     def method(family, mean_s, reached):
         return {"family": family, "mean_s": mean_s, "reached": reached}
 

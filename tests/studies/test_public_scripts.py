@@ -15,7 +15,7 @@ from benchmarks.correctness.public_scripts.methods import (
 from hpctrain.config.toml_read import parse_toml
 
 
-def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
+def test_inserted_lines_take_the_indentation_of_the_script(tmp_path):
     clone = tmp_path / "theirs"
     (clone / "examples").mkdir(parents=True)
     (clone / "examples/train.py").write_text(
@@ -47,7 +47,9 @@ def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
         ("abx", "def", "DIFFERS"),
     ],
 )
-def test_updates_of_two_starts(first, last, verdict, tmp_path):
+def test_the_updates_of_two_attempts_are_compared_with_an_uninterrupted_run(
+    first, last, verdict, tmp_path
+):
     def training(*starts):
         single = ScriptRun.__new__(ScriptRun)
         single.updates = tmp_path / str(len(starts))

@@ -36,7 +36,9 @@ def test_an_edit_that_does_not_fit_is_refused():
     ("kind", "expected"),
     [("gpu error", [40, None, None]), ("broken gpu", [40, 31, None]), ("bug", [40, 40, 40])],
 )
-def test_which_faults_recur(kind, expected, tmp_path, monkeypatch):
+def test_a_bug_recurs_everywhere_a_broken_gpu_on_its_node_and_a_gpu_error_never(
+    kind, expected, tmp_path, monkeypatch
+):
     settings = {"folder": str(tmp_path), "checkpoint_s": 1, "faults": [[kind, 0.4]]}
     settings["checkpoints"] = str(tmp_path)
     (tmp_path / "probe.json").write_text(json.dumps(settings))
@@ -95,7 +97,7 @@ job 0.head: attempt 2 ended with 0, Thu Jan  1 00:02:10 UTC 1970
         ("bug", {"state": "FAILED", "traceback_in_status": False}, ["the traceback"]),
     ],
 )
-def test_which_targets_a_trial_misses(name, change, missed):
+def test_the_targets_that_a_trial_misses_are_listed(name, change, missed):
     assert random_faults.missed_targets(GOOD | {"fault": name} | change) == missed
 
 

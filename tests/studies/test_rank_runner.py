@@ -122,7 +122,7 @@ def test_stuck():
     assert done.stderr.count("in test_stuck") == 2
 
 
-def test_ranks_that_collect_otherwise_fail(run_tests):
+def test_ranks_that_collect_different_tests_fail_the_session(run_tests):
     """One rank cannot collect, and another one finds more tests than rank 0."""
     code = """
 if world.rank == 1:

@@ -17,14 +17,14 @@ from studies.width_depth import BATCHES, Race, Shape
 
 @pytest.mark.parametrize("activation", ["linear", "relu"])
 @pytest.mark.parametrize("depth", width_depth.DEPTHS)
-def test_shapes_have_as_many_parameters(activation, depth):
+def test_networks_of_every_depth_have_about_the_same_number_of_parameters(activation, depth):
     shape = Shape(depth, activation)
     assert shape.parameters == sum(w.numel() for w in shape.start(0))
     assert shape.parameters == pytest.approx(8000, rel=0.02)
     assert len(shape.sizes) == depth + 1
 
 
-def test_knees_are_found_where_they_are():
+def test_the_critical_batch_size_of_a_known_curve_is_recovered():
     steps = [50.0 * (1 / batch + 1 / 60.0) for batch in BATCHES]
     assert width_depth.critical(steps) == pytest.approx(60.0, rel=0.01)
     # Samples are 2 (1 + 1/60) / (1 + B/60) times those at 1: twice at B = 62.
@@ -33,7 +33,7 @@ def test_knees_are_found_where_they_are():
     assert width_depth.doubled([1 / batch for batch in BATCHES]) == math.inf
 
 
-def test_a_race_is_plain_sgd():
+def test_training_many_networks_at_once_matches_plain_sgd():
     shape, data = Shape(2, "relu"), width_depth.digits()
     race = Race(shape, 16, data)
     for _ in range(3):
@@ -56,8 +56,7 @@ def test_a_race_is_plain_sgd():
     torch.testing.assert_close(mean, full, rtol=1e-3, atol=1e-5)
 
 
-def test_the_formula_of_independent_noise(monkeypatch):
-    """|V_i| known: what `compare` predicts from draws is the formula, and what it measures too."""
+def test_predicted_and_measured_diversity_match_the_formula_for_independent_noise(monkeypatch):
     monkeypatch.setattr(mechanisms, "N", 64)
     random = torch.Generator().manual_seed(0)
     g_NP = torch.randn(64, 500, generator=random) + 0.4
@@ -80,7 +79,7 @@ def test_quantised_and_noisy_gradients_have_the_right_mean():
 
 @pytest.mark.parametrize("method", plasticity.STRENGTHS)
 @pytest.mark.parametrize("optimiser", plasticity.LRS)
-def test_a_training_of_two_tasks(method, optimiser, monkeypatch):
+def test_the_plasticity_study_reports_valid_metrics_for_each_task(method, optimiser, monkeypatch):
     for name, value in {"TASKS": 2, "WIDTHS": [8], "PROBE": 16}.items():
         monkeypatch.setattr(plasticity, name, value)
     short = plasticity.Kind(96, 2, plasticity.over_images)
@@ -95,7 +94,7 @@ def test_a_training_of_two_tasks(method, optimiser, monkeypatch):
     assert all(1.0 <= rank <= 16.0 for rank in result["grad_erank"])
 
 
-def test_labels_are_permuted_over_images_or_as_names():
+def test_labels_are_permuted_per_image_or_per_class():
     labels = torch.arange(10).repeat(3)
     random = torch.Generator().manual_seed(0)
     over = plasticity.over_images(labels, random)
@@ -106,7 +105,7 @@ def test_labels_are_permuted_over_images_or_as_names():
     assert sorted(names[:10].tolist()) == list(range(10))
 
 
-def test_gains_are_taken_seed_by_seed():
+def test_gains_over_the_baseline_are_paired_by_seed():
     def runs(*values: float) -> dict[str, list[dict[str, list[float]]]]:
         return {"runs": [{"during": [0.0, v, v, v], "end": [0.0, v, v, v]} for v in values]}
 

@@ -32,7 +32,7 @@ def test_a_step_sums_gradients_over_copies():
     np.testing.assert_allclose(w, -0.01 * (2 * g_BD[0] + g_BD[1]))
 
 
-def test_the_way_to_a_target():
+def test_samples_to_a_target_loss_are_counted_or_infinite_if_it_is_not_reached():
     problem = LeastSquares(8, 1)
     target = 0.5 * problem.loss(problem.start())
     needed = samples_to(problem, 1 / 999, 16, 3, target, 1e5)
@@ -49,13 +49,13 @@ def test_the_way_to_a_target():
     assert len(result) == 3
 
 
-def test_reading_a_curve():
+def test_crossings_and_batch_sizes_are_placed_on_a_logarithmic_scale():
     assert crossing([1, 10, 100], [1.0, 0.9, 0.7]) == pytest.approx(10 * 10**0.5)
     assert crossing([1, 10], [1.0, 0.9]) == math.inf
     assert spaced(1, 8, 32) == [1, 8, 11, 16, 23, 32]
 
 
-def test_the_record_holds_the_closed_form():
+def test_the_stored_results_match_the_closed_form():
     record = json.loads(RECORD.read_text())
     for copies in COPIES:
         entry = record["closed_form"][str(copies)]

@@ -52,7 +52,9 @@ def test_the_edits_of_both_faults_fit_the_readme_script():
         ([(21, 30)], None, "", (False, False)),
     ],
 )
-def test_what_proves_a_fault_and_a_resume(attempts, reached_at, log, expected):
+def test_logs_and_step_reports_show_whether_a_fault_struck_and_the_job_resumed(
+    attempts, reached_at, log, expected
+):
     job = plan.PlannedJob(1, "SLURM", {20: "preempted", 60: "GPU error"})
     reports = [
         {"step": step, "started": started}
@@ -73,7 +75,7 @@ def test_what_proves_a_fault_and_a_resume(attempts, reached_at, log, expected):
         ({"identical": False}, ["identical weights"]),
     ],
 )
-def test_which_targets_a_job_misses(change, missed):
+def test_the_targets_that_a_job_misses_are_listed(change, missed):
     assert two_faults.missed_targets(GOOD | change) == missed
 
 

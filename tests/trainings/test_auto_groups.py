@@ -151,7 +151,9 @@ def test_no_drawn_allocation_needs_much_more_memory_than_flat_topk():
 
 
 @pytest.mark.slow
-def test_the_counts_match_a_regrouped_resume(leaves, tmp_path, monkeypatch):
+def test_predicted_residual_and_byte_counts_match_a_resume_with_other_groups(
+    leaves, tmp_path, monkeypatch
+):
     row = ExchangeCase("", Topk(gives="gradient"), groups="auto")
     node_of = leaves_of([2] * 17)
     gathered = Counter()
@@ -233,7 +235,7 @@ def train(method, out, steps):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [TOPK, INT4, ROUNDS, "script"])
-def test_a_begun_run_keeps_its_groups_on_the_same_nodes(method, leaves, tmp_path, monkeypatch):
+def test_a_resumed_run_keeps_its_groups_on_the_same_nodes(method, leaves, tmp_path, monkeypatch):
     leaves[:] = leaves_of([1, 2, 2])
     with monkeypatch.context() as release_0_7:
         release_0_7.setattr(RankGroupResolver, "counters", {})
@@ -249,7 +251,7 @@ def test_a_begun_run_keeps_its_groups_on_the_same_nodes(method, leaves, tmp_path
 
 
 @pytest.mark.parametrize("before", [[16], [8, 8]])
-def test_topk_of_an_earlier_release_merges_other_switches(before, leaves):
+def test_a_topk_run_of_an_earlier_release_merges_small_switches_on_a_new_allocation(before, leaves):
     def begin(comm):
         return (
             ExchangeRig(comm, ExchangeCase("", Topk(), groups="switch")).exchange.state().counters

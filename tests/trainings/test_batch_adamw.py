@@ -46,7 +46,7 @@ def test_seesaw_follows_its_formula(tables):
     assert [line["batch_global"] for line in plan(folder)] == [16, 32, 64]
 
 
-def test_a_listed_plan_is_followed_with_the_rule_of_lr():
+def test_a_listed_plan_sets_the_batch_sizes_and_scales_the_learning_rate():
     batches = [16] * 32 + [32] * 8 + [8] * 24
     expected = [(batch, pytest.approx(0.004 * math.sqrt(batch / 16))) for batch in batches]
     assert batches_and_rates(trained(LISTED, [0, 1]).folder) == expected
@@ -78,7 +78,7 @@ def test_a_policy_in_the_optimizers_metric_resumes_with_the_same_bits(tables, no
     assert parameters(parts) == parameters(reference.folder)
 
 
-def test_the_metric_changes_the_noise_alone_and_starts_anew_on_resume(tmp_path):
+def test_changing_the_metric_keeps_the_losses_and_resets_the_noise_estimate(tmp_path):
     euclidean, optimizer = (
         BASE | {"batch": {"measure": "on", "metric": metric}, "train": {"steps": 30}}
         for metric in ("euclidean", "optimizer")

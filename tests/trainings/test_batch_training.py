@@ -50,8 +50,8 @@ RULE = {"kind": "average", "every": 4}
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
-def test_noise_decides_under_every_exchange(name, tmp_path):
-    """By a policy without times, so that a resumed run is bitwise the one that was not stopped."""
+def test_a_noise_based_policy_resizes_and_resumes_bitwise_with_every_exchange(name, tmp_path):
+    """The policy uses no step times, which would differ between the runs."""
     batch = {
         "kind": "cosine",
         "target": 0.9,
@@ -74,7 +74,9 @@ def test_noise_decides_under_every_exchange(name, tmp_path):
 
 
 @pytest.mark.parametrize(("name", "size"), [("dense", 1), ("dense", 2), ("topk", 2), ("local", 2)])
-def test_diversity_measures_by_steps_and_resumes_bitwise(name, size, tmp_path, monkeypatch):
+def test_the_diversity_policy_grows_the_batch_and_resumes_bitwise(
+    name, size, tmp_path, monkeypatch
+):
     monkeypatch.delattr(NoiseMeasurementThrottle, "update_interval")  # it goes by the clock
     tree = TREE | {"exchange": EXCHANGES[name], "train": {"steps": 144}}
     tree["batch"] = {"kind": "diversity", "batch_global": 16, "batch_max": 128}
@@ -91,7 +93,7 @@ def test_diversity_measures_by_steps_and_resumes_bitwise(name, size, tmp_path, m
     assert parameters(parts) == parameters(reference.folder)
 
 
-def test_asynchronous_rules_refuse_what_they_cannot_measure(tmp_path):
+def test_noise_measurement_is_refused_with_asynchronous_rules(tmp_path):
     tree = TREE | {"exchange": {"kind": "none"}, "sync": [{"kind": "downpour", "every": 4}]}
     tree["batch"] = {"batch_global": 16, "measure": "on"}
     with pytest.raises(ConfigError, match="run asynchronously"):
@@ -155,8 +157,8 @@ def _model(folder: Path) -> dict[str, list[float]]:
     }
 
 
-def test_the_peak_of_memory_does_not_move(tmp_path):
-    """A share of a grown batch is taken in passes of the start's share."""
+def test_a_larger_batch_takes_more_micro_batches_of_the_initial_size(tmp_path):
+    """This keeps the peak memory constant."""
     write_plan(tmp_path / "given.jsonl", [(0, 16, 1.0), (64, 96, 1.0)])
     tree = TREE | {"train": {"epochs": 1}, "record": {"every_steps": 1}}
     tree["batch"] = {"kind": "replay", "plan": str(tmp_path / "given.jsonl"), "batch_global": 16}
@@ -166,7 +168,7 @@ def test_the_peak_of_memory_does_not_move(tmp_path):
 
 
 @pytest.mark.parametrize("estimator", ["epoch", "oracle"])
-def test_divebatch_resizes_by_the_epoch(estimator, tmp_path):
+def test_divebatch_grows_the_batch_at_the_end_of_an_epoch(estimator, tmp_path):
     """The oracle's number is that of `hpctrain diversity` at the end of the epoch."""
     batch = {"kind": "divebatch", "batch_global": 16, "batch_max": 96, "resize_every": 1}
     tree = TREE | {"batch": batch | {"estimator": estimator, "delta": 2.0}}
@@ -207,7 +209,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
     assert ("measure" in phases) == (estimator == "oracle"), "a long pass must not seem a stall"
 
 
-def test_divebatch_sees_whole_epochs_on_a_single_rank(tmp_path):
+def test_divebatch_on_one_rank_has_a_finite_estimate_in_every_short_epoch(tmp_path):
     """At most one in 6 steps has its noise measured; an epoch without any must not say NaN."""
     batch = {"kind": "divebatch", "batch_global": 256, "batch_max": 1024, "resize_every": 1}
     tree = TREE | {"batch": batch | {"delta": 0.001}, "train": {"epochs": 5}}

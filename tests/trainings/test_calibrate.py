@@ -88,7 +88,7 @@ def files_of(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_the_first_branch_is_what_the_run_itself_did(ranks, tmp_path):
+def test_the_first_branch_reproduces_the_losses_of_the_run(ranks, tmp_path):
     folder = train(DIGITS, ranks, tmp_path / "run")
     before = files_of(folder)
     result = find(folder, ranks, WANTED, step=32)
@@ -138,7 +138,7 @@ def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch
     assert max(size for _, size in shapes) == 8
 
 
-def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch):
+def test_an_expensive_noise_measurement_runs_less_often(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
     monkeypatch.setattr(noise_history, "COST_LIMIT", 0.0)  # whatever it costs is too much
     measured: list[int] = []
@@ -173,7 +173,7 @@ def test_the_critical_batch_of_a_known_problem_is_found(tmp_path):
     assert result.noise is not None
 
 
-def test_an_adaptive_run_branches_from_the_batch_it_has_come_to(tmp_path):
+def test_calibrating_an_adaptive_run_starts_from_its_current_batch_size(tmp_path):
     batch = {"kind": "adabatch", "batch_global": 16, "batch_max": 64, "every_epochs": 0.25}
     folder = train(DIGITS | {"batch": batch}, 2, tmp_path / "run")
     lines = [json.loads(line) for line in (folder / "batch_plan.jsonl").read_text().splitlines()]
@@ -236,14 +236,14 @@ def test_invalid_requests_are_rejected(tmp_path):
             CriticalBatchOptions(max_multiple=limit)
 
 
-def test_a_length_that_is_not_given_is_whole_blocks():
+def test_the_default_trial_length_is_a_whole_number_of_blocks():
     request = CriticalBatchOptions(max_multiple=4)
     assert request.samples_per_trial(16, 10_000, math.inf) == 5056  # half an epoch, in blocks of 64
     assert request.samples_per_trial(100, 1000, math.inf) == 3200  # 8 blocks of 400
     assert request.samples_per_trial(100, 1000, 1999.0) == 1600
 
 
-def test_tolerances():
+def test_absolute_and_relative_loss_tolerances_are_parsed_and_applied():
     assert LossTolerance.parse("0.02") == LossTolerance(0.02)
     assert LossTolerance.parse("5%").accepts_loss(2.1, 2.0)
     assert not LossTolerance.parse("5%").accepts_loss(2.11, 2.0)
@@ -251,7 +251,7 @@ def test_tolerances():
     assert (str(LossTolerance.parse("5%")), str(LossTolerance(0.01))) == ("5%", "0.01")
 
 
-def test_learning_rate_factors():
+def test_each_scaling_rule_gives_its_learning_rate_factor():
     assert [lr_scale_factor("linear", k, 8, None) for k in (1, 4)] == [1.0, 4.0]
     assert [lr_scale_factor("sqrt", k, 8, None) for k in (1, 4)] == [1.0, 2.0]
     assert [lr_scale_factor("none", k, 8, None) for k in (1, 4)] == [1.0, 1.0]
@@ -261,7 +261,7 @@ def test_learning_rate_factors():
 
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=40), st.integers(1, 30))
-def test_blocks_share_out_the_loss(sizes, block):
+def test_block_losses_are_the_means_over_their_samples(sizes, block):
     samples_T = np.array(sizes, float)
     loss_T = samples_T * np.arange(1.0, len(sizes) + 1)
     means = mean_loss_per_sample_block(loss_T, samples_T, block)
@@ -274,7 +274,7 @@ def test_blocks_share_out_the_loss(sizes, block):
     assert means == pytest.approx(expected)
 
 
-def test_the_average_starts_at_the_first_block():
+def test_the_moving_average_starts_at_its_first_value():
     assert exponential_moving_average([4.0]) == 4.0
     assert exponential_moving_average([4.0, 2.0, 1.0]) == 2.0
 
@@ -287,7 +287,9 @@ def test_the_average_starts_at_the_first_block():
         ([1.0, math.inf], 32, 16, "less than twice", "batch.noise_scale_factor = 0.16  # or less"),
     ],
 )
-def test_report_text_and_json(losses, too_large, critical, bound, line):
+def test_the_report_gives_the_critical_batch_size_as_text_and_json(
+    losses, too_large, critical, bound, line
+):
     branches = [
         BatchTrialResult(16 * 2**at, 0.1, [loss], [loss], loss, None)
         for at, loss in enumerate(losses)

@@ -127,7 +127,9 @@ def test_the_schedule_ends_with_the_run(fit, old, new, accumulate, stop_at, tmp_
 
 
 @pytest.mark.parametrize("fit", FITS)
-def test_a_fixed_number_of_steps_stays(fit, tmp_path, monkeypatch):
+def test_a_run_with_max_steps_keeps_its_schedule_on_another_number_of_ranks(
+    fit, tmp_path, monkeypatch
+):
     whole = run(fit, tmp_path / "whole", 8, 1, max_steps=24)
     assert run(fit, tmp_path / "parts", 8, 1, 13, max_steps=24) is None
     pretend_two_ranks_saved(monkeypatch)

@@ -255,18 +255,18 @@ def test_early_stopping_keeps_its_count(tmp_path):
 
 
 @pytest.mark.frameworks("lightning")
-def test_the_repeated_epoch_start_is_undone_over_a_stream(tmp_path):
+def test_repeated_epoch_start_hooks_do_not_change_a_resumed_run_on_a_stream(tmp_path):
     assert_resumes_exactly(fit, tmp_path, (2, 2, 2), attributes, stream=True)
 
 
 @pytest.mark.frameworks("lightning")
-def test_a_complete_run_that_is_extended_keeps_its_next_epoch_start(tmp_path):
+def test_extending_a_complete_run_matches_an_uninterrupted_longer_one(tmp_path):
     run(fit, tmp_path / "parts", attributes, epochs=2)
     assert run(fit, tmp_path / "parts", attributes) == run(fit, tmp_path / "whole", attributes)
 
 
 @pytest.mark.frameworks("lightning")
-def test_the_average_is_stored_and_the_model_only_once(tmp_path):
+def test_a_checkpoint_holds_the_averaged_weights_and_one_copy_of_the_model(tmp_path):
     run(fit, tmp_path / "run", averaging, 2)
     shapes = []
     for path in (tmp_path / "run" / "checkpoints").glob("step-*/*.safetensors"):
@@ -276,7 +276,7 @@ def test_the_average_is_stored_and_the_model_only_once(tmp_path):
 
 
 @pytest.mark.frameworks("lightning")
-def test_model_checkpoint_keeps_its_best_and_the_timer_its_time(tmp_path):
+def test_the_best_score_of_model_checkpoint_and_the_timer_survive_a_resume(tmp_path):
     created = []
 
     def case(L, Base):

@@ -180,7 +180,7 @@ def test_a_trainer_that_starts_at_another_step_is_reported(tmp_path):
     assert isinstance(caught.value.__cause__, UsageError)
 
 
-def test_a_library_that_is_not_installed():
+def test_a_missing_library_is_reported_with_its_install_command():
     with pytest.raises(BackendError, match="pip install nowhere"):
         import_framework("nowhere", "nowhere.at.all")
 
@@ -291,7 +291,7 @@ END = "\nnote([p.tolist() for p in net.parameters()])\n"
 
 
 @pytest.mark.parametrize("name", framework_params(*SCRIPTS))
-def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
+def test_two_ranks_stopped_by_a_signal_resume_bitwise(name, run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(HEAD.replace("LIBRARY", name) + SCRIPTS[name] + END)
     stop_at = random.randrange(1, 8)
 

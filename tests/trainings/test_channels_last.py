@@ -173,7 +173,7 @@ def test_a_fused_optimizer_resumes_with_each_elements_moments(entry_point, last,
 
 @pytest.mark.parametrize("when", ["before", "after", "on rank 0", "broadcast"])
 @pytest.mark.parametrize("entry_point", [(attach, Dense()), (reconcile, Average(every=1))])
-def test_a_state_that_the_script_loads_itself_follows_the_weights(entry_point, when):
+def test_optimizer_state_loaded_by_the_script_matches_the_memory_format(entry_point, when):
     model, optimizer = started_training(last=False)
     step(model, optimizer, 0)
     weights, memory = copy.deepcopy((model.state_dict(), optimizer.state_dict()))

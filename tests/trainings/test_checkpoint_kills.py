@@ -55,7 +55,7 @@ def check(folder, attempt):
 """
 
 
-def test_killed_at_any_moment_the_newest_good_one_loads(tmp_path):
+def test_the_newest_complete_checkpoint_loads_after_a_kill_at_a_random_moment(tmp_path):
     """SIGKILL at random moments of an endless series of saves; nothing good is ever lost."""
     done = run_python(
         SAVER
@@ -91,7 +91,7 @@ while kills < 40 or kills_within < 10 or last < 5:
     assert done.returncode == 0, done.stderr
 
 
-def test_killed_before_every_single_file_operation(tmp_path):
+def test_a_checkpoint_loads_after_a_kill_before_any_file_operation(tmp_path):
     """Send SIGKILL at the n-th file operation of a checkpoint write, for every n."""
     done = run_python(
         SAVER
@@ -138,7 +138,7 @@ print(kills)
 
 
 @pytest.mark.parametrize("limit", [100, 40_000, 150_000])
-def test_a_real_error_of_the_system_leaves_the_old_one(tmp_path, limit):
+def test_a_failed_write_keeps_the_previous_checkpoint(tmp_path, limit):
     """A file size limit makes the system itself fail writes half-way, as a full disk does."""
     done = run_python(
         SAVER

@@ -65,7 +65,7 @@ def test_the_expected_sizes_are_close_to_the_real_one(tmp_path, monkeypatch, cas
         assert (size.compact if compact else size.exact) == pytest.approx(written, rel=0.15)
 
 
-def test_check_and_submit_give_the_size_and_name_the_key(tmp_path, capsys):
+def test_check_prints_the_checkpoint_size_and_submit_suggests_compact_checkpoints(tmp_path, capsys):
     config = tmp_path / "my.toml"
     config.write_text(FOUR_BITS)
     assert run_command_line(["check", str(config), "--ranks", "1024", "--nodes", "256"]) == 0

@@ -96,7 +96,9 @@ def run_script(out, script, ranks=1):
 
 @pytest.mark.parametrize("factor", [1.0, 0.5])
 @pytest.mark.parametrize("is_plain", [False, True])
-def test_a_change_between_the_last_break_and_join_counts_once(factor, is_plain, tmp_path):
+def test_a_weight_change_after_the_loop_is_applied_once_across_relaunches(
+    factor, is_plain, tmp_path
+):
     def script(track, model, loader):
         for _ in range(9) if is_plain else track.epochs(9):
             list(loader)
@@ -109,7 +111,7 @@ def test_a_change_between_the_last_break_and_join_counts_once(factor, is_plain, 
 
 
 @pytest.mark.parametrize("reader", ["new", "shared", "generator"])
-def test_only_its_own_iterator_continues_a_pass_that_a_loop_left_open(reader, tmp_path):
+def test_a_second_loop_resumes_exactly_with_a_shared_or_a_new_iterator(reader, tmp_path):
     def generate(loader):
         yield from loader
 
@@ -139,7 +141,7 @@ def test_a_complete_run_gets_a_longer_last_stage(kind, tmp_path):
     assert train(tmp_path / "run", kinds, lengths=(2, 3)) == expected
 
 
-def test_an_earlier_stage_is_not_opened_again(tmp_path):
+def test_lengthening_a_finished_earlier_stage_warns_and_changes_nothing(tmp_path):
     kinds = ["epochs", "epochs"]
     expected = train(tmp_path, kinds)
     assert train(tmp_path, kinds, lengths=(3, 2)) == expected

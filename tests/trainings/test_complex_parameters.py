@@ -114,12 +114,12 @@ def no_fsync(monkeypatch):
         REPLICAS | {"sync": [{"kind": "average", "every": 1}]},
     ],
 )
-def test_the_model_is_that_of_plain_torch_also_after_a_change_of_ranks(tables, tmp_path):
+def test_complex_weights_match_plain_torch_after_a_change_of_world_size(tables, tmp_path):
     train(tmp_path, tables, steps=3, ranks=4)
     torch.testing.assert_close(train(tmp_path, tables)[0], plain_torch(adam="optimiser" in tables))
 
 
-def test_the_model_is_that_of_plain_torch_on_a_gpu(tmp_path, monkeypatch):
+def test_complex_weights_match_plain_torch_on_a_gpu(tmp_path, monkeypatch):
     with one_gpu(monkeypatch):
         weights, _ = train(tmp_path, {"train": {"device": "cuda"}}, ranks=1)
     torch.testing.assert_close(weights, plain_torch())
@@ -171,7 +171,7 @@ def test_a_method_for_real_parameters_names_the_complex_one(tables, tmp_path):
         train(tmp_path, tables, ranks=1)
 
 
-def test_an_order_that_leaves_no_even_offset_is_refused():
+def test_a_complex_parameter_that_cannot_be_aligned_is_refused():
     model = nn.ParameterDict({"large": torch.ones(3, 3), "small": draw(2)})
     with pytest.raises(ConfigError, match=r'"small".*dense_below'):
         FlatModel(model, lambda shape: len(shape) < 2, allows_complex=True)

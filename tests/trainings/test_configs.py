@@ -32,7 +32,7 @@ def test_config_is_valid(path):
     assert load_config(path).run.name == path.stem
 
 
-def test_the_embedded_run_stands_under_configs():
+def test_the_built_in_configuration_equals_the_digits_example():
     assert load_config(None).run == load_config(ROOT / "configs" / "digits.toml").run
 
 

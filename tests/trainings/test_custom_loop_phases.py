@@ -237,7 +237,7 @@ def test_several_loops_each_resume_at_their_position(tmp_path, loop, stop_at):
         *((one_after_the_other, stop_at) for stop_at in (3, 6)),
     ],
 )
-def test_several_loaders_stay_together(tmp_path, loop, stop_at):
+def test_a_loop_with_several_loaders_resumes_exactly(tmp_path, loop, stop_at):
     assert_resumes(loop, tmp_path, stop_at)
 
 
@@ -246,7 +246,7 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
     assert_resumes(gathering, tmp_path, stop_at)
 
 
-def test_a_folder_that_knows_a_single_loop_is_continued():
+def test_an_old_checkpoint_with_a_single_loop_position_resumes():
     loops = ResumableLoopCounters([])
     loops.load_record({"position": 2})
     assert (

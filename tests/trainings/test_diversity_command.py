@@ -103,7 +103,7 @@ def logistic_problem(n: int = 60, d: int = 5) -> tuple[FlatModel, Spec, Rows]:
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
-def test_known_answer_on_any_number_of_ranks(ranks):
+def test_diversity_matches_the_closed_form_on_any_number_of_ranks(ranks):
     """At w = 0 the residual of logistic regression is 1/2 - label."""
 
     def body(comm: Communicator):
@@ -130,7 +130,7 @@ def test_known_answer_on_any_number_of_ranks(ranks):
     )
 
 
-def test_a_part_of_the_set():
+def test_a_sample_count_measures_only_that_many_distinct_samples():
     flat, spec, rows = logistic_problem(400)
 
     def body(comm: Communicator):
@@ -161,7 +161,7 @@ def test_a_non_finite_gradient_is_reported_on_all_ranks():
     assert run_threads(2, body) == ["said", "said"]
 
 
-def test_a_run_its_checkpoints_and_the_start(run_folder):
+def test_diversity_is_measured_at_initialization_or_at_any_checkpoint(run_folder):
     start = appraised(TREE)[0]
     assert (start.checkpoint, start.step) == (None, 0)
     newest = appraised(TREE, checkpoint=run_folder)[0]
@@ -208,7 +208,7 @@ def normed(spec: Spec) -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2))
 
 
-def test_from_the_command_line(run_folder, tmp_path):
+def test_the_command_prints_a_report_and_writes_json(run_folder, tmp_path):
     record = tmp_path / "found.json"
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "diversity", "--checkpoint", run_folder / "checkpoints" /
@@ -228,7 +228,7 @@ def test_from_the_command_line(run_folder, tmp_path):
     assert run_command_line(["diversity", "--json", str(tmp_path / "no" / "x.json")]) == 2
 
 
-def test_the_interpretation_claims_no_more_than_b_s_supports():
+def test_the_explanation_of_the_diversity_claims_no_more_than_was_measured():
     spread = gradient_diversity_of_matrix(
         torch.randn(50, 4, generator=torch.Generator().manual_seed(0)) + 1.0
     )
@@ -248,7 +248,7 @@ def test_the_interpretation_claims_no_more_than_b_s_supports():
     assert json.loads(result.to_json())["b_s"] is None
 
 
-def test_an_unresolved_part_is_shown_as_a_lower_estimate():
+def test_a_subsample_that_is_too_small_is_reported_as_not_resolved():
     rng = np.random.default_rng(0)
     flat, spec, _ = logistic_problem(2000, 40)
     rows = Rows(rng.standard_normal((20000, 40)).astype(np.float32), rng.integers(0, 2, 20000))

@@ -13,7 +13,7 @@ def test_interrupted_scripts_end_as_plain_ones(first):
     assert all(counts[name] for name in ("stopped", "killed", "same size", "resized"))
 
 
-def test_the_draws_that_have_found_rare_faults():
+def test_seeds_that_once_exposed_rare_bugs_pass():
     faults, _ = check_seeds([131, 243, 451, 704])
     assert not faults
 

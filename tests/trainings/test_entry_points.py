@@ -83,7 +83,7 @@ def script(comm, entry_point, out, stop_at=None):
     [dense, few_bits, topk, average, leader],
     ids=lambda entry_point: entry_point.__name__,
 )
-def test_it_resumes_bitwise_and_logs_metrics(tmp_path, entry_point):
+def test_each_entry_point_resumes_bitwise_and_logs_metrics(tmp_path, entry_point):
     reference = run_threads(2, lambda comm: script(comm, entry_point, tmp_path / "whole"))
     with pytest.raises(RankError) as caught:
         run_threads(2, lambda comm: script(comm, entry_point, tmp_path / "parts", stop_at=11))

@@ -139,7 +139,7 @@ def test_noise_is_measured_and_the_batch_changes(stopped):
     assert last["sync"]["0_leader.leader"] in (0, 1)
 
 
-def test_it_resumes_with_half_the_ranks(stopped, tmp_path):
+def test_the_flagship_run_resumes_with_half_the_ranks(stopped, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(stopped, folder)
     result = train(configured(EPOCHS + 4), ONE_EACH, folder, resume="auto")

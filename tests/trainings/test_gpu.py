@@ -148,7 +148,7 @@ def test_noise_in_the_optimizers_metric_is_as_on_the_cpu(tables, tmp_path, monke
     ],
     ids=["dense", "sharded", "int4", "bfloat16", "alone"],
 )
-def test_allreduce_by_nccl(tables, tmp_path, monkeypatch):
+def test_an_nccl_allreduce_gives_the_loss_of_the_cpu_run(tables, tmp_path, monkeypatch):
     tree = TREE | tables
     expected = train(tree | {"train": {"steps": 8, "device": "cpu"}}, tmp_path / "cpu")
     with one_gpu(monkeypatch):
@@ -191,7 +191,7 @@ def test_an_outer_optimizer_acts_with_one_replica(optimiser, lr, tmp_path, monke
         assert train(synced, tmp_path / "gpu", "auto") == pytest.approx(expected, rel=1e-4)
 
 
-def test_two_models_by_nccl(monkeypatch):
+def test_two_models_stay_identical_across_ranks_with_nccl(monkeypatch):
     """One backward pass goes through both models, as in a GAN."""
 
     def rank_program(comm):
@@ -299,7 +299,7 @@ def test_a_custom_loop_resumes_and_ends_as_on_the_cpu(entry_point, tmp_path, mon
 
 
 @pytest.mark.parametrize(("batch", "fixed"), [({}, True), (CASES["goodput"], False)])
-def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
+def test_layers_are_compiled_for_fixed_shapes_only_with_a_constant_batch_size(
     batch, fixed, tmp_path, monkeypatch
 ):
     requested = []
@@ -342,7 +342,7 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("device", "readers"), [("cpu", []), ("cuda", [3, 3])])
-def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkeypatch):
+def test_spare_cores_of_a_gpu_run_become_data_workers(device, readers, tmp_path, monkeypatch):
     """Eight cores for two ranks, of which each keeps one for itself."""
     requested = []
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
@@ -387,7 +387,7 @@ class QueuedReducer(ThreadReducer):
         ({"exchange": {"kind": "topk", **SPARSE}, "optimiser": {"clip_norm": 0.5}}, 3),
     ],
 )
-def test_how_often_the_host_waits_in_a_step(tables, max_waits, tmp_path, monkeypatch):
+def test_host_syncs_per_step_stay_within_their_limit(tables, max_waits, tmp_path, monkeypatch):
     """A dense all-reduce syncs once, also with clipping; top-k once more, to send.
 
     Top-k also waits for the norm by which it clips.
@@ -413,7 +413,7 @@ def late(spec: Spec, seconds: float) -> nn.Module:
 GPU: list[FakeGpu] = []
 
 
-def test_waiting_for_the_gpu_is_not_measuring(tmp_path, monkeypatch):
+def test_waiting_for_the_gpu_does_not_count_as_noise_measurement_time(tmp_path, monkeypatch):
     tree = TREE | {
         "model": {"kind": f"{__name__}:late", "args": {"seconds": 0.01}},
         "train": TREE["train"] | {"steps": 60},
@@ -481,7 +481,7 @@ def test_a_gradient_that_is_not_finite_updates_nothing(device, tmp_path, monkeyp
 
 @pytest.mark.parametrize(("width", "entry"), [(8, None), (3, 1)])
 def test_unaligned_parameters_have_a_separate_storage(width, entry, monkeypatch):
-    """Else compiled code would take it for aligned; where all are, nothing changes."""
+    """Compiled code would otherwise assume that they are aligned."""
     with one_gpu(monkeypatch):
         flat = FlatModel(nn.Sequential(nn.Linear(8, width), nn.Linear(width, 4)).to("cuda"))
         flat.params_P.fill_(2.0)
@@ -491,7 +491,7 @@ def test_unaligned_parameters_have_a_separate_storage(width, entry, monkeypatch)
 
 
 @pytest.mark.parametrize(("width", "resets"), [(8, 0), (3, 1)])
-def test_what_was_compiled_for_aligned_parameters_is_forgotten(width, resets, monkeypatch):
+def test_the_compiler_cache_is_reset_when_parameters_become_unaligned(width, resets, monkeypatch):
     """A script may call its compiled model before `attach` moves the parameters."""
     calls = []
     importlib.import_module("torch._dynamo")
@@ -502,7 +502,7 @@ def test_what_was_compiled_for_aligned_parameters_is_forgotten(width, resets, mo
 
 
 @pytest.mark.parametrize("order", [torch.channels_last, torch.contiguous_format])
-def test_a_model_computes_in_the_order_that_it_was_given(order, monkeypatch):
+def test_a_model_keeps_its_memory_format(order, monkeypatch):
     with one_gpu(monkeypatch):
         model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.Conv2d(8, 8, 3)).to(
             "cuda", memory_format=order

@@ -94,7 +94,9 @@ def waits(monkeypatch):
         *("int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
-def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monkeypatch):
+def test_a_configured_run_makes_the_expected_number_of_host_syncs_per_step(
+    tables, max_waits, waits, tmp_path, monkeypatch
+):
     """The host syncs only for what it sends or decides, for any number of buckets."""
     begin, waits_before_step = StepTimer.begin_step, {}
 
@@ -116,7 +118,7 @@ def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monk
 
 
 def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
-    """Read a step late, they stand in the step's own line, also of the last one before a save."""
+    """Metrics are read one step late. This includes those of the last step before a save."""
 
     def recorded(folder):
         lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
@@ -143,7 +145,9 @@ def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
     ],
     ids=["fused", "other", "norm", "topk", "int4"],
 )
-def test_host_syncs_of_a_custom_loop(exchange, fused, middle, max_waits, waits, monkeypatch):
+def test_a_custom_loop_makes_the_expected_number_of_host_syncs_per_step(
+    exchange, fused, middle, max_waits, waits, monkeypatch
+):
     result = []
 
     def rank_program(comm, gpu):
@@ -167,8 +171,10 @@ def test_host_syncs_of_a_custom_loop(exchange, fused, middle, max_waits, waits, 
 
 
 @pytest.mark.parametrize(("with_loss", "passes"), [(2, 0), (1, 1)])
-def test_gradients_are_divided_inside_their_sum(with_loss, passes, monkeypatch):
-    """By the number of ranks; where fewer have a loss the rest takes a pass over the gradient."""
+def test_the_allreduce_averages_gradients_without_a_separate_division(
+    with_loss, passes, monkeypatch
+):
+    """A separate division is needed only if some rank has no loss."""
     divisions = []
     divide = torch.Tensor.div_
 
@@ -240,7 +246,9 @@ def test_an_input_bound_run_is_reported(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("computes_s", "waits_s"), [(4.0, 0.0), (2.0, 1.0), (0.0, 2.0)])
-def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_s, monkeypatch):
+def test_time_in_which_the_gpu_computes_does_not_count_as_waiting_for_data(
+    computes_s, waits_s, monkeypatch
+):
     """The host enqueues a second's work and then waits two for the next samples."""
     now = {"host": 0.0, "gpu": 0.0}
 

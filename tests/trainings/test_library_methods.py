@@ -106,7 +106,7 @@ def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
 
 
 @pytest.mark.parametrize("library", framework_params("lightning", "transformers"))
-def test_batch_is_refused_with_the_measurement_as_remedy(library):
+def test_a_batch_policy_is_refused_with_the_advice_to_measure_diversity(library):
     adapter = importlib.import_module(f"hpctrain.callbacks.{library}")
     start, arguments = (adapter.Track, ()) if library == "lightning" else (adapter.track, (None,))
     with pytest.raises(UsageError, match=r"fixes its number of steps.*diversity=True"):

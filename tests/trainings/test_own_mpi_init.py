@@ -10,7 +10,9 @@ START = "import hpctrain; hpctrain.rank()"
     ("first", "second", "ring", "warnings"),
     [(OWN_INIT, START, "always", 1), (OWN_INIT, START, "never", 0), (START, OWN_INIT, "always", 0)],
 )
-def test_one_warning_which_both_remedies_end(run_ranks, tmp_path, first, second, ring, warnings):
+def test_initializing_mpi_first_warns_once_if_the_ring_cannot_be_selected(
+    run_ranks, tmp_path, first, second, ring, warnings
+):
     script = tmp_path / "train.py"
     script.write_text(f"{first}\n{second}\nprint(MPI.Get_library_version())")
     ended = run_ranks(2, script, env={"HPCTRAIN_RING": ring})

@@ -47,13 +47,13 @@ def without_the_lines_of_the_readme(script: str) -> str:
     return script
 
 
-def test_without_its_lines_nothing_of_hpctrain_is_left():
+def test_the_script_is_plain_pytorch_without_the_added_lines():
     _, _, code = without_the_lines_of_the_readme(SCRIPT.read_text()).split('"""')
     assert not re.search("hpctrain|track", code)
     assert "in range(10):" in code
 
 
-def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_path):
+def test_the_script_trains_and_exports_a_model_for_plain_pytorch(run_ranks, tmp_path):
     out = tmp_path / "run"
     ended = run_ranks(2, "-m", "hpctrain", "run", "--ddp", "--out", out, SCRIPT)
     assert ended.returncode == 0, ended.stderr
@@ -80,7 +80,7 @@ def run_with_gpu(run_ranks):
     return run
 
 
-def test_its_script_resumes_exactly_when_each_rank_sees_only_its_own_gpu(run_with_gpu, tmp_path):
+def test_the_script_resumes_exactly_when_each_rank_sees_only_its_own_gpu(run_with_gpu, tmp_path):
     gpus = ["GPU-a", "GPU-b"]
     stopped = run_with_gpu(tmp_path / "resumed", gpus, stop_step=125)
     assert stopped.returncode == 75, stopped.stderr
@@ -98,7 +98,7 @@ def test_its_script_resumes_exactly_when_each_rank_sees_only_its_own_gpu(run_wit
     assert models[0] == models[1]
 
 
-def test_its_script_uses_cpus_when_two_ranks_see_the_same_gpu(run_with_gpu, tmp_path):
+def test_the_script_uses_cpus_when_two_ranks_see_the_same_gpu(run_with_gpu, tmp_path):
     ended = run_with_gpu(tmp_path / "run", ["GPU-a", "GPU-a"])
     assert ended.returncode == 0, ended.stderr
     assert ended.stdout.count("trained on cpu") == 2
@@ -118,7 +118,7 @@ def test_the_snippets_of_the_guide_train_when_pasted_into_its_script(snippet, ru
     assert steps[-1]["loss"] < steps[0]["loss"]
 
 
-def test_its_unchanged_program_resumes_from_before_a_torn_checkpoint(run_ranks, tmp_path):
+def test_the_unchanged_program_resumes_from_before_a_truncated_checkpoint(run_ranks, tmp_path):
     options = shlex.split(re.search(r"(--checkpoints .*) \\", README)[1])
     program = SCRIPT.with_name("own_checkpoints.py")
     command = ("-m", "hpctrain", "run", "--ddp", "--out", "run", *options, program)
@@ -133,7 +133,7 @@ def test_its_unchanged_program_resumes_from_before_a_torn_checkpoint(run_ranks, 
     torch.testing.assert_close(resumed, expected, rtol=0, atol=0)
 
 
-def test_the_table_of_methods_holds_arguments_of_track():
+def test_the_table_of_methods_lists_valid_arguments_of_track():
     page = (ROOT / "docs/methods/choosing.md").read_text()
     arguments = re.findall(r"\| `(\w+)=(.+?)` \|", page)
     assert arguments
@@ -143,25 +143,25 @@ def test_the_table_of_methods_holds_arguments_of_track():
         eval(value, classes)
 
 
-def test_its_configuration_is_an_excerpt_of_the_example():
+def test_the_configuration_is_an_excerpt_of_the_full_example():
     (excerpt,) = re.findall(r"^```toml\n(.*?)^```", README, re.S | re.M)
     lines = {line.partition("#")[0].strip() for line in excerpt.splitlines()}
     assert lines <= set((ROOT / "configs/full.toml").read_text().splitlines())
 
 
-def test_its_output_is_worded_like_that_of_the_quickstart():
+def test_the_shown_output_is_an_excerpt_of_the_quickstart():
     """The quickstart has the same command, and its test compares the output."""
     (output,) = re.findall(r"^```text\n(.*?)^```", README, re.S | re.M)
     quickstart = (ROOT / "docs/getting-started/quickstart.md").read_text()
     assert set(output.splitlines()) <= set(quickstart.splitlines())
 
 
-def test_its_script_imports_only_what_every_installation_has():
+def test_the_script_imports_only_os_torch_and_hpctrain():
     imported = re.findall(r"^(?:from|import) (\w+)", SCRIPT.read_text(), re.M)
     assert set(imported) == {"os", "torch", "hpctrain"}
 
 
-def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data_root):
+def test_the_commands_succeed_in_the_order_shown(run_ranks, tmp_path, monkeypatch, data_root):
     """Those of make are the first stages of .ci/run; tests/cluster builds images and submits."""
     blocks = re.findall(r"^```sh\n(.*?)^```", README, re.S | re.M)
     lines = "".join(blocks).replace("\\\n", "").splitlines()

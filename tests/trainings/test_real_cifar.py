@@ -10,7 +10,7 @@ from tests.support.data_files import load
 
 
 @pytest.mark.data
-def test_the_real_set(data_root):
+def test_cifar_10_has_its_known_sizes_class_counts_and_statistics(data_root):
     data = load(CifarBinary(root=str(data_root)))
     assert (len(data.train), len(data.test)) == (50_000, 10_000)
     assert np.bincount(data.train.labels()).tolist() == [5000] * 10

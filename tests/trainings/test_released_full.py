@@ -46,11 +46,11 @@ def train(config, run, nodes, per_node):
         (5, 2, ["batch.batch_max=640"]),
     ],
 )
-def test_the_settings_that_released_manuals_advise_train(nodes, per_node, overrides, tmp_path):
+def test_settings_recommended_by_released_manuals_still_train(nodes, per_node, overrides, tmp_path):
     train(load_config(FULL, [*overrides, *few_steps(tmp_path)]), tmp_path / "run", nodes, per_node)
 
 
-def test_what_the_released_submit_command_queues_trains(tmp_path, monkeypatch):
+def test_the_released_submit_command_queues_a_configuration_that_trains(tmp_path, monkeypatch):
     fakes = FakePrograms(tmp_path / "fakes")
     fakes.add("sbatch", "#!/bin/sh\necho 7\n")
     monkeypatch.setenv("PATH", str(fakes.bin), prepend=":")
@@ -65,7 +65,7 @@ def test_what_the_released_submit_command_queues_trains(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "released"), [("full-qsparse", "full"), ("full-leader", "full-0.6.0")]
 )
-def test_the_earlier_file_is_available_by_name(name, released):
+def test_earlier_versions_of_the_full_example_exist_under_new_names(name, released):
     kept = load_config(EXAMPLES_DIR / f"{name}.toml", ["name=full"])
     overrides = ["name=full", "batch.micro_batch=32"]
     assert kept.run == load_config(RELEASED / f"configs/{released}.toml", overrides).run
@@ -119,6 +119,6 @@ def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(
         ("0.5.0/ortholoco", "full", [], False),
     ],
 )
-def test_only_the_replaced_example_is_ignored(run, example, overrides, keeps):
+def test_only_a_run_of_an_earlier_full_example_ignores_the_new_file(run, example, overrides, keeps):
     requested = load_config(EXAMPLES_DIR / f"{example}.toml", overrides)
     assert bool(replaced_example_warning(stored_path(run), requested)) is keeps

@@ -111,7 +111,7 @@ def test_at_the_same_world_size_losses_match_the_uninterrupted_run(name, run):
 
 
 @pytest.mark.parametrize("name", LATER_RUNS)
-def test_runs_of_the_later_commit_resume_as_if_never_stopped(name, tmp_path):
+def test_runs_of_commit_3dc830d_resume_as_if_never_stopped(name, tmp_path):
     run = shutil.copytree(stored_path(LATER.name) / name, tmp_path / "run")
     expected = LATER_RUNS[name]["losses"]
     result = resume(run, 2)
@@ -182,7 +182,7 @@ def test_dense_losses_are_the_same_at_any_number_of_ranks(name, size, run):
 
 
 @pytest.mark.parametrize("name", [name for name in RUNS if not name.startswith("dense")])
-def test_others_train_on_at_another_number_of_ranks(name, run):
+def test_runs_of_other_methods_than_dense_resume_on_another_number_of_ranks(name, run):
     expected = RUNS[name]["losses"]["2"]
     result = resume(run, 3)
     last = list(expected)[-1]
@@ -204,7 +204,7 @@ def test_commands_read_the_folder(name, run, capsys):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
+def test_gradient_diversity_at_the_checkpoint_matches_the_released_value(name, run):
     config = load_config(run / "config.toml")
     (result,) = run_threads(
         1, lambda comm: measure_gradient_diversity(config, ProcessGroupInfo(comm), checkpoint=run)

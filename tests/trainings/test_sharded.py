@@ -30,7 +30,9 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
 
 
 @pytest.mark.parametrize("optimiser", [ADAMW, SGD], ids=["adamw", "sgd"])
-def test_as_undivided_and_continued_at_other_numbers_of_ranks(optimiser, tmp_path):
+def test_a_sharded_optimizer_matches_an_unsharded_one_across_changes_of_world_size(
+    optimiser, tmp_path
+):
     reference = train(tmp_path / "whole", 3, optimiser=optimiser)
     shared = optimiser | {"sharded": True}
     parts, first = tmp_path / "parts", {"steps": 12, "dtype": "float64"}
@@ -40,7 +42,7 @@ def test_as_undivided_and_continued_at_other_numbers_of_ranks(optimiser, tmp_pat
     assert losses == pytest.approx(reference, rel=1e-12, abs=0)
 
 
-def test_each_rank_holds_and_writes_its_part(tmp_path):
+def test_each_rank_saves_an_equal_shard_of_the_optimizer_state(tmp_path):
     train(tmp_path / "run", 4, optimiser=ADAMW | {"sharded": True}, train={"steps": 2})
     (checkpoint,) = (tmp_path / "run" / "checkpoints").iterdir()
     sizes = [
@@ -61,6 +63,6 @@ def test_each_rank_holds_and_writes_its_part(tmp_path):
         {"exchange": {"kind": "none"}, "sync": [{"kind": "average"}]},
     ],
 )
-def test_what_needs_the_whole_memory_is_refused(tables):
+def test_settings_that_need_the_whole_optimizer_state_are_refused(tables):
     with pytest.raises(Exception, match=r"sharded = true"):
         load_config_from_dict(MLP | {"optimiser": ADAMW | {"sharded": True}} | tables)

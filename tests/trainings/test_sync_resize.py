@@ -102,7 +102,7 @@ CASES = {name: rules.CASES[name] for name in [*NAMES, "fedaware", "sparseloco"]}
 
 @each_resize
 @pytest.mark.parametrize("name", CASES)
-def test_rounds_after_a_resize_follow_the_textbook(name, sizes, tmp_path):
+def test_rounds_after_a_resize_match_the_reference_formulas(name, sizes, tmp_path):
     check_against_textbook(CASES[name], sizes, [1] * len(sizes), tmp_path)
 
 
@@ -148,7 +148,7 @@ def check_against_textbook(case, sizes, ranks, tmp_path):
     [Downpour(), Elastic(every=1, asynchronous=True), Leader(every=1, asynchronous=True)],
     ids=lambda rule: rule.kind,
 )
-def test_asynchronous_rules_rest_at_the_saved_mean(rule, sizes, tmp_path):
+def test_asynchronous_replicas_restart_at_the_saved_mean_after_a_resize(rule, sizes, tmp_path):
     for job, size in enumerate(sizes[:-1]):
         saved_MN = run_job(tmp_path, rule, size, job)
     for x_N in run_job(tmp_path, rule, sizes[-1], len(sizes) - 1, gain=0.0):

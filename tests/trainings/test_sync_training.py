@@ -125,7 +125,7 @@ def tree_of(name: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_trains_and_resumes_bitwise(name, tmp_path):
+def test_each_rule_trains_and_synchronous_ones_resume_bitwise(name, tmp_path):
     tree = tree_of(name)
     reference = trained(tree, NODES)
     assert reference.outcomes[0].results["accuracy"] > 0.5
@@ -139,7 +139,7 @@ def test_trains_and_resumes_bitwise(name, tmp_path):
 @pytest.mark.parametrize(
     ("name", "size"), [("multi-leader", 1), ("slowmo", 2), *((name, 3) for name in RULES)]
 )
-def test_other_ranks_start_at_the_average(name, size, tmp_path):
+def test_a_resume_on_another_number_of_ranks_starts_at_the_replica_average(name, size, tmp_path):
     tree = tree_of(name)
     reference = trained(tree, NODES)
     folder = reference.left_at(reference.saved()[-1], tmp_path / "run")
@@ -149,8 +149,7 @@ def test_other_ranks_start_at_the_average(name, size, tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_delayed_gradients(size, tmp_path):
-    """One step behind: the last gradient is not applied, and the first step moves nothing."""
+def test_delayed_gradients_match_a_single_rank_and_resume_bitwise(size, tmp_path):
     exchange = {"kind": "delayed", "delay": 2}
     tree = BASE | {"exchange": exchange, "lr": {"base": 0.05}, "checkpoint": {"every_steps": 21}}
     single, reference = trained(tree, [0]), trained(tree, [0] * size)
@@ -163,7 +162,7 @@ def test_delayed_gradients(size, tmp_path):
 
 
 @pytest.mark.parametrize("form", ["ascent", "average"])
-def test_sam(form, tmp_path):
+def test_sam_trains_and_changes_the_loss(form, tmp_path):
     regulariser = [{"kind": "sam", "form": form, "rho": 0.1}]
     tree = BASE | {"exchange": {"kind": "dense"}, "regulariser": regulariser}
     plain = trained(BASE | {"exchange": {"kind": "dense"}}, [0, 0]).outcomes[0]
@@ -173,8 +172,7 @@ def test_sam(form, tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_a_node_is_one_replica(size, tmp_path):
-    """Dense inside nodes and averaging between them at every step: synchronous SGD again."""
+def test_averaging_node_replicas_at_every_step_equals_synchronous_sgd(size, tmp_path):
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
     sync = [{"kind": "average", "every": 1}]
     tree = BASE | {"train": {"steps": 25, "dtype": "float64"}}
@@ -185,8 +183,7 @@ def test_a_node_is_one_replica(size, tmp_path):
 
 
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 0, 1, 1], [0, 1, 1]], ids=str)
-def test_qsparse_between_nodes(node_of, tmp_path):
-    """All entries at every step: synchronous SGD. Some of them: resumed bitwise, memory and all."""
+def test_qsparse_equals_synchronous_sgd_at_full_density_and_resumes_bitwise(node_of, tmp_path):
     exchange, size = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}, len(node_of)
     rule = {"kind": "qsparse", "every": 1, "density": 1.0, "value": "float32"}
     tree = BASE | {"train": {"steps": 25}, "exchange": exchange}
@@ -216,7 +213,7 @@ def test_sparseloco_does_not_depend_on_the_ranks_of_a_node(node_of, tmp_path):
 
 
 @pytest.mark.parametrize("rule", ["leader", "qsparse"])
-def test_ranks_of_replicas_stand_in_any_order(rule, tmp_path):
+def test_replicas_with_interleaved_ranks_agree_after_a_round(rule, tmp_path):
     """A B B A: the second ranks of the replicas do not come in the order of the first ones."""
     tree = BASE | {
         "train": {"steps": 8},
@@ -228,7 +225,7 @@ def test_ranks_of_replicas_stand_in_any_order(rule, tmp_path):
     assert results["replica_loss_min"] == results["replica_loss_max"]
 
 
-def test_qsparse_refuses_what_is_not_finite(tmp_path):
+def test_qsparse_refuses_non_finite_values(tmp_path):
     tree = BASE | {"train": {"steps": 8}, "lr": {"base": 1e30}, "sync": RULES["qsparse"]}
     with pytest.raises(RankError, match="inf or NaN"):
         train(tree, 2, tmp_path / "run")
@@ -286,7 +283,7 @@ def test_metrics_name_the_leader(tmp_path):
 
 @pytest.mark.parametrize("score", ["train_loss", "probe"])
 @pytest.mark.parametrize("partition", ["iid", "shard"])
-def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_path, capfd):
+def test_electing_by_training_loss_warns_with_fixed_data_shards(partition, score, tmp_path, capfd):
     rule = {"kind": "leader", "score": score}
     data = MLP["data"] | {"partition": partition}
     tree = BASE | {"data": data, "record": {"progress": "plain"}, "train": {"steps": 1}}
@@ -334,7 +331,7 @@ def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_pa
         ),
     ],
 )
-def test_refusals(change, message, tmp_path):
+def test_invalid_sync_configurations_are_refused(change, message, tmp_path):
     with pytest.raises(ConfigError, match=message):
         load_config_from_dict(BASE | change)
 
@@ -353,7 +350,7 @@ def test_overlapping_groups_are_refused_before_the_start():
         ([[0, 1], [2, 3]], "never bring rank 0 and rank 2 together"),
     ],
 )
-def test_groups_are_checked(groups, message, tmp_path):
+def test_invalid_groups_are_refused(groups, message, tmp_path):
     rule = {"kind": "average", "scope": "group"}
     with pytest.raises(RankError, match=message):
         train(BASE | {"sync": [rule], "topology": {"groups": groups}}, 4, tmp_path / "run")

@@ -138,7 +138,7 @@ def test_a_resumed_run_is_the_same_bit_by_bit(exchange, node_of, tmp_path):
 
 @pytest.mark.parametrize("node_of", [FOUR, [0, 0, 1]], ids=str)
 @pytest.mark.parametrize("gives", ["update", "gradient"])
-def test_with_adamw_too(gives, node_of, tmp_path):
+def test_a_resumed_run_with_adamw_is_bitwise_identical(gives, node_of, tmp_path):
     config = tree(9, gives=gives) | {
         "optimiser": ADAMW,
         "lr": {"base": 0.01},
@@ -186,7 +186,7 @@ def test_the_rule_for_adam_keeps_its_running_means_on_other_nodes(before, after,
 
 
 @pytest.mark.parametrize("begun", [{"gives": "update"}, {"gives": "gradient", "rule": "plain"}])
-def test_a_begun_run_keeps_its_rule_with_a_file_that_names_none(begun, tmp_path):
+def test_a_resumed_run_keeps_its_topk_rule_if_the_configuration_names_none(begun, tmp_path):
     tables = {"optimiser": ADAMW, "lr": {"base": 0.01}, "checkpoint": {"every_steps": 5}}
     reference = trained(tree(9, **begun) | tables, FOUR)
     folder = reference.left_at(5, tmp_path / "run")
@@ -195,7 +195,7 @@ def test_a_begun_run_keeps_its_rule_with_a_file_that_names_none(begun, tmp_path)
     assert_equal_checkpoints(folder, reference.folder, 9)
 
 
-def test_the_built_in_adamw_follows_the_rule_as_torchs_adam_does():
+def test_topk_gives_the_same_loss_with_the_built_in_adamw_and_torchs_adam():
     def final_loss(kind, **exchange):
         optimizer = {"kind": kind, "clip_norm": 0.3} | (
             {"weight_decay": 0.0} if kind == "adamw" else {}
@@ -268,7 +268,7 @@ def test_residuals_of_replicas_keep_their_mean(exchange, nodes, before, after, s
         assert_equal_sums(total, share * written(folder, 4, name))
 
 
-def test_the_same_ranks_in_one_group_instead_of_two(tmp_path):
+def test_merging_two_groups_on_resume_averages_their_residuals(tmp_path):
     groups = {"topology": {"groups": "nodes:2"}, "sync": [{"kind": "leader", "every": 3}]}
     start = tree(4, scope="group", algorithm="gather") | groups
     folder = trained(start, FOUR).left_at(4, tmp_path / "run")
@@ -315,14 +315,14 @@ def test_another_kind_of_exchange_is_refused_clearly(first, second, optimiser, t
     assert "[exchange]" in message or "[optimizer]" in message
 
 
-def test_another_order_of_parameters_is_refused_clearly(tmp_path):
+def test_a_resume_with_a_different_model_is_refused(tmp_path):
     train(tree(4), [0, 1], tmp_path)
     other = tree(8) | {"model": {"kind": "mlp", "widths": [24, 16, 16]}}
     assert "Resume with the [model]" in refused(other, [0, 1], tmp_path)
 
 
-def test_fewer_samples_than_ranks(tmp_path):
-    """A rank without samples works on its part of the others' gradients with the step's lr."""
+def test_a_batch_smaller_than_the_world_size_gives_the_losses_of_one_rank(tmp_path):
+    """A rank without samples must still apply the learning rate to its shard of the gradient."""
     small = {"batch": {"batch_global": 3}, "lr": {"base": 0.05}}
     losses = {}
     for size in (1, 4):

@@ -61,7 +61,7 @@ dist.destroy_process_group()
 """
 
 
-def test_it_resumes_bitwise(run_ranks, tmp_path):
+def test_a_tracked_ddp_script_resumes_bitwise(run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
 
     def start(name, stop_at):

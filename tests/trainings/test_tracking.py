@@ -97,7 +97,7 @@ def test_it_resumes_at_another_world_size(tmp_path, sizes):
 
 
 @pytest.mark.parametrize("loop", ["steps", "epochs"])
-def test_a_loop_without_a_loader(tmp_path, loop):
+def test_a_loop_without_a_loader_resumes_bitwise(tmp_path, loop):
     def rank_program(comm, out, stop_at=None):
         torch.manual_seed(0)
         model = nn.Linear(3, 1).double()
@@ -189,7 +189,7 @@ def test_each_training_of_a_script_needs_a_folder(named_folder, tmp_path, monkey
     assert runs == (["told", "told/training-folds_1"] if named_folder else ["folds/0", "folds/1"])
 
 
-def test_a_cell_of_a_notebook_is_run_again(tmp_path, monkeypatch):
+def test_rerunning_a_notebook_cell_creates_a_new_run_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "__main__", ModuleType("__main__"))
 
@@ -246,7 +246,7 @@ def test_ranks_that_are_a_batch_apart_are_reported(loop, tracked, tmp_path):
     assert isinstance(caught.value.__cause__, UsageError)
 
 
-def test_gradients_that_wait_for_an_update_are_not_lost(tmp_path):
+def test_a_stop_during_gradient_accumulation_loses_no_gradients(tmp_path):
     """The loop accumulates gradients as a single-process script would."""
 
     def rank_program(comm, out, stop_at=None):
@@ -275,7 +275,7 @@ def test_gradients_that_wait_for_an_update_are_not_lost(tmp_path):
 
 @pytest.mark.parametrize("in_epochs", [False, True])
 @pytest.mark.parametrize("stop_at", [1, 3])
-def test_a_batch_that_was_looked_at_before_the_loop(stop_at, in_epochs, tmp_path):
+def test_peeking_at_a_batch_before_the_loop_does_not_change_a_resume(stop_at, in_epochs, tmp_path):
     """Scripts peek at a batch to draw the model or log an epoch; so does the next launch."""
 
     def rank_program(comm, out, stop_at=None):
@@ -349,7 +349,7 @@ def test_the_launcher_sets_the_folder_and_time_limit(script_limit, limit_s, tmp_
     assert [path.name for path in tmp_path.iterdir()] == ["told"]
 
 
-def test_other_objects_are_refused(tmp_path):
+def test_unsavable_objects_and_invalid_arguments_of_track_are_refused(tmp_path):
     def rank_program(comm, **objects):
         model = nn.Linear(3, 1)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:

@@ -73,7 +73,7 @@ def test_float32_losses_agree_over_the_first_steps():
 
 @pytest.mark.parametrize("tree", [MLP, CNN], ids=["mlp-sgd", "cnn-adamw-micro"])
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_golden_losses(tree, size):
+def test_losses_match_the_stored_golden_values(tree, size):
     losses = losses_of(tree, size)[:20]
     golden = json.loads(GOLDEN.read_text()) if GOLDEN.exists() else {}
     if os.environ.get("UPDATE_GOLDEN") == "1":
@@ -82,7 +82,7 @@ def test_golden_losses(tree, size):
     assert losses == pytest.approx(golden[tree["name"]], rel=1e-10)
 
 
-def test_continued_at_other_sizes_equals_one_run(tmp_path):
+def test_resuming_at_other_world_sizes_matches_an_uninterrupted_run(tmp_path):
     parts = tmp_path / "parts"
     tree = MLP | {"lr": {"base": 0.1}}
     for size, steps in ((4, 9), (2, 20), (3, 30)):
@@ -101,7 +101,7 @@ def test_resume_is_bitwise_with_dropout(tmp_path):
     assert step_losses(parts) == step_losses(reference.folder)
 
 
-def test_fewer_samples_than_ranks(tmp_path):
+def test_a_batch_smaller_than_the_world_size_gives_the_losses_of_one_rank(tmp_path):
     tree = MLP | {"batch": {"batch_global": 3}, "train": {"steps": 8, "dtype": "float64"}}
     train_threads(tree, 1, tmp_path / "1")
     train_threads(tree, 4, tmp_path / "4")
@@ -215,7 +215,7 @@ def test_batch_norm_never_gets_a_single_sample(tmp_path, ranks, tree, batch_size
     assert [line["batch_global"] for line in lines(tmp_path / "run")] == batch_sizes
 
 
-def test_a_batch_with_single_samples_is_refused_with_a_way_that_works(tmp_path):
+def test_one_sample_per_rank_with_batch_norm_is_refused_with_a_working_remedy(tmp_path):
     tree = few({"batch_global": 6}, {"epochs": 1}, limit_train=54)
     with pytest.raises(
         RankError, match=r"6 on 4 rank\(s\) leaves .* single .* set it to 8 or more"
@@ -233,13 +233,13 @@ def without_statistics(spec: Spec) -> nn.Module:
     return nn.Sequential(nn.Flatten(), norm, nn.Linear(64, spec.n_outputs))
 
 
-def test_no_single_sample_is_held_out_from_a_model_without_running_statistics(tmp_path):
+def test_evaluation_gives_batch_norm_without_running_statistics_no_single_sample(tmp_path):
     tree = few({"batch_global": 8}, {"epochs": 1}, limit_test=5)
     tree["model"] = {"kind": f"{__name__}:without_statistics"}
     train_threads(tree | {"evaluate": {"batch": 4}}, 4, tmp_path / "run")
 
 
-def test_a_batch_that_has_grown_leaves_no_single_sample(tmp_path):
+def test_a_grown_batch_gives_batch_norm_no_single_sample_at_the_end_of_an_epoch(tmp_path):
     tree = MLP | {
         "model": {"kind": f"{__name__}:normalised"},
         "data": {"kind": "digits", "limit_train": 242},

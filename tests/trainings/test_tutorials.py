@@ -63,7 +63,7 @@ def follow(run_ranks, tmp_path):
     return follow_page
 
 
-def test_quickstart(follow, tmp_path):
+def test_the_quickstart_trains_stops_and_resumes_as_its_page_shows(follow, tmp_path):
     transcript = follow(pages.QUICKSTART)
     assert lines(tmp_path / "runs/digits-001", "eval")[-1]["accuracy"] > 0.97
     assert lines(tmp_path / "runs/short", "eval")[-1]["step"] == 230
@@ -71,12 +71,12 @@ def test_quickstart(follow, tmp_path):
         assert text in transcript
 
 
-def test_the_ddp_script_is_the_example():
+def test_the_ddp_script_of_the_quickstart_equals_the_example_file():
     _, _, code = (pages.FOLDER.parent / "examples/ddp.py").read_text().split('"""')
     assert pages.read_files(pages.QUICKSTART)["ddp.py"] == code.lstrip()
 
 
-def test_top_k_leaders_and_the_adaptive_batch_size_all_act(follow, tmp_path):
+def test_topk_leaders_and_the_adaptive_batch_size_all_take_effect(follow, tmp_path):
     follow(pages.METHODS)
     runs = [tmp_path / "runs" / name for name in ("dense", "topk", "leaders", "adaptive")]
     assert min(lines(run, "eval")[-1]["accuracy"] for run in runs) > 0.97

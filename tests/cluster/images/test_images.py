@@ -87,13 +87,13 @@ def hybrid(host: Path, family: str, argv: list[str]) -> list[str]:
     return [str(host / program), *options, *argv]
 
 
-def test_the_image_tests_itself(built, work):
+def test_the_image_passes_apptainer_test(built, work):
     done = run(["apptainer", "test", str(built.path)], work)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "2 ranks on 1 node" in done.stdout
 
 
-def test_the_labels_are_true(built, family):
+def test_the_labels_name_the_mpi_family_and_version(built, family):
     result = read_image_labels(built.path)
     assert result[LABEL_MPI] == family
     assert result[LABEL_MPI_VERSION].startswith("5.0.")
@@ -105,7 +105,7 @@ def test_the_image_is_reused(built, family):
     assert again.path == built.path
 
 
-def test_hybrid_model(built, family, hosts, work):
+def test_the_hosts_launcher_trains_with_the_mpi_of_the_image(built, family, hosts, work):
     argv = [*apptainer_exec_argv(str(built.path)), "hpctrain", "train", "--set", "train.epochs=2"]
     done = run(hybrid(hosts[family], family, [*argv, "--out", str(work / "run")]), work)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -114,7 +114,7 @@ def test_hybrid_model(built, family, hosts, work):
     assert status["state"] == "complete"
 
 
-def test_bind_model(built, family, hosts, work):
+def test_the_hosts_mpi_can_be_bound_into_the_image(built, family, hosts, work):
     argv = apptainer_exec_argv(str(built.path), binds=[f"{hosts[family]}:/opt/mpi"])
     done = run(hybrid(hosts[family], family, [*argv, "python", "-c", VERSION]), work)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -123,7 +123,7 @@ def test_bind_model(built, family, hosts, work):
     assert version in done.stdout
 
 
-def test_wrong_pair_is_refused_before_it_starts(built, family, hosts, work):
+def test_a_launcher_of_another_mpi_family_is_refused_before_the_start(built, family, hosts, work):
     other = "mpich" if family == "openmpi" else "openmpi"
     launcher = " ".join(hybrid(hosts[other], other, []))
     command = [sys.executable, "-m", "hpctrain", "container", "run", str(built.path)]
@@ -140,7 +140,7 @@ def test_wrong_pair_is_refused_before_it_starts(built, family, hosts, work):
     assert not (work / "run").exists()
 
 
-def test_wrong_pair_never_trains(built, family, hosts, work):
+def test_a_launcher_of_another_mpi_family_never_trains(built, family, hosts, work):
     """Without the check: MPICH's mpiexec starts N jobs of one rank, which hpctrain refuses."""
     other = "mpich" if family == "openmpi" else "openmpi"
     argv = [*apptainer_exec_argv(str(built.path)), "hpctrain", "train", "--out", str(work / "run")]

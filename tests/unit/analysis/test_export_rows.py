@@ -71,7 +71,7 @@ def test_a_row_for_each_evaluation_with_the_settings_that_differ(tmp_path, monke
     assert "lr.base" not in steps[0]
 
 
-def test_a_setting_that_changed_is_that_of_the_step(tmp_path):
+def test_a_row_shows_the_setting_in_force_at_its_step(tmp_path):
     run = configured(configured(tmp_path / "a", last=10), base=0.01, attempt=2)
     assert [row["lr.base"] for row in hpctrain.read(run)] == [0.1, 0.01]
     heads, (row,) = build_comparison_table(load_run_histories([run]))
@@ -91,8 +91,8 @@ def test_scripts_are_distinguished_by_their_options(tmp_path):
     assert rows[5]["argument 1"] == "data"
 
 
-def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
-    """A line through every row is whole: pandas draws none across what is missing."""
+def test_a_script_gets_one_row_per_validation(tmp_path):
+    """No row lacks the metric, since pandas would draw a gap there."""
     (tmp_path / "a").mkdir()
     with MetricsWriter(tmp_path / "a/metrics.jsonl") as recorder:
         for step in range(1, 7):
@@ -106,7 +106,7 @@ def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
     assert len(hpctrain.read(tmp_path, each="step")) == 6
 
 
-def test_runs_of_releases_are_read_whole():
+def test_every_stored_run_of_a_release_can_be_read():
     rows = hpctrain.read(all_stored_runs())
     runs = {row["run"] for row in rows}
     files = list(all_stored_runs().rglob("metrics.jsonl"))
@@ -122,7 +122,7 @@ def test_runs_with_equal_names_get_distinct_labels(tmp_path):
     assert unique_run_names(runs) == ["x/my-001", "y/my-001", "z"]
 
 
-def test_what_is_no_run_is_named(tmp_path, monkeypatch):
+def test_a_wrong_path_lists_nearby_runs_and_a_wrong_row_kind_is_refused(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (configured(Path("runs/a")) / "status.json").touch()
     for path, message in (("runs/b*", "does not exist; runs nearby: runs/a"), ("x", "runs/a")):
@@ -132,7 +132,7 @@ def test_what_is_no_run_is_named(tmp_path, monkeypatch):
         hpctrain.read("runs/*", each="epoch")
 
 
-def test_the_command_writes_the_same_rows(tmp_path, monkeypatch, capsys):
+def test_report_exports_the_same_rows_as_read(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     runs = [str(configured(Path("runs") / name, base=base)) for name, base in (("a", 1), ("b", 2))]
     Path("runs/new").mkdir()
@@ -155,7 +155,7 @@ def test_the_command_writes_the_same_rows(tmp_path, monkeypatch, capsys):
     assert not list(Path("runs").rglob("report.html"))
 
 
-def test_what_a_configuration_calls_is_not_loaded(tmp_path, monkeypatch):
+def test_reading_a_run_imports_no_user_module(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("of_a_stranger.py").write_text("raise SystemExit('loaded')")
     for table in ("exchange", "batch"):

@@ -23,7 +23,7 @@ def parts(**overrides):
     return {name: float(mb) for name, mb in re.findall(r"(\w+) ([\d.]+) MB", text)}
 
 
-def test_parts_are_those_of_the_formula():
+def test_the_estimate_counts_parameters_gradients_and_optimizer_state():
     sizes = parts()
     assert sizes["parameters"] == sizes["gradients"] == pytest.approx(PARAMETERS_MB, abs=0.1)
     assert sizes["optimizer"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
@@ -37,7 +37,7 @@ def test_a_replayed_batch_plan_gets_an_estimate_too(tmp_path):
     assert parts(batch=plan)["parameters"] == pytest.approx(PARAMETERS_MB, abs=0.1)
 
 
-def test_missing_data_are_named_as_in_a_run():
+def test_missing_data_raise_the_same_error_as_in_training():
     with pytest.raises(DataError, match="not found"):
         parts(data={"kind": "idx", "folder": "nowhere"})
 

@@ -45,7 +45,7 @@ def plan(arguments: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_the_bytes_are_those_that_the_real_methods_send(method):
+def test_forecast_traffic_matches_measured_traffic(method):
     """The formulas neglect the biases, and OrthoLoCo's matrices that span two slices."""
     model = f'model={{kind="mlp", widths={[2048] * 2 if method.name == "topk" else [48] * 24}}}'
     settings = [model, "record.progress=none", "batch.batch_global=8", *method.settings]
@@ -75,12 +75,12 @@ def test_the_traffic_of_ortholoco_follows_the_learning_rate(schedule, period):
 
 
 @pytest.mark.parametrize("machine", PIER)
-def test_step_times_of_real_machines(machine):
+def test_forecasts_are_within_a_quarter_of_real_step_times_up_to_64_nodes(machine):
     errors = pier_errors(machine)
     assert max(abs(error) for nodes, error in errors.items() if nodes <= 64) < 0.25
 
 
-def test_a_step_hides_gradients_but_not_rounds():
+def test_gradient_exchange_overlaps_with_compute_but_sync_rounds_do_not():
     work = Workload(10**9, 10.0, 100, has_gpus=True, ranks_per_node=4)
     dense = forecast(work, GIGABIT, BY_NAME["dense"], 2, 0)
     assert (dense.node_bytes, dense.own_s) == (7e9, 10.0)
@@ -91,7 +91,7 @@ def test_a_step_hides_gradients_but_not_rounds():
     assert leader.step_s == pytest.approx(10 + 16 / 32, rel=1e-3)
 
 
-def test_groups_relieve_an_uplink_as_measured():
+def test_the_uplink_forecast_for_node_groups_matches_the_benchmark():
     """At ece11283, benchmarks.speed.uplink gave 0.54 MB and 0.52 s with groups, else 2.21 MB."""
     network = Network(NetworkLink(0.0, 12.5e6), NetworkLink(0.0, 1.25e6), 4)
     fc = forecast(Workload(10**6, 1e-9, 1), network, BY_NAME["int4"], 8, 0)
@@ -117,7 +117,7 @@ def test_a_larger_batch_needs_fewer_steps_and_more_samples():
         ("10gbit", "sgd", ["topk", "topk"]),
     ],
 )
-def test_the_recommendation(link, optimizer, expected):
+def test_the_recommended_method_depends_on_link_optimizer_and_nodes(link, optimizer, expected):
     work = Workload(10**9, 0.5, 100, ranks_per_node=4, has_gpus=True, optimizer=optimizer)
     results = list(iter_forecasts(work, Network(parse_network_link(link)), [16, 128]))
     assert [fc.method for fc in recommend(results)] == expected
@@ -179,7 +179,7 @@ def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
 @pytest.mark.parametrize(
     ("link", "line"), [("10gbit", "30 us (assumed)"), ("10gbit,5us", "5 us (given)")]
 )
-def test_the_latency_has_its_own_origin(link, line):
+def test_the_plan_says_where_its_latency_comes_from(link, line):
     text = plan(f"{LARGE} --link {link}")
     assert "10 Gbit/s (given)" in text
     assert line in text
@@ -251,7 +251,7 @@ def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
         (f"{LARGE} --site generic-slurm", "has no link"),
     ],
 )
-def test_bad_input(arguments, message):
+def test_invalid_options_raise_a_usage_error(arguments, message):
     with pytest.raises(UsageError, match=message):
         plan(arguments)
 
@@ -273,7 +273,7 @@ def test_a_small_configuration_is_timed_and_the_released_keys_remain():
     assert [fc["method"] for fc in report["forecasts"] if fc["recommended"]] == ["dense", "dense"]
 
 
-def test_a_large_configuration_is_counted_and_never_allocated():
+def test_a_huge_model_is_planned_without_being_allocated():
     huge = """--set 'model={kind="mlp", widths=[1000000, 1000000]}' --nodes 1 --json"""
     work = json.loads(plan(huge))["workload"]
     assert work["parameters"] == 65 * 10**6 + (10**6 + 1) * (10**6 + 10)
@@ -282,7 +282,7 @@ def test_a_large_configuration_is_counted_and_never_allocated():
 
 @pytest.mark.cold
 @pytest.mark.slow
-def test_formulas_need_neither_torch_nor_memory():
+def test_planning_from_numbers_needs_no_torch_and_little_memory():
     argv = ["-m", "hpctrain", "plan", *LARGE.split(), "--link=1gbit"]
     done = subprocess.run(
         [sys.executable, "-X", "importtime", *argv],
@@ -294,7 +294,7 @@ def test_formulas_need_neither_torch_nor_memory():
 
 
 @pytest.mark.slow
-def test_sigterm_ends_the_timing(tmp_path):
+def test_sigterm_ends_plan_while_it_times_the_model(tmp_path):
     (tmp_path / "killer.py").write_text(
         "import os, time, torch\n"
         "class Net(torch.nn.Sequential):\n"

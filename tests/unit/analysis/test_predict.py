@@ -81,7 +81,7 @@ def beams(tmp_path_factory):
     return result, table
 
 
-def test_a_regression_comes_in_its_own_units(beams):
+def test_regression_predictions_are_in_the_units_of_the_target(beams):
     result, table = beams
     found = predict(result.folder, result.folder.parent / "test.csv")
     assert found.row.tolist() == list(range(1, 41))
@@ -101,7 +101,7 @@ SAVED_AS = {
 
 
 @pytest.mark.parametrize("name", SAVED_AS)
-def test_files_as_people_save_them(name, beams, tmp_path, monkeypatch):
+def test_common_table_file_formats_give_the_same_predictions(name, beams, tmp_path, monkeypatch):
     result, table = beams
     expected = predict(result.folder, result.folder.parent / "test.csv")
     monkeypatch.setattr(inputs, "_TABLE_ROWS", 7)
@@ -162,7 +162,7 @@ def test_class_names_stay_text_and_the_best_model_loads(tmp_path):
     assert torch.equal(state, torch.get_rng_state())
 
 
-def test_arrays(tmp_path):
+def test_arrays_are_predicted_and_a_wrong_shape_is_refused(tmp_path):
     x = np.random.default_rng(0).normal(size=(50, 3))
     np.save(tmp_path / "x.npy", x)
     np.save(tmp_path / "y.npy", y := x[:, :2] * 2)
@@ -177,7 +177,7 @@ def test_arrays(tmp_path):
         predict(result.folder, tmp_path / "x.npy", "--out", str(tmp_path / "x.npy"))
 
 
-def test_images(tmp_path, monkeypatch):
+def test_an_image_folder_is_predicted_and_unsupported_files_are_skipped(tmp_path, monkeypatch):
     rng = np.random.default_rng(0)
     for number in range(24):
         folder = tmp_path / "images" / ("cat", "dog")[number % 2]
@@ -204,7 +204,7 @@ def test_images(tmp_path, monkeypatch):
     assert "1 file(s) are skipped: c.heic" in warnings[0]
 
 
-def test_a_run_without_a_description_reads_its_training_data(tmp_path):
+def test_a_run_without_a_data_spec_rebuilds_it_from_its_training_data(tmp_path):
     (table := make_table(64, 0)).to_csv(tmp_path / "all.csv", index=False)
     data = {"kind": "table", "train": "all.csv", "targets": "sag", "leave_out": ["grade"]}
     run = train(tmp_path, data).folder
@@ -214,7 +214,7 @@ def test_a_run_without_a_description_reads_its_training_data(tmp_path):
     pandas.testing.assert_frame_equal(predict(run, tmp_path / "new.csv"), expected)
 
 
-def test_python_gives_the_rows_of_the_command_with_copied_columns(beams, tmp_path):
+def test_the_python_api_returns_the_rows_of_the_command_and_kept_columns(beams, tmp_path):
     (new := tmp_path / "new.csv").write_text(
         "id,length,material,load,sag\n007,300.50,oak,2,1\n,,,,\nNA,400,oak,3,\n"
     )
@@ -243,7 +243,7 @@ def assert_predicts_as_validated(result, classes):
 
 
 @pytest.mark.parametrize("listed", [["01", "02", "03"], ["1", "2", "3"]])
-def test_codes_mean_the_same_in_training_and_prediction(listed, tmp_path):
+def test_category_codes_are_parsed_alike_in_training_and_prediction(listed, tmp_path):
     data = write_codes(tmp_path) | {"words": {"code": listed}}
     result = train(tmp_path, data, {"kind": "logistic"}, lr={"base": 0.5})
     assert_predicts_as_validated(result, ["01.1", "01.10", "007"])
@@ -332,7 +332,9 @@ def test_unsaved_features_and_extra_state_are_rebuilt(train_features, tmp_path, 
     assert rmse() == expected, "from the checkpoint"
 
 
-def test_another_model_than_the_trained_one_is_refused(train_features, tmp_path, monkeypatch):
+def test_a_rebuilt_model_that_differs_from_the_trained_one_is_refused(
+    train_features, tmp_path, monkeypatch
+):
     run = train_features(seeded=False).folder
     monkeypatch.setattr(Features, "launch", 1)
     for weights in ("last", "best"):
@@ -343,13 +345,13 @@ def test_another_model_than_the_trained_one_is_refused(train_features, tmp_path,
 
 
 @pytest.mark.parametrize("behavior", ["picky", "random"])
-def test_a_model_without_a_probe_trains_and_loads(behavior, train_features):
+def test_a_model_whose_outputs_cannot_be_checked_still_trains_and_loads(behavior, train_features):
     run = train_features(behavior=behavior).folder
     assert SavedModel.read(run / "model.safetensors").probe is None
     assert hpctrain.load(run).statistics["steps"] == 4
 
 
-def test_the_probe_leaves_the_model_and_the_generators_as_they_were():
+def test_recording_reference_outputs_changes_neither_model_nor_rng():
     class Counting(nn.Linear):
         def forward(self, x):
             self.calls += 1
@@ -365,7 +367,7 @@ def test_the_probe_leaves_the_model_and_the_generators_as_they_were():
     assert torch.equal(state, torch.get_rng_state())
 
 
-def test_released_runs(tmp_path):
+def test_a_released_run_loads_and_unsupported_requests_are_explained(tmp_path):
     run = shutil.copytree(stored_path("0.3.0/diloco"), tmp_path / "run")
     assert hpctrain.load(run)(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
     with pytest.raises(UsageError, match="has no best model"):

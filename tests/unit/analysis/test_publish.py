@@ -177,7 +177,7 @@ def test_wandb_offline_mode_is_read_from_the_client(mode, starts_over, monkeypat
     assert connect_tracker("wandb", "", "mine").replaces_history is starts_over
 
 
-def test_following_a_run_outlasts_an_error(tmp_path):
+def test_following_a_run_retries_after_a_tracker_error(tmp_path):
     append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
     state(tmp_path, "running")
     tracker, lines = FailingTracker(), []
@@ -197,7 +197,7 @@ def test_following_a_run_outlasts_an_error(tmp_path):
 
 
 @pytest.mark.parametrize("follows", [False, True])
-def test_a_late_loss_is_sent_once_and_in_order_at_the_steps_that_it_covers(tmp_path, follows):
+def test_a_delayed_loss_is_uploaded_once_at_the_steps_that_it_covers(tmp_path, follows):
     replicas = load_config(None, ['exchange={kind="none"}', 'sync=[{kind="average", every=4}]'])
     (tmp_path / "config.toml").write_text(config_to_toml(replicas.run))
     state(tmp_path, "running")

@@ -65,7 +65,7 @@ def test_cumulative_sums_follow_from_the_metrics(tmp_path):
     assert (times["counted_steps_s"], times["computing_s"]) == pytest.approx((20.0, 12.0))
 
 
-def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
+def test_runs_are_compared_at_the_best_metric_that_all_reached(tmp_path):
     runs = [
         load_run_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))
     ]
@@ -108,7 +108,7 @@ def test_corrupt_and_sparse_metrics_files_are_read(tmp_path):
 
 @pytest.mark.slow
 def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
-    """Its numbers are shown; what hpctrain does not know of it is not called nothing."""
+    """A quantity that the loop did not record is left out, rather than shown as zero."""
     run = tmp_path / "own"
     run.mkdir()
     names = ("samples", "accuracy", "compute_s", "bytes_sent_intra", "bytes_sent_inter")
@@ -148,7 +148,7 @@ def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.cold
 def test_parser_processes_exit_when_the_report_is_killed():
-    """They wait for work that nobody gives them any more."""
+    """Otherwise they would wait for work forever."""
     code = (
         "import os, signal, sys, time\n"
         "from hpctrain.analysis.report.metrics_reader import make_process_pool\n"
@@ -165,7 +165,7 @@ def test_parser_processes_exit_when_the_report_is_killed():
         time.sleep(0.05)
 
 
-def test_a_thinned_line_keeps_its_peaks():
+def test_a_downsampled_curve_keeps_its_peaks():
     x = np.arange(100_000.0)
     y = np.zeros(100_000)
     y[12_345], y[77_777] = 9.0, -4.0
@@ -176,7 +176,7 @@ def test_a_thinned_line_keeps_its_peaks():
 
 
 @pytest.mark.slow
-def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
+def test_loss_charts_offer_a_log_scale_and_smoothing(tmp_path):
     text = render_html_report(
         [load_run_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""]
     )
@@ -195,7 +195,7 @@ def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
     }
 
 
-def test_a_smooth_line_is_the_mean_of_its_surroundings():
+def test_smoothing_is_a_centered_moving_average():
     y = np.zeros(90)
     y[45] = 7.0
     assert moving_average(y)[42:49].tolist() == pytest.approx([1.0] * 7)
@@ -204,7 +204,7 @@ def test_a_smooth_line_is_the_mean_of_its_surroundings():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("charts")
-def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
+def test_a_short_last_batch_does_not_count_as_a_batch_size_change(tmp_path):
     run = load_run_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan
     run.steps["batch_global"][9::10] = 3.0
@@ -213,7 +213,7 @@ def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
     assert ">Batch size<" not in render_html_report([run], [""])
 
 
-def test_the_batch_size_is_the_planned_one(tmp_path):
+def test_the_reported_batch_size_is_the_nominal_one(tmp_path):
     folder = write(tmp_path / "a")
     script = load_run_history(folder)
     script.steps["epoch"][:] = script.steps["step"] / 10
@@ -236,7 +236,7 @@ def charts(monkeypatch):
     return calls
 
 
-def test_results_come_first_and_titles_are_words(tmp_path, charts):
+def test_the_page_shows_results_first_and_has_readable_chart_titles(tmp_path, charts):
     runs = [load_run_history(write(tmp_path / name)) for name in ("a", "b")]
     for run, ranks in zip(runs, (1, 2), strict=True):
         run.settings[1] = {"ranks": ranks}
@@ -253,7 +253,7 @@ def test_results_come_first_and_titles_are_words(tmp_path, charts):
     ]
 
 
-def test_leaders_are_points_and_never_averaged():
+def test_the_leading_replica_is_drawn_as_points_and_never_averaged():
     axes = Figure().add_subplot()
     steps = np.arange(10_000.0)
     draw._draw_curve(axes, draw.ChartCurve(steps, 3 * (steps % 2), 0, labels=True))
@@ -289,7 +289,7 @@ class Elements(HTMLParser):
 
 
 @pytest.mark.slow
-def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
+def test_user_text_is_escaped_and_the_page_has_no_external_links(tmp_path):
     name = "<script>alert(1)< & $x^2$"
     note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
     run = load_run_history(write(tmp_path / name, lines=note))
@@ -319,7 +319,7 @@ def test_text_and_lines_have_enough_contrast(scheme):
 
 
 @pytest.mark.slow
-def test_the_command(tmp_path):
+def test_the_report_command_prints_a_comparison_and_writes_a_page(tmp_path):
     runs = [str(write(tmp_path / name)) for name in ("a", "b")]
     done = CliRunner().invoke(app, ["report", *runs])
     assert done.exit_code == 0, done.output

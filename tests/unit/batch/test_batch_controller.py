@@ -37,7 +37,7 @@ def constant_controller(batch: int) -> BatchController:
     return controller
 
 
-def test_an_oracle_refuses_batch_normalisation_at_the_start():
+def test_the_oracle_estimator_refuses_batch_normalization_at_the_start():
     table = DiveBatch(batch_max=256, estimator="oracle")
     with pytest.raises(ConfigError, match="batch normalization"):
         make_controller(table, flat=FlatModel(nn.BatchNorm1d(2)))
@@ -61,7 +61,9 @@ def test_all_ranks_decide_by_the_measurements_of_rank_0():
     ("length", "batch_max", "n_warnings"),
     [({}, 2048, 1), ({}, 128, 0), ({"total_steps": 99}, 2048, 0), ({"budget_used": 0.0}, 2048, 0)],
 )
-def test_goodput_warns_once_above_the_bound_if_the_samples_are_fixed(length, batch_max, n_warnings):
+def test_goodput_warns_once_above_the_diversity_bound_with_a_fixed_sample_budget(
+    length, batch_max, n_warnings
+):
     table = Goodput(batch_global=32, batch_max=batch_max)
     clock = TrainingClock(10_000, 100_000, **{"total_steps": None} | length)
     warnings, state = [], None
@@ -90,7 +92,7 @@ def advance_sums(
     )
 
 
-def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
+def test_a_short_last_batch_does_not_distort_the_step_time_model():
     controller, sums = constant_controller(64), SummedStepStats()
     for short in (0, 3, 40):
         sums = advance_sums(sums, 16, 16 * 64 - short, 0.15)
@@ -119,7 +121,7 @@ def resumed(first: BatchController, table: Any, **overrides: Any) -> BatchContro
     return again
 
 
-def test_other_settings_hold_from_the_first_step_after_a_resume():
+def test_changed_settings_apply_from_the_first_step_after_a_resume():
     """The change does not wait for the next check."""
     table = NormTest(batch_global=32, batch_max=1024, check_every=100)
     first, clock = (

@@ -40,12 +40,12 @@ DIVEBATCH = METRIC | {"kind": "divebatch", "batch_max": 256}
         ({"batch": {"metric": "optimiser"}}, 'did you mean "optimizer"'),
     ],
 )
-def test_what_has_no_denominator_is_refused(tables, message):
+def test_the_optimizer_metric_is_refused_where_it_cannot_be_computed(tables, message):
     with pytest.raises(ConfigError, match=message):
         load_config_from_dict(TREE | tables)
 
 
-def test_the_text_that_checkpoints_hash_is_that_of_earlier_releases():
+def test_the_policy_repr_that_checkpoints_hash_is_unchanged_since_earlier_releases():
     shared = "batch_global=128, micro_batch=None, measure='auto', check_every=10"
     assert repr(Fixed()) == f"Fixed(kind='fixed', {shared})"
     assert repr(Replay(plan="a")) == f"Replay(kind='replay', {shared}, plan='a')"

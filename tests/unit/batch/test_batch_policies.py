@@ -157,7 +157,7 @@ def test_fixed_batch_never_changes():
 # adabatch
 
 
-def test_adabatch_doubles_every_twenty_epochs_up_to_its_largest():
+def test_adabatch_doubles_every_twenty_epochs_up_to_batch_max():
     table = AdaBatch(batch_global=128, batch_max=600)
     policy = table.build()
     decisions = [policy.decide(make_inputs(0, samples=epoch * N)) for epoch in range(100)]
@@ -171,7 +171,7 @@ def test_adabatch_doubles_every_twenty_epochs_up_to_its_largest():
     assert [epoch for epoch, _ in reasons] == [20, 40, 60]
 
 
-def test_adabatch_takes_parts_of_an_epoch_and_other_factors():
+def test_adabatch_accepts_fractional_epochs_and_other_growth_factors():
     policy = AdaBatch(batch_global=10, batch_max=10**6, factor=5.0, every_epochs=0.5).build()
     batches = [
         policy.decide(make_inputs(0, samples=s)).batch_global for s in (0, 4999, 5000, 10_000)
@@ -203,7 +203,7 @@ def test_divebatch_takes_delta_times_the_diversity_and_never_shrinks():
 
 
 @pytest.mark.parametrize("odd", [math.nan, math.inf])
-def test_divebatch_jumps_to_its_largest_where_diversity_is_not_finite(odd):
+def test_divebatch_jumps_to_batch_max_if_the_diversity_is_not_finite(odd):
     table = DiveBatch(batch_global=128, batch_max=2048, resize_every=1)
     assert run_divebatch(table, [odd])[1].batch_global == 2048
 
@@ -228,7 +228,7 @@ def test_divebatch_decides_once_per_epoch_and_reports_a_missing_measurement():
     assert policy.decide(make_inputs(0, samples=2 * N, epoch_diversity=500.0)).batch_global == 500
 
 
-def test_divebatchs_estimators_need_different_things():
+def test_each_divebatch_estimator_requests_its_own_measurement():
     assert DiveBatch(batch_max=2048).needs == {"epoch"}
     assert DiveBatch(batch_max=2048, estimator="oracle").needs == {"oracle"}
 
@@ -256,7 +256,7 @@ def test_normtest_settles_where_noise_is_eta_of_the_gradient(eta, s2, mu2):
         assert settled * (1 - 1e-6) - 1 <= batch <= settled + 2
 
 
-def test_normtest_of_one_step_takes_byrds_next_size():
+def test_normtest_on_a_single_step_grows_the_batch_by_byrds_formula():
     policy = NormTest(batch_global=128, batch_max=4096, eta=0.5, variant="ddp").build()
     passed = policy.decide(make_inputs(10, latest=sums(30.0, 1.0)))
     assert passed.batch_global == 128  # 30 / 128 < 0.25
@@ -350,14 +350,14 @@ def test_the_default_policy_is_fixed():
     assert TABLES.validate_python({"batch_global": 5}) == Fixed(batch_global=5)
 
 
-def test_the_micro_batch_holds_for_larger_batches_too():
+def test_an_adaptive_policy_defaults_to_the_initial_local_batch_as_its_micro_batch():
     assert Fixed().micro_for(4) is None
     assert Fixed(micro_batch=8).micro_for(4) == 8
     assert Goodput(batch_global=33, batch_max=999).micro_for(4) == 9
     assert Goodput(batch_global=33, batch_max=999, micro_batch=64).micro_for(4) == 64
 
 
-def test_bounds_fit_the_number_of_ranks():
+def test_an_adaptive_batch_size_below_the_number_of_ranks_is_refused():
     Fixed(batch_global=2).require_ranks(8)
     table = Goodput(batch_global=16, batch_max=64, micro_batch=16)
     table.require_ranks(4)

@@ -201,7 +201,7 @@ def test_a_job_script_passes_on_what_the_job_costs():
     assert current_job_node_usage(50.0, 2, {}).job == ""
 
 
-def test_a_damaged_count_is_left_out(tmp_path):
+def test_a_damaged_node_hours_file_is_ignored(tmp_path):
     for number, text in enumerate(("{", "[]", '{"job": "7"}', json.dumps({"format": 1}))):
         claim = tmp_path / "claims" / f"{number:08}"
         claim.mkdir(parents=True)

@@ -34,7 +34,7 @@ def test_a_script_on_fewer_ranks_keeps_the_initial_batch_size_of_its_run():
     assert policy.decide(make_inputs(10, noise=make_noise(400.0))).batch_global == 260
 
 
-def test_measurements_become_rarer():
+def test_the_measurement_interval_doubles_up_to_16_steps():
     steps = [0, 63, 64, 127, 128, 256, 512, 10**9]
     assert [scheduled_interval(step) for step in steps] == [1, 1, 2, 2, 4, 8, 16, 16]
     assert TABLE.measures_on_schedule

@@ -40,7 +40,7 @@ def test_the_best_batch_has_the_largest_goodput(alpha, b_s, best):
 
 
 @given(st.floats(1.1, 1e6), st.floats(1e-2, 1e5), st.floats(0.01, 100.0))
-def test_a_factor_from_the_best_batch_costs_no_more_than_the_bound(b_s, b_half, c):
+def test_the_goodput_lost_by_missing_the_best_batch_size_is_bounded(b_s, b_half, c):
     line = make_times(b_half)
     best = optimal_batch_size(b_s, line)
     share = compute_goodput(c * best, b_s, line) / compute_goodput(best, b_s, line)
@@ -58,7 +58,7 @@ def test_efficiency_is_adascales_gain_over_its_scale(batch, b_s):
 
 
 @given(st.floats(1.0, 1e6), st.floats(0.01, 0.99))
-def test_the_floor_batch_has_the_efficiency_of_the_floor(b_s, floor):
+def test_the_largest_efficient_batch_size_has_exactly_the_minimum_efficiency(b_s, floor):
     assert statistical_efficiency(max_efficient_batch_size(b_s, floor), b_s) == pytest.approx(floor)
 
 
@@ -73,7 +73,7 @@ def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
     assert candidate_batch_sizes(Goodput(batch_global=5, batch_min=1, batch_max=10)) == [5, 10]
 
 
-def test_the_factor_scales_what_lies_above_one():
+def test_calibration_scales_only_the_part_of_the_noise_scale_above_one():
     assert calibrate_gradient_noise_scale(101.0, 3.0) == 301.0
     assert calibrate_gradient_noise_scale(1.0, 50.0) == 1.0
     assert calibrate_gradient_noise_scale(math.inf, 2.0) == math.inf
@@ -118,7 +118,7 @@ def test_goodput_reaches_the_best_size_in_steps_of_four_and_two():
     assert grown[-1] in (16, 32)  # B* = 20
 
 
-def test_goodput_grows_by_a_lower_bound_and_does_not_shrink_by_one():
+def test_goodput_may_grow_but_never_shrinks_on_a_lower_bound_of_the_noise_scale():
     policy = wide().build()
     unresolved = {"noise": make_noise(None, low=600.0), "times": make_times(2000)}
     grown = policy.decide(make_inputs(10, **unresolved))
@@ -130,7 +130,7 @@ def test_goodput_grows_by_a_lower_bound_and_does_not_shrink_by_one():
     assert policy.decide(make_inputs(40, **weak)).batch_global == 512
 
 
-def test_goodput_keeps_where_the_low_end_gives_too_little():
+def test_goodput_keeps_the_batch_size_if_the_guaranteed_gain_is_below_5_percent():
     policy = wide().build()
     decision = policy.decide(
         make_inputs(5, noise=make_noise(700, low=150, high=5000), times=make_times(100))
@@ -142,7 +142,7 @@ def test_goodput_keeps_where_the_low_end_gives_too_little():
     assert decision.facts["gain"] < 0.05
 
 
-def test_goodput_takes_the_next_smaller_size_if_the_largest_does_not_pass():
+def test_goodput_grows_only_to_a_size_whose_guaranteed_gain_exceeds_5_percent():
     line = make_times(1000)
     estimate = make_noise(4000, low=150, high=9000)
     decision = wide(efficiency_floor=0.1).build().decide(make_inputs(5, noise=estimate, times=line))
@@ -152,8 +152,8 @@ def test_goodput_takes_the_next_smaller_size_if_the_largest_does_not_pass():
     assert gain > 0.05
 
 
-def test_goodput_does_not_grow_where_nothing_is_fixed():
-    """Diversity alone would say: grow. Without fixed cost larger steps only lose samples."""
+def test_goodput_does_not_grow_if_a_step_has_no_fixed_cost():
+    """The diversity would allow a larger batch, but that would only waste samples."""
     policy = wide().build()
     decision = policy.decide(make_inputs(5, noise=make_noise(1e5), times=make_times(0.01)))
     assert decision.batch_global == 128
@@ -168,7 +168,7 @@ def test_goodput_shrinks_below_the_efficiency_floor_whatever_the_gain():
 
 
 @pytest.mark.parametrize("cool_down", [5, 10, 20])
-def test_goodput_tries_twice_the_batch_once_where_one_size_was_timed(cool_down):
+def test_goodput_tries_a_doubled_batch_once_if_only_one_size_was_timed(cool_down):
     policy, estimate = wide(cool_down_steps=cool_down).build(), make_noise(1000)
     trial = policy.decide(make_inputs(10, noise=estimate, times=one_size_times(20)))
     assert (trial.batch_global, trial.facts["action"]) == (256, "trial")
@@ -194,7 +194,7 @@ def test_goodput_grows_further_after_a_successful_trial():
     )  # 4 x 128
 
 
-def test_goodput_grows_without_a_trial_and_tries_within_its_bounds():
+def test_goodput_skips_the_trial_if_growth_is_certain_or_a_limit_forbids_it():
     grown = (
         wide().build().decide(make_inputs(10, noise=make_noise(5001), times=one_size_times(800)))
     )
@@ -213,11 +213,8 @@ def test_goodput_grows_without_a_trial_and_tries_within_its_bounds():
     )
 
 
-def test_goodput_finds_the_slope_that_one_size_hides():
-    """A pass costs as much as 400 samples: 8 samples a rank look all compute, and are not.
-
-    The run soon goes on with other ranks, whose times are new; noise grows later.
-    """
+def test_goodput_finds_a_fixed_cost_that_timing_one_batch_size_hides():
+    """A pass has the fixed cost of 400 samples. The noise grows after a resume."""
     table = Goodput(batch_global=32, batch_max=4096)
     policy, fit = table.build(), StepTimeEstimator()
     for step in range(300):
@@ -233,7 +230,7 @@ def test_goodput_finds_the_slope_that_one_size_hides():
     assert batch in (512, 1024)  # B* = 640
 
 
-def test_goodput_names_the_bound_that_holds():
+def test_goodput_reports_which_limit_caps_the_batch_size():
     def cap(b_s, b_half, **keys):
         facts = (
             wide(**keys)
@@ -253,7 +250,7 @@ def test_goodput_names_the_bound_that_holds():
     assert (decision.batch_global, decision.facts["cap"]) == (256, "batch_max")
 
 
-def test_the_noise_scale_factor_moves_the_best_batch_by_its_root():
+def test_the_best_batch_size_scales_with_the_square_root_of_the_noise_scale_factor():
     plain = wide().build().decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))
     scaled_by = wide(noise_scale_factor=25.0).build()
     decision = scaled_by.decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))

@@ -31,7 +31,7 @@ def test_a_list_gives_the_first_batch_size_and_is_saved_as_it_is():
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_the_contract_of_a_policy_holds(check):
+def test_a_listed_plan_passes_the_policy_contract(check):
     check(Replay(plan=PLAN))
 
 
@@ -63,7 +63,7 @@ def test_another_first_batch_size_is_refused():
         load(PLAN, batch_global=32)
 
 
-def test_a_budget_plans_its_own_end_with_a_list():
+def test_a_budget_still_sets_the_run_length_with_a_listed_plan():
     """A recorded plan brings the end of the run along, and a list does not."""
     run = load(PLAN, {"budget": "1 node-hours"})
     (budget,) = run_threads(1, lambda comm: NodeHourBudget(run, comm, None))

@@ -19,7 +19,7 @@ def lr(config, samples_seen, batch=50):
     return LrConfig(**config).lr_at(samples_seen, TOTAL, N, batch)
 
 
-def test_constant_is_base_everywhere():
+def test_the_constant_schedule_always_gives_the_base_rate():
     assert {lr({"base": 0.3}, s) for s in (0, 1, 5000, TOTAL - 1, TOTAL)} == {0.3}
 
 
@@ -37,7 +37,7 @@ def test_wsd_decays_only_at_the_end():
     assert at == pytest.approx([2.0, 2.0, 2.0, 1.5, 1.0, 1.0])
 
 
-def test_cosine_at_known_points():
+def test_the_cosine_schedule_matches_known_values():
     config = {"base": 2.0, "schedule": "cosine", "final_fraction": 0.1}
     assert lr(config, 0) == 2.0
     assert lr(config, TOTAL // 2) == pytest.approx(2.0 * 0.55)
@@ -65,14 +65,14 @@ def halves(epoch, epochs):
     return 0.5 ** int(epoch) if epochs == 10 else -1.0
 
 
-def test_a_custom_schedule_function():
+def test_a_custom_schedule_is_applied_and_a_negative_value_is_refused():
     config = {"base": 2.0, "schedule": f"{__name__}:halves"}
     assert [lr(config, samples) for samples in (0, 999, 1000, 2500)] == [2.0, 2.0, 1.0, 0.5]
     with pytest.raises(ConfigError, match="returned -1.0 for epoch 0 of 1; it must"):
         LrConfig(**config).lr_at(0, N, N, 50)
 
 
-def test_step_at_and_around_milestones():
+def test_the_step_schedule_decays_exactly_at_its_milestones():
     config = {"base": 1.0, "schedule": "step", "milestones": [2.5, 8.0], "gamma": 0.2}
     assert [lr(config, s) for s in (0, 2499, 2500, 7999, 8000, TOTAL)] == pytest.approx(
         [1.0, 1.0, 0.2, 0.2, 0.04, 0.04]
@@ -80,7 +80,7 @@ def test_step_at_and_around_milestones():
 
 
 @pytest.mark.parametrize(("kind", "factor"), [("none", 1.0), ("linear", 4.0), ("sqrt", 2.0)])
-def test_scaling_with_the_batch(kind, factor):
+def test_each_scaling_rule_scales_the_rate_with_the_batch_size(kind, factor):
     config = {"kind": kind, "base": 0.1}
     if kind != "none":
         config["reference_batch"] = 32
@@ -96,7 +96,7 @@ def test_adascales_gain_is_the_ratio_of_second_moments(batch, reference, s2, mu2
     assert batch / reference * gain == pytest.approx(expected, rel=1e-6)
 
 
-def test_adascales_gain_at_its_ends():
+def test_the_adascale_factor_is_correct_for_zero_and_infinite_noise():
     assert adascale_lr_factor(32, 32, 700.0) == 1.0
     assert adascale_lr_factor(4096, 32, 0.0) == pytest.approx(1 / 128)
     assert adascale_lr_factor(4096, 32, math.inf) == 1.0
@@ -112,7 +112,7 @@ def test_adascale_takes_a_short_last_batch_in_proportion():
 
 
 @pytest.mark.parametrize("kind", ["none", "linear", "sqrt", "adascale", "stich"])
-def test_a_gain_multiplies_every_kind(kind):
+def test_the_gain_of_a_policy_multiplies_the_rate_under_every_scaling_rule(kind):
     config = {"kind": kind, "base": 0.3, "schedule": "cosine", "warmup_epochs": 0.1}
     config |= {} if kind == "none" else {"reference_batch": 32}
     config |= {"critical_batch": 50.0} if kind == "stich" else {}
@@ -144,7 +144,7 @@ CONFIGS = st.fixed_dictionaries(
 
 
 @given(CONFIGS, st.integers(1, 400), st.integers(0, TOTAL), st.integers(0, TOTAL))
-def test_rises_in_warmup_then_never_rises_and_stays_in_range(config, batch, s1, s2):
+def test_the_rate_rises_only_during_warmup_and_never_exceeds_the_base(config, batch, s1, s2):
     early, late = sorted((s1, s2))
     end = config["warmup_epochs"] * N - batch
     first, second = lr(config, early, batch), lr(config, late, batch)
@@ -157,7 +157,7 @@ def test_rises_in_warmup_then_never_rises_and_stays_in_range(config, batch, s1, 
 
 
 @given(CONFIGS, st.integers(1, 400), st.integers(0, TOTAL - 1))
-def test_is_continuous_in_the_clock(config, batch, samples_seen):
+def test_the_rate_is_continuous_in_the_number_of_samples(config, batch, samples_seen):
     """One sample changes the learning rate by no more than the steepest slope of any part."""
     warmup = config["warmup_epochs"] * N
     slope = 1 / max(warmup, batch) + math.pi / 2 / max(TOTAL - warmup, 1)

@@ -30,7 +30,7 @@ def test_a_falling_loss_is_no_plateau(slope, stands):
     )
 
 
-def test_not_again_before_twice_the_samples():
+def test_a_plateau_is_not_retested_until_the_sample_count_has_doubled():
     plateau, history = PlateauTest(), losses(0.0)
     assert plateau.start_half_batch_trial(256, history, 1000) == 128
     assert not plateau.finish_half_batch_trial(history)
@@ -39,7 +39,7 @@ def test_not_again_before_twice_the_samples():
 
 
 @pytest.mark.parametrize(("fall", "fell"), [(0.0, False), (0.05, False), (0.3, True)])
-def test_verdict_by_the_noise_of_the_losses(fall, fell):
+def test_a_half_batch_trial_succeeds_only_if_the_loss_falls_beyond_its_noise(fall, fell):
     plateau = PlateauTest()
     plateau.start_half_batch_trial(256, losses(0.0), 1000)
     assert not plateau.is_half_batch_trial_done(losses(0.0), TEST_STEPS - 1)
@@ -56,8 +56,7 @@ def test_verdict_by_the_noise_of_the_losses(fall, fell):
     assert plateau.tested is None
 
 
-def test_noise_alone_is_seldom_taken_for_a_fall():
-    """In 1,000 tests without any."""
+def test_noise_is_rarely_mistaken_for_a_falling_loss():
     result = 0
     for seed in range(1000):
         plateau = PlateauTest()
@@ -66,7 +65,7 @@ def test_noise_alone_is_seldom_taken_for_a_fall():
     assert result <= 5
 
 
-def test_state_round_trip():
+def test_the_growth_guard_is_restored_from_its_state():
     guard = BatchGrowthGuard()
     guard.rollback.record_batch_size_change(32, 128, 90.0, 300)
     guard.plateau.start_half_batch_trial(128, losses(0.0), 1000)
@@ -97,14 +96,14 @@ def run_on_stiff_problem(longest: float) -> list[int]:
     return batches
 
 
-def test_goodput_leaves_a_batch_whose_learning_rate_is_too_large():
-    """The learning rate of batch size 256 is tolerated; by B_S alone it would stay at 1,024."""
+def test_goodput_shrinks_a_batch_whose_learning_rate_is_too_large():
+    """The learning rate is stable at batch size 256, while the noise scale alone suggests 1024."""
     batches = run_on_stiff_problem(0.3)
     assert max(batches) == 1024
     assert batches.count(256) > 0.7 * len(batches)
 
 
-def test_goodput_keeps_a_batch_that_only_noise_holds_up():
+def test_goodput_keeps_the_batch_size_on_a_plateau_caused_by_noise():
     batches = run_on_stiff_problem(100.0)
     assert batches.count(1024) > 0.9 * len(batches)
     tests = sum(b < a for a, b in zip(batches, batches[1:], strict=False))

@@ -59,7 +59,7 @@ def test_a_significant_rise_of_the_loss_is_detected(rise, rose):
     assert not grown().loss_increased(losses[:4], RECENT_LOSSES), "too few to say"
 
 
-def test_loss_falls_by_chance_at_most_seldom():
+def test_noise_is_rarely_mistaken_for_a_rising_loss():
     """The mean loss is constant over 1,000 checks."""
     random = np.random.default_rng(6)
     losses = list(enumerate(1.0 + 0.1 * random.standard_normal(10_064), start=1))
@@ -67,7 +67,7 @@ def test_loss_falls_by_chance_at_most_seldom():
     assert sum(rises) <= 3
 
 
-def test_state_round_trip():
+def test_the_rollback_is_restored_from_its_state():
     retreat = grown()
     retreat.undo_last_batch_increase(512, 1000)
     again = BatchIncreaseRollback()
@@ -76,7 +76,7 @@ def test_state_round_trip():
 
 
 def test_goodput_rolls_back_blocks_the_size_and_retries_it():
-    """Noise that a batch above 128 destroys: it stays at 128 but for one try per four-fold."""
+    """The noise scale collapses above batch size 128, so larger sizes are only tried rarely."""
     policy = Goodput(batch_global=32, batch_max=1024, check_every=1).build()
     times = StepTimes(fixed_s=0.1, per_sample_s=1e-4)
     batches, samples = [], 0

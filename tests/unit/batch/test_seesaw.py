@@ -26,14 +26,14 @@ STEP = {"base": 0.01, "schedule": "step", "milestones": [1.0]}
     ("decay", "batch"),
     [(1.5, 16), (1.0, 16), (0.51, 16), (0.5, 32), (0.26, 32), (0.25, 64), (0.1, 100), (0.0, 100)],
 )
-def test_each_halving_doubles_the_batch_up_to_its_largest(decay, batch):
+def test_each_halving_of_the_learning_rate_doubles_the_batch_up_to_batch_max(decay, batch):
     decision = Seesaw(batch_global=16, batch_max=100).build().decide(make_inputs(9, lr_decay=decay))
     assert (decision.batch_global, decision.gain) == (batch, math.sqrt(batch / 16))
     assert bool(decision.reason) == (batch > 16)
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_the_contract_of_a_policy_holds(check):
+def test_seesaw_passes_the_policy_contract(check):
     check(Seesaw(batch_global=16, batch_max=64))
 
 
@@ -48,10 +48,10 @@ def test_the_contract_of_a_policy_holds(check):
         ({"lr": {"base": 0.01}, "train": {"budget": "2 node-hours"}}, "follows the clock"),
     ],
 )
-def test_what_makes_no_sense_is_refused(tables, message):
+def test_incompatible_settings_are_refused(tables, message):
     with pytest.raises(ConfigError, match=message):
         load_config_from_dict(TREE | tables)
 
 
-def test_a_single_halving_is_enough():
+def test_a_schedule_that_halves_the_learning_rate_once_is_accepted():
     load_config_from_dict(TREE | {"lr": STEP | {"gamma": 0.5}})

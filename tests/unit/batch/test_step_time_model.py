@@ -32,7 +32,7 @@ def fitted(rows):
     return fit
 
 
-def test_nothing_before_the_third_step_and_then_the_one_size_rule():
+def test_the_first_estimate_comes_after_three_steps_of_one_batch_size():
     fit = StepTimeEstimator()
     assert fit.step_times is None
     assert fit.record_step_time(*row(128)) is None
@@ -45,7 +45,7 @@ def test_nothing_before_the_third_step_and_then_the_one_size_rule():
 
 
 @pytest.mark.parametrize("batches", [(64, 256), (32, 64, 128, 512), (96, 10)])
-def test_two_sizes_give_the_line_itself(batches):
+def test_two_batch_sizes_give_the_exact_fixed_and_per_sample_times(batches):
     line = fitted(row(batch) for batch in batches for _ in range(5)).step_times
     assert line.fixed_s == pytest.approx(FIXED + PER_PASS)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE)
@@ -53,20 +53,20 @@ def test_two_sizes_give_the_line_itself(batches):
     assert not line.from_one_size
 
 
-def test_sizes_too_near_give_no_slope():
+def test_similar_batch_sizes_fall_back_to_the_single_size_estimate():
     line = fitted(row(batch) for batch in (100, 120) for _ in range(5)).step_times
     assert line.fixed_s == pytest.approx(FIXED)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE + PER_PASS / 120)
 
 
-def test_slow_steps_now_and_then_do_not_count():
+def test_occasional_slow_steps_do_not_change_the_estimate():
     rows = [row(b, slow=50.0 if i % 3 == 0 else 1.0) for b in (64, 256) for i in range(10)]
     assert (
         fitted(rows).step_times == fitted(row(b) for b in (64, 256) for _ in range(10)).step_times
     )
 
 
-def test_a_line_that_is_not_positive_gives_way_to_the_latest_size():
+def test_a_fit_with_a_negative_cost_falls_back_to_the_latest_batch_size():
     falling = [(64, 0.05, 0.01)] * 3 + [(256, 0.04, 0.03)] * 3
     assert fitted(falling).step_times == StepTimes(
         pytest.approx(0.01), pytest.approx(0.03 / 256), True
@@ -88,7 +88,7 @@ def test_recent_sizes_weigh_more():
     assert abs(line.per_sample_s - latest) < abs(unweighted.per_sample_s - latest)
 
 
-def test_the_only_other_size_is_not_forgotten():
+def test_an_old_batch_size_stays_in_the_fit_if_it_is_the_only_other_one():
     line = fitted([row(64)] * 5 + [row(256)] * (30 * HALF_LIFE_STEPS)).step_times
     assert line.fixed_s == pytest.approx(FIXED + PER_PASS)
     assert line.per_sample_s == pytest.approx(PER_SAMPLE)
@@ -108,7 +108,7 @@ ROWS = st.lists(
 
 
 @given(ROWS)
-def test_both_numbers_are_positive_or_there_is_no_line(rows):
+def test_estimated_times_are_positive_and_finite_or_absent(rows):
     line = fitted(rows).step_times
     assert line is None or (0 < line.fixed_s < math.inf and 0 < line.per_sample_s < math.inf)
 

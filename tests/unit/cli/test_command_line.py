@@ -36,9 +36,7 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("typed", "answer"), MISTAKES)
-def test_a_mistyped_command_is_answered_with_what_to_write(
-    typed, answer, tmp_path, monkeypatch, capfd
-):
+def test_a_mistyped_command_gets_a_one_line_correction(typed, answer, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     assert run_command_line(typed.split()) in (2, 78)
@@ -47,7 +45,7 @@ def test_a_mistyped_command_is_answered_with_what_to_write(
     assert len(output.splitlines()) == 1
 
 
-def test_home_is_found_where_no_shell_has_put_it(tmp_path, monkeypatch):
+def test_a_tilde_in_a_configuration_path_is_expanded(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "common.toml").write_text('base = "~/rest.toml"\nseed = 3\n')
     (tmp_path / "rest.toml").write_text(
@@ -78,7 +76,7 @@ def test_tab_completes_commands_and_options(typed, offered):
 
 
 @pytest.mark.slow
-def test_a_missing_mpi_library_is_one_line_with_what_to_load(tmp_path):
+def test_a_missing_mpi_library_gives_a_one_line_error_with_advice(tmp_path):
     """This happens when a user forgets to load the site's MPI module."""
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "train", "--out", tmp_path / "run"],

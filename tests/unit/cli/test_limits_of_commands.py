@@ -42,7 +42,9 @@ def replace(path: Path, n_bytes: int | None) -> None:
     ("command", "pattern"),
     [("status", "status.json"), ("logs", "logs/*0.log"), ("export", "checkpoints/*/manifest.json")],
 )
-def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, monkeypatch):
+def test_oversized_or_special_files_in_a_run_folder_are_refused(
+    command, pattern, n_bytes, message, tmp_path, monkeypatch
+):
     run = shutil.copytree(stored_path("0.1.0/topk"), tmp_path / "run")
     for path in list(run.glob(pattern)):
         replace(path, n_bytes)
@@ -50,7 +52,7 @@ def test_files_of_a_run_folder(command, pattern, n_bytes, message, tmp_path, mon
 
 
 @pytest.mark.parametrize("read", [jsonl.read_jsonl, reverse_line_reader.read_lines_reversed])
-def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
+def test_an_overlong_line_in_the_metrics_log_is_refused(read, tmp_path, monkeypatch):
     monkeypatch.setattr(size_limited_read, "MAX_JSON_BYTES", 1024)
     replace(tmp_path / "metrics.jsonl", 1 << 20)
     with pytest.raises(DataError, match="a line is longer than 1 KiB"):
@@ -58,13 +60,13 @@ def test_a_line_of_the_metrics_log(read, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("n_bytes", [MAX_PLAN_BYTES + 1, None])
-def test_a_batch_plan(n_bytes, tmp_path):
+def test_an_oversized_or_special_batch_plan_file_is_refused(n_bytes, tmp_path):
     replace(tmp_path / "plan.jsonl", n_bytes)
     with pytest.raises(ConfigError, match="a regular file of at most 256 MiB"):
         read_batch_plan_file(tmp_path / "plan.jsonl")
 
 
-def test_a_pipe_is_no_data_file(tmp_path):
+def test_a_pipe_is_refused_as_a_data_file(tmp_path):
     pipe = str(tmp_path / "pipe.npy")
     os.mkfifo(pipe)
     sources = [Text(train=pipe), Libsvm(train=pipe), NamedColumns(train=pipe, targets="y")]
@@ -85,5 +87,5 @@ def test_a_pipe_is_no_data_file(tmp_path):
         ("status " + "x" * 256, "255 bytes for a name"),
     ],
 )
-def test_options(argv, message, monkeypatch):
+def test_option_values_beyond_their_limits_are_refused(argv, message, monkeypatch):
     assert message in refusal(monkeypatch, *argv.split())

@@ -47,7 +47,7 @@ def listed(capsys, *argv: str) -> list[list[str]]:
     return [[*(cells := line.split())[:4], " ".join(cells[4:])] for line in lines]
 
 
-def test_all_runs_newest_first_and_nothing_else(capsys):
+def test_status_lists_only_runs_and_the_newest_first(capsys):
     run("old", 50)
     run("cv/1", 3)
     run("new", 2.2, state="running")
@@ -103,7 +103,7 @@ def test_a_running_job_is_listed_before_its_run_folder_exists(capsys):
     assert result == {"new": "running", "seeds/seed-1": "running"}
 
 
-def test_without_runs():
+def test_status_without_any_run_raises_a_usage_error():
     with pytest.raises(UsageError, match="runs: does not exist"):
         CliRunner().invoke(app, ["status"], catch_exceptions=False)
     Path("runs").mkdir()

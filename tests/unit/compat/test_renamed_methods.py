@@ -110,13 +110,13 @@ def run_one_round(comm, rule_class):
 @pytest.mark.parametrize(
     "rule_class", [Overrides, CallsSuper, MixesBothNames, Delegates, OnlyProtocol, InheritsProtocol]
 )
-def test_a_rule_runs_its_round_once_and_reports_its_metrics(rule_class):
+def test_a_rule_with_old_method_names_runs_once_and_reports_its_metrics(rule_class):
     for chain, weight in run_threads(2, lambda comm: run_one_round(comm, rule_class)):
         assert weight == 1.5
         assert chain.collect_metrics()["rule.own"] == 1.0
 
 
-def test_a_rule_warns_recovers_and_restores_its_metrics():
+def test_a_rule_with_old_method_names_warns_recovers_and_restores_its_metrics():
     class Custom(Overrides):
         def __init__(self, config, context):
             super().__init__(config, context)
@@ -138,7 +138,7 @@ def test_a_rule_warns_recovers_and_restores_its_metrics():
     run_threads(1, program)
 
 
-def test_an_exchange_reports_its_metrics_and_state():
+def test_an_exchange_with_old_method_names_reports_its_metrics_and_state():
     class Custom(Exchange):
         def tally(self):
             return super().tally() | {"own": 1.0}
@@ -150,7 +150,7 @@ def test_an_exchange_reports_its_metrics_and_state():
     assert Custom().committed_state().counters == {"steps": 3}
 
 
-def test_a_regularizer_reports_its_metrics():
+def test_a_regularizer_with_old_method_names_reports_its_metrics():
     class Custom(Regularizer):
         def tally(self):
             return super().tally() | {"own": 1.0}

@@ -94,7 +94,7 @@ def test_a_function_transform_is_noticed():
     assert (inside, compat.in_torch_func_transform()) == ([True], False)
 
 
-def test_tensor_internals():
+def test_the_wrappers_of_private_tensor_apis_work():
     tensor = torch.zeros(2)
     before = compat.tensor_version(tensor)
     assert compat.tensor_version(tensor.add_(1)) == before + 1
@@ -108,7 +108,7 @@ def test_tensor_internals():
     ]
 
 
-def test_module_internals():
+def test_the_wrappers_of_private_module_apis_work():
     layer, alias = nn.Linear(2, 2, bias=False), nn.Module()
     compat.share_module_buffers(layer, alias)
     layer.register_buffer("cache", torch.ones(1), persistent=False)
@@ -127,7 +127,7 @@ def test_module_internals():
     assert compat.MODULE_CALL_CODE in ListsCallers()()
 
 
-def test_batch_normalisation():
+def test_the_wrappers_of_private_batchnorm_apis_work():
     layer = nn.BatchNorm1d(2)
     assert isinstance(layer, compat.BatchNormBase)
     with pytest.raises(ValueError, match=compat.SINGLE_SAMPLE_ERROR):
@@ -136,7 +136,7 @@ def test_batch_normalisation():
         compat.check_batchnorm_input(layer, torch.ones(2, 2, 2, 2))
 
 
-def test_the_compiler():
+def test_the_wrappers_of_private_dynamo_apis_work():
     compat.import_dynamo()
     layer = nn.Linear(1, 1)
     compiled = torch.compile(layer, backend="eager")
@@ -148,12 +148,12 @@ def test_the_compiler():
         assert getattr(config, "recompile_limit", config.cache_size_limit) == 77
 
 
-def test_gpu_queries_work_without_a_gpu():
+def test_the_private_nvml_functions_exist_even_without_a_gpu():
     assert callable(torch.cuda._raw_device_uuid_nvml)
     assert callable(torch.cuda._get_nvml_device_index)
 
 
-def test_optimizer_internals():
+def test_the_wrappers_of_private_optimizer_apis_work():
     weight = nn.Parameter(torch.ones(1))
     optimizer = torch.optim.AdamW([weight])
     assert (compat.supports_step_hooks(optimizer), compat.supports_step_hooks(object())) == (
@@ -169,7 +169,7 @@ def test_optimizer_internals():
     scheduler.step()  # a warning about the order of the steps would be an error here
 
 
-def test_loader_internals():
+def test_the_wrappers_of_private_dataloader_apis_work():
     loader = DataLoader(range(6), batch_size=2)
     iterator = getattr(loader, compat.GET_ITERATOR)()
     assert isinstance(iterator, compat.LoaderIterator)
@@ -181,7 +181,7 @@ def test_loader_internals():
     assert getattr(loader, compat.PERSISTENT_ITERATOR) is None
 
 
-def test_worker_info(monkeypatch):
+def test_the_dataloader_worker_info_can_be_set(monkeypatch):
     monkeypatch.setattr(compat.worker, "_worker_info", None)
     compat.set_dataloader_worker_info(id=1, num_workers=2, seed=3, dataset=None)
     assert (get_worker_info().id, get_worker_info().num_workers) == (1, 2)
@@ -236,12 +236,12 @@ def check_distributed():
 
 
 @pytest.mark.slow
-def test_distributed_internals():
+def test_the_wrappers_of_private_distributed_apis_work():
     code = f"from {Path(__file__).stem} import check_distributed; check_distributed()"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parent, check=True, timeout=120)
 
 
-def test_the_attributes_of_schedulers():
+def test_lr_schedulers_have_the_attributes_that_hpctrain_reads():
     lr = torch.optim.lr_scheduler
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
     members = [
@@ -288,7 +288,7 @@ def test_operations_can_be_hidden_from_a_profiler():
     assert not profiler.events()
 
 
-def test_a_profiler_begins_with_a_known_method_and_is_seen(monkeypatch):
+def test_the_start_of_a_torch_profiler_can_be_intercepted_and_detected(monkeypatch):
     calls = []
     for owner, name in compat.profiler_start_methods():
 

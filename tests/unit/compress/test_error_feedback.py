@@ -139,7 +139,7 @@ def test_without_a_residual_everything_is_sent(rule):
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_publish_copies_the_accumulator_to_the_gradient(momentum):
+def test_the_accumulator_is_copied_to_the_shared_gradient_buffer(momentum):
     piece = FeedbackFixture(PreTopkUpdateRule(momentum))
     for step in range(3):
         piece.fill(step)
@@ -151,7 +151,7 @@ def test_publish_copies_the_accumulator_to_the_gradient(momentum):
 
 
 @pytest.mark.parametrize("rule", **NAMED)
-def test_no_rounding_is_lost(rule):
+def test_the_rounding_error_of_sent_values_stays_in_the_residual(rule):
     """acc = sent + residual exactly, entry by entry, whatever is sent."""
     piece = FeedbackFixture(rule)
     feedback = piece.feedback
@@ -243,7 +243,7 @@ def test_a_warm_up_step_keeps_the_velocity_and_empties_the_residual():
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_loaded_memory_continues_bitwise(momentum):
+def test_a_loaded_residual_and_momentum_continue_bitwise(momentum):
     first, second = (
         FeedbackFixture(PreTopkUpdateRule(momentum)),
         FeedbackFixture(PreTopkUpdateRule(momentum)),
@@ -270,7 +270,7 @@ def test_loaded_memory_continues_bitwise(momentum):
         assert first.state_bytes() == second.state_bytes()
 
 
-def test_without_track_norm_only_the_norm_differs():
+def test_tracking_the_residual_norm_does_not_change_the_state():
     watched, unwatched = FeedbackFixture(PreTopkUpdateRule()), FeedbackFixture(PreTopkUpdateRule())
     for step in range(3):
         for piece, watch in ((watched, True), (unwatched, False)):

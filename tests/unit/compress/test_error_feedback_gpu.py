@@ -27,7 +27,7 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_it_follows_the_rule_of_the_host(rule):
+def test_residual_and_momentum_on_a_gpu_match_the_cpu(rule):
     rng = np.random.default_rng(1)
     params_N = rng.standard_normal(N).astype(np.float32)
     grad_N = np.zeros(N, np.float32)
@@ -72,7 +72,9 @@ def test_values_that_are_not_finite_are_seen():
     ("gives", "optimiser"),
     [("update", Sgd(momentum=0.9)), ("update", AdamW(eps=1e-2)), ("gradient", Sgd())],
 )
-def test_an_exchange_of_tensors_equals_that_of_the_host(algorithm, gives, optimiser, monkeypatch):
+def test_the_gpu_code_path_of_the_exchange_matches_the_cpu_path(
+    algorithm, gives, optimiser, monkeypatch
+):
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(64, 50), nn.Tanh(), nn.Linear(50, 40), nn.Linear(40, 3))
@@ -103,7 +105,7 @@ def test_an_exchange_of_tensors_equals_that_of_the_host(algorithm, gives, optimi
             torch.testing.assert_close(host[position], device[position], rtol=1e-5, atol=1e-6)
 
 
-def test_on_a_gpu_ranks_send_and_no_kernel_is_compiled(monkeypatch):
+def test_on_a_gpu_each_rank_sends_its_own_selection_without_numba(monkeypatch):
     monkeypatch.setattr(ExchangeContext, "on_host", False)
 
     def rank_program(comm):
@@ -116,7 +118,7 @@ def test_on_a_gpu_ranks_send_and_no_kernel_is_compiled(monkeypatch):
     assert kernel == "numpy"
 
 
-def test_results_reach_a_vector_of_any_device():
+def test_updates_are_written_to_a_vector_without_a_host_view():
     vector_P = torch.zeros(10)
     target = SummedUpdateWriter(vector_P, "update")
     target._host_P = None  # as on a GPU

@@ -23,7 +23,7 @@ def heavy_tailed(n, seed=0):
 
 
 @pytest.mark.parametrize("n", [1, CHUNK - 1, CHUNK, CHUNK + 1, 300_000])
-def test_nothing_is_lost_and_the_error_is_half_a_level(n):
+def test_the_quantization_error_is_kept_and_is_at_most_half_a_level(n):
     code, x = make_int4_codec(n), heavy_tailed(n)
     left = x.clone()
     message = np.empty(code.message_bytes(n), np.uint8)

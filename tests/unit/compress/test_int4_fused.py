@@ -27,7 +27,7 @@ SIGNATURES = {
 
 
 @pytest.mark.frameworks("triton")
-def test_the_kernels_in_the_interpreter():
+def test_the_triton_kernels_pass_their_tests_in_the_interpreter():
     """Triton decides on import whether it interprets, so these tests need their own process."""
     tests = Path(__file__).with_name("int4_triton_interpreted.py")
     command = [sys.executable, "-m", "pytest", "-q", str(tests)]
@@ -104,6 +104,6 @@ def test_a_run_on_cpus_says_that_it_uses_no_triton(capsys):
 
 
 @pytest.mark.parametrize("keys", [{}, {"wire_dtype": "int4", "dense_backend": "mpi"}])
-def test_the_key_is_refused_where_it_could_never_act(keys):
+def test_the_gpu_kernel_key_is_refused_where_it_has_no_effect(keys):
     with pytest.raises(ValueError, match="leave gpu_kernel out"):
         Dense(gpu_kernel="triton", **keys)

@@ -45,7 +45,7 @@ def test_message_holds_a_scale_per_chunk_and_bits_per_entry(scheme, bits, n, chu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("n", LENGTHS)
-def test_signs_are_those_of_the_formula(n):
+def test_sign_quantization_scales_by_the_mean_magnitude_of_each_chunk(n):
     x = random_for(n).standard_normal(n).astype(np.float32)
     read, _ = round_trip(Quantizer(n, "sign", 1, 64), x)
     for start in range(0, n, 64):
@@ -57,7 +57,7 @@ def test_signs_are_those_of_the_formula(n):
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4, 8])
 @pytest.mark.parametrize("n", LENGTHS)
-def test_levels_are_those_of_the_formula(bits, n):
+def test_qsgd_levels_match_the_formula(bits, n):
     x = random_for(n).standard_normal(n).astype(np.float32)
     top = 2 ** (bits - 1) - 1
     levels = Quantizer(n, "qsgd", bits, 64, unbiased=True)
@@ -111,7 +111,7 @@ def test_vectors_made_of_levels_are_kept_exactly(scheme, bits, unbiased):
 
 
 @pytest.mark.parametrize(("scheme", "bits"), CODINGS)
-def test_extreme_vectors(scheme, bits):
+def test_zero_sparse_tiny_and_huge_vectors_survive_quantization(scheme, bits):
     levels = Quantizer(70, scheme, bits, 32)
     assert not round_trip(levels, np.zeros(70))[0].any()
     lone = np.zeros(70)
@@ -125,7 +125,7 @@ def test_extreme_vectors(scheme, bits):
         assert np.isfinite(round_trip(levels, x)[0]).all()
 
 
-def test_a_draw_next_to_one_does_not_leave_the_levels():
+def test_a_random_draw_just_below_one_does_not_overflow_the_top_level():
     class Draws:
         def random(self, shape, dtype):
             return np.full(shape, np.nextafter(dtype(1), dtype(0)), dtype)

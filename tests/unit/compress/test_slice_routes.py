@@ -62,7 +62,7 @@ def test_an_uplink_carries_each_slice_once_and_the_members_share_the_work(sizes)
 
 
 @pytest.mark.parametrize("labels", [[0, 1, 2, 3], [0, 0, 0, 0]])
-def test_groups_of_one_or_of_all_change_nothing(labels):
+def test_trivial_groups_give_the_same_routes_as_no_groups(labels):
     assert plan_hops(4, 1, [labels]) == plan_hops(4, 1)
 
 

@@ -105,7 +105,7 @@ def test_rounding_stays_within_bounds_at_every_scale(values, value):
 
 @pytest.mark.parametrize("scale", [1e-38, 1e-30, 1e-20, 1e-8, 1.0, 1e8, 1e20, 1e30, 1e37])
 @pytest.mark.parametrize("value", ["float16", "bfloat16", "sign"])
-def test_the_unit_of_the_values_does_not_matter(value, scale):
+def test_the_relative_encoding_error_is_small_at_any_magnitude(value, scale):
     picked = entries(1000, 100, scale=scale)
     slot, _ = slot_of(1000, 100, SparseEncoding("block16", value))
     written = slot.encode(0, 0, picked, SparseMessageHeader())
@@ -175,7 +175,7 @@ def test_more_than_the_capacity_is_refused(coding):
     ],
 )
 @pytest.mark.parametrize("step", [0, 1, 2**31, 2**32 - 1, 2**32 + 5])
-def test_the_header_comes_back(header, step):
+def test_the_header_survives_encoding_and_decoding(header, step):
     slot, _ = slot_of(10, 4, SparseEncoding())
     slot.encode(step, 4, entries(10, 4), header)
     assert slot.decode(step, 4)[0] == header
@@ -199,7 +199,7 @@ def test_another_step_or_bucket_is_refused():
             slot.decode(step, bucket)
 
 
-def test_memory_that_nobody_wrote_is_refused():
+def test_an_unwritten_buffer_is_refused_as_corrupt():
     slot, _ = slot_of(10, 4, SparseEncoding())
     with pytest.raises(CorruptMessageError):
         slot.decode(1, 0)

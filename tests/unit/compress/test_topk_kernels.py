@@ -67,7 +67,7 @@ def feedback_steps(kernel, grads_SN, k, lr, rule=None, clip=1.0, peers=()):
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("n", [1, 63, 577, 20_011])
-def test_accumulating_and_selecting(kind, n):
+def test_numba_and_numpy_accumulate_and_select_identically(kind, n):
     grads_SN = vectors(kind, n, 3)
     for k, lr in [(0, 1.0), (-(-n // 100), 0.1), (n // 3, 0.25), (n, 1 / 3)]:
         plain, fast = (feedback_steps(kernel, grads_SN, k, lr) for kernel in KERNELS)
@@ -84,7 +84,7 @@ def test_accumulating_and_selecting(kind, n):
         {"peers": list(vectors("ties", 5000, 1))},
     ],
 )
-def test_a_direction_that_is_not_the_plain_gradient(options):
+def test_numba_matches_numpy_with_momentum_weight_decay_clipping_and_peers(options):
     grads_SN = vectors("heavy", 5000, 3)
     plain, fast = (feedback_steps(kernel, grads_SN, 50, 0.1, **options) for kernel in KERNELS)
     assert plain == fast
@@ -92,7 +92,7 @@ def test_a_direction_that_is_not_the_plain_gradient(options):
 
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_a_borrowed_gradient_gives_the_bits_of_its_scaled_copy(kernel):
+def test_reading_the_gradient_in_place_matches_a_scaled_copy_bitwise(kernel):
     grads_SN = vectors("heavy", 20_011, 3)
     expected = feedback_steps(kernel, grads_SN * np.float32(1 / 3), 200, 1.0)
     unused_N = np.full(20_011, np.nan, np.float32)
@@ -115,7 +115,7 @@ def test_a_borrowed_gradient_gives_the_bits_of_its_scaled_copy(kernel):
         np.testing.assert_array_equal(grad_N[picked.indices_K], 2 * picked.values_K)
 
 
-def test_torch_accumulates_where_it_rounds_twice(monkeypatch):
+def test_numba_leaves_accumulation_to_a_torch_without_fused_multiply_add(monkeypatch):
     monkeypatch.setattr(topk_select, "_torch_add_rounds_once", lambda: False)
     scan = topk_select_numba.add_and_find_above
 
@@ -161,14 +161,14 @@ def assert_same_by_chunk(x_3N, decay, chunk, density):
 @pytest.mark.parametrize(
     ("n", "chunk"), [(0, 4), (3, 8), (50, 1), (1001, 100), (8192, 4096), (30_001, 4096)]
 )
-def test_accumulating_and_selecting_by_chunk(kind, n, chunk):
+def test_numba_and_numpy_accumulate_and_select_identically_by_chunk(kind, n, chunk):
     x_3N = vectors(kind, n, 3)
     for decay, density in [(0.95, 1 / 64), (1.0, 0.001), (0.8, 0.3), (0.95, 1.0)]:
         assert_same_by_chunk(x_3N, decay, chunk, density)
 
 
 @pytest.mark.parametrize("chunk", [None, 4])
-def test_sparse_rounds(chunk, monkeypatch):
+def test_sparse_rounds_are_bitwise_identical_with_numba_and_numpy(chunk, monkeypatch):
     rule = Qsparse(every=2, density=0.3, chunk=chunk, mean_over="senders", residual_decay=0.95)
 
     def train(kernel):

@@ -32,7 +32,7 @@ def heavy_tailed(n: int, seed: int = 0) -> np.ndarray:
 )
 @pytest.mark.parametrize("density", [0.0, 0.001, 0.01, 0.3, 1.0])
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_it_is_the_exact_top_k(n, density, kernel):
+def test_the_selection_is_the_exact_top_k(n, density, kernel):
     x_N = heavy_tailed(n)
     k = int(np.ceil(density * n))
     picked = TopkSelector(n, kernel=kernel).select_topk(x_N, k)
@@ -54,7 +54,7 @@ def test_it_is_the_exact_top_k(n, density, kernel):
     k=st.integers(0, 401),
     block=st.sampled_from([1, 7, 64]),
 )
-def test_ties_and_zeros(kernel, x_N, k, block):
+def test_the_selection_is_exact_with_ties_and_zeros(kernel, x_N, k, block):
     picked = TopkSelector(len(x_N), block, kernel).select_topk(x_N, k)
     np.testing.assert_array_equal(picked.indices_K, expected(x_N, k))
 
@@ -73,7 +73,7 @@ def test_every_step_of_a_drifting_stream_has_exactly_k_entries():
         residual_N[picked.indices_K] = 0.0
 
 
-def test_entries_that_hide_from_the_sample_are_found():
+def test_entries_that_the_threshold_sample_misses_are_still_selected():
     n = 1_000_000
     x_N = np.zeros(n, np.float32)
     x_N[17::1000] = 1.0
@@ -117,7 +117,7 @@ def test_one_value_that_is_not_finite_is_seen(value, at, kernel):
     x_B=arrays.arrays(np.float32, st.integers(0, 70), elements=st.floats(width=32)),
     threshold=st.floats(0.0, 1e30),
 )
-def test_both_kernels_find_the_same(x_B, threshold):
+def test_numba_and_numpy_find_the_same_elements_above_a_threshold(x_B, threshold):
     first, second = (
         TopkSelector(70, kernel=kernel)._find_above_threshold(x_B, threshold).indices_K
         for kernel in ("numpy", "numba")
@@ -140,7 +140,7 @@ def test_non_zeros_are_found_in_a_matrix_that_is_longer_than_any_shard(kernel):
     assert (indices_K.tolist(), values_K.tolist()) == ([3, 999], [2.0, -1.0])
 
 
-def test_small_vectors_are_not_worth_compiling():
+def test_small_vectors_use_numpy_by_default():
     assert (TopkSelector(1000).kernel, TopkSelector(1 << 20).kernel) == ("numpy", "numba")
     assert TopkSelector(1000, kernel="numba").kernel == "numba"
 

@@ -19,7 +19,7 @@ def heavy_tailed(n: int, seed: int = 0) -> torch.Tensor:
 @pytest.mark.parametrize("n", [1, 2, 100, 10_000, 300_000])
 @pytest.mark.parametrize("density", [0.001, 0.01, 0.3, 1.0])
 @pytest.mark.parametrize("ties", [False, True])
-def test_it_is_the_top_k(n, density, ties):
+def test_the_gpu_selection_equals_the_exact_top_k(n, density, ties):
     x_N = heavy_tailed(n).round() if ties else heavy_tailed(n)
     k = int(np.ceil(density * n))
     row = select_topk_row(x_N, k)

@@ -58,7 +58,7 @@ def origin(loaded: LoadedConfig, key: str) -> str:
     return next(where for name, _, where in loaded.iter_values_with_sources() if name == key)
 
 
-def test_embedded_run_is_valid_and_leaves_the_transport_open():
+def test_the_built_in_configuration_is_valid_and_has_the_auto_backend():
     run = load_config(None).run
     assert run.name == "digits"
     assert run.exchange.dense_backend == "auto"
@@ -68,7 +68,7 @@ def test_embedded_run_is_valid_and_leaves_the_transport_open():
     ("release", "first_line", "meant"),
     [("0.1.0", "", "auto"), ("0.1.0", "# format 2\n", "horovod"), ("0.2.0", "", "horovod")],
 )
-def test_a_default_that_release_0_1_0_wrote_into_a_run_folder_is_still_a_default(
+def test_the_horovod_default_saved_by_release_0_1_0_is_read_as_auto(
     write, release, first_line, meant
 ):
     text = config_to_toml(load_config(write(MINIMAL), ["exchange.dense_backend=horovod"]).run)
@@ -78,8 +78,8 @@ def test_a_default_that_release_0_1_0_wrote_into_a_run_folder_is_still_a_default
     assert resumed.exchange.dense_backend == meant
 
 
-def test_a_run_keeps_rules_that_are_refused_today(write):
-    """Release 0.1.0 allowed them; whoever continues a run signs its configuration anew."""
+def test_a_saved_run_keeps_a_rule_order_that_new_runs_may_not_use(write):
+    """Release 0.1.0 allowed it. A resume adds today's version header, which must not matter."""
     text = (
         MINIMAL
         + """
@@ -97,7 +97,7 @@ kind = "gossip"
         assert len(load_config(write(saved, "config.toml")).run.sync) == 2
 
 
-def test_every_resolved_run_reads_back_equal(write):
+def test_a_configuration_survives_a_toml_round_trip(write):
     for source in [None, write(MINIMAL)]:
         run = load_config(source).run
         again = load_config(write(config_to_toml(run), "again.toml")).run
@@ -114,7 +114,7 @@ def test_the_config_command_prints_a_loadable_file(write):
     assert (scaled.lr.kind, scaled.lr.base) == ("sqrt", 0.1)
 
 
-def test_precedence_is_defaults_base_file_set(write, tmp_path):
+def test_set_overrides_the_file_which_overrides_its_base_and_the_defaults(write, tmp_path):
     write(MINIMAL + "[batch]\nbatch_global = 10\nmicro_batch = 5\n", "base.toml")
     path = write('base = "base.toml"\nseed = 3\n[batch]\nbatch_global = 20\n', "top.toml")
     loaded = load_config(path, ["lr.base=0.5"])
@@ -133,12 +133,12 @@ def test_a_changed_kind_replaces_the_table_of_the_base(write):
     assert load_config(path).run.model.kind == "mlp"
 
 
-def test_circle_of_bases_is_refused(write):
+def test_a_cycle_of_base_files_is_refused(write):
     write('base = "b.toml"', "a.toml")
     assert "circle" in error_of(write('base = "a.toml"', "b.toml"))
 
 
-def test_missing_file_names_the_nearest(write, tmp_path):
+def test_a_missing_file_gets_the_closest_name_suggested(write, tmp_path):
     write(MINIMAL, "digits.toml")
     message = error_of(tmp_path / "digts.toml")
     assert "no such file" in message
@@ -147,7 +147,7 @@ def test_missing_file_names_the_nearest(write, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["Müller.toml", "数据.toml", "_try.toml", "(2) my.toml"])
-def test_a_run_may_be_called_anything_and_its_folder_is_the_same_either_way(write, name):
+def test_a_run_name_is_sanitized_alike_from_a_file_name_and_from_set(write, name):
     path = write(MINIMAL, name)
     by_file = load_config(path).run.name
     assert by_file.isascii()
@@ -155,7 +155,7 @@ def test_a_run_may_be_called_anything_and_its_folder_is_the_same_either_way(writ
     assert "name names a folder" in error_of(path, "name=runs/a").replace(' = "runs/a":', "")
 
 
-def test_a_byte_order_mark_is_skipped_and_another_encoding_named(tmp_path):
+def test_a_byte_order_mark_is_skipped_and_utf_16_is_refused(tmp_path):
     path = tmp_path / "a.toml"
     path.write_text(MINIMAL, "utf-8-sig")
     assert load_config(path).run.name == "a"
@@ -206,20 +206,20 @@ CASES = [
 
 
 @pytest.mark.parametrize(("extra", "parts"), CASES)
-def test_error_names_file_key_allowed_and_nearest(write, extra, parts):
+def test_an_error_names_file_key_allowed_values_and_closest_match(write, extra, parts):
     message = error_of(write(MINIMAL + extra))
     for part in parts:
         assert part in message, message
     assert "\n" not in message.strip(), "one mistake, one line"
 
 
-def test_unknown_key_inside_a_chosen_kind_lists_that_kind(write):
+def test_an_unknown_key_lists_the_keys_of_the_chosen_kind(write):
     message = error_of(write(MINIMAL.replace('kind = "mlp"', 'kind = "mlp"\nwidth = 3')))
     assert "model.width" in message
     assert "widths" in message
 
 
-def test_union_tags_do_not_show_in_keys(write):
+def test_keys_in_error_messages_omit_pydantics_union_tags(write):
     path = write(MINIMAL)
     assert ": [optimizer] nesterov" in error_of(path, "optimiser.nesterov=true")
     assert ": [model] " in error_of(path, "model={kind = 'gpt', n_head = 3, d_model = 8}")
@@ -227,7 +227,7 @@ def test_union_tags_do_not_show_in_keys(write):
     assert "model.args = 3: must be" in error_of(path, custom)
 
 
-def test_unknown_kind_lists_the_members(write):
+def test_an_unknown_kind_lists_the_allowed_kinds(write):
     message = error_of(write(MINIMAL.replace('"mlp"', '"resnet2"')))
     assert "\n" not in message
     assert 'model.kind = "resnet2"; did you mean "resnet20"?' in message
@@ -245,7 +245,7 @@ def test_a_missing_kind_and_a_scalar_for_a_section_are_reported(write):
     assert "train = 3: must be a table" in error_of(write(MINIMAL), "train=3")
 
 
-def test_two_lengths_in_one_layer_are_refused_and_a_later_layer_replaces_the_length(write):
+def test_epochs_and_steps_conflict_in_one_file_but_an_override_replaces_either(write):
     path = write(MINIMAL.replace("epochs = 1", "epochs = 1\nsteps = 3"))
     assert "exactly one of epochs, samples, steps" in error_of(path)
     train = load_config(write(MINIMAL), ["train.steps=3"]).run.train
@@ -253,7 +253,7 @@ def test_two_lengths_in_one_layer_are_refused_and_a_later_layer_replaces_the_len
 
 
 @pytest.mark.parametrize("kind", ["text", "libsvm", "images"])
-def test_a_held_out_file_replaces_the_fraction_of_an_earlier_layer(kind, write):
+def test_overriding_the_test_file_drops_the_test_fraction(kind, write):
     data = f'kind = "{kind}"\ntrain = "a"\ntest_fraction = 0.05'
     path = write(MINIMAL.replace('kind = "digits"', data))
     assert load_config(path, ["data.test=b"]).run.data.test == "b"
@@ -323,7 +323,7 @@ BATCH_CASES = [
 
 
 @pytest.mark.parametrize(("overrides", "parts"), BATCH_CASES)
-def test_a_batch_policy_that_does_not_fit_is_refused(write, overrides, parts):
+def test_an_inconsistent_batch_policy_is_refused_in_one_line(write, overrides, parts):
     message = error_of(write(MINIMAL), *overrides)
     for part in parts:
         assert part in message, message
@@ -343,7 +343,7 @@ def test_a_batch_policy_that_does_not_fit_is_refused(write, overrides, parts):
         ["optimiser={momentum = 0.9, half_life_batch = 64}"],
     ],
 )
-def test_a_batch_policy_that_fits_reads_back_equal(write, overrides):
+def test_a_valid_batch_policy_survives_a_toml_round_trip(write, overrides):
     run = load_config(write(MINIMAL), overrides).run
     assert load_config(write(config_to_toml(run), "again.toml")).run == run
 
@@ -373,7 +373,7 @@ def test_mapping_is_validated_like_a_file():
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])))
-def test_any_text_survives_as_a_toml_value(text):
+def test_any_string_survives_a_toml_round_trip(text):
     from hpctrain.config.toml_read import tomllib
 
     assert tomllib.loads(f"v = {format_toml_value(text)}")["v"] == text

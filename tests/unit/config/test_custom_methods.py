@@ -55,13 +55,13 @@ def test_the_examples_are_short():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mine:Lookahead", "mine:Halfway", "mine:Doubling", "mine:Lasso"])
-def test_the_contract_holds_for_the_examples(kind):
+def test_the_documented_examples_pass_the_contract_checks(kind):
     for check in collect_checks(kind, "").values():
         check()
 
 
 @pytest.mark.slow
-def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
+def test_the_documented_command_checks_a_custom_method_in_any_folder(tmp_path):
     argv = re.search(r"^python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
     assert argv is not None
     (tmp_path / "mine.py").write_text("\n".join(EXAMPLES))
@@ -80,7 +80,7 @@ def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
 
 
 @pytest.mark.parametrize("where", METHODS)
-def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, user_module):
+def test_a_custom_methods_settings_survive_a_toml_round_trip(where, tmp_path, user_module):
     run = load_config_from_dict(tree_with(where)).run
     (tmp_path / "config.toml").write_text(config_to_toml(run))
     again = load_config(tmp_path / "config.toml").run
@@ -93,7 +93,7 @@ def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, user_module):
     assert tree.items() <= config.model_dump().items()
 
 
-def test_in_python_the_class_is_the_table(user_module):
+def test_a_config_object_is_accepted_in_place_of_a_toml_table(user_module):
     custom = user_module.Vote(strength=0.5)
     run = load_config_from_dict(TREE | {"exchange": custom}).run
     assert run.exchange is custom
@@ -130,14 +130,14 @@ class Named(Vote):
 
 
 @pytest.mark.slow
-def test_an_editor_takes_the_keys_of_any_class():
+def test_the_schema_allows_extra_keys_only_for_custom_methods():
     schema = config_json_schema()
     for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegularizerTable"):
         assert schema["$defs"][name]["additionalProperties"] is True
     assert schema["$defs"]["Dense"]["additionalProperties"] is False
 
 
-def test_a_batch_policy_may_be_a_function_which_is_looked_for_when_training_starts():
+def test_a_batch_policy_function_is_imported_only_when_it_is_built():
     table = {"kind": "nobody_has_this:make", "batch_max": 512}
     policy = load_config_from_dict(TREE | {"batch": table | {"args": {"every": 3}}}).run.batch
     assert isinstance(policy, CustomBatch)

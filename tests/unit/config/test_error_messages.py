@@ -230,7 +230,7 @@ def data(tmp_path_factory):
     + ["text by characters", "npy", "npz", "image"],
 )
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # NumPy's, of .npz
-def test_data(data, name):
+def test_corrupted_data_files_load_or_give_a_clear_error(data, name):
     root, cases = data
     file, sample, config = cases[name]
 
@@ -245,7 +245,7 @@ def test_data(data, name):
 
 @pytest.mark.slow
 def test_libsvm_text_is_never_misread(data):
-    """What is taken in spite of its mistakes has the numbers that stand there."""
+    """If a corrupted file is accepted, the loaded values are those in its text."""
     root, cases = data
     _, sample, config = cases["libsvm"]
 
@@ -263,7 +263,7 @@ def test_libsvm_text_is_never_misread(data):
     try_all(mutate, sample, use, 200)
 
 
-def test_the_digits(tmp_path, monkeypatch):
+def test_a_corrupted_digits_file_loads_or_gives_a_clear_error(tmp_path, monkeypatch):
     sample = digits._FILE.read_bytes()
     monkeypatch.setattr(digits, "_FILE", tmp_path / "digits.npz")
 
@@ -340,7 +340,7 @@ def read_run_folder(run: Path) -> None:
         ("claims/00000001/owner.json", mutate_json),
     ],
 )
-def test_a_run_folder(run, name, change, monkeypatch):
+def test_a_corrupted_run_folder_is_read_or_gives_a_clear_error(run, name, change, monkeypatch):
     monkeypatch.setattr(job_monitor, "detect_scheduler", lambda: None)
     file = run / name
     sample = file.read_bytes()
@@ -354,7 +354,7 @@ def test_a_run_folder(run, name, change, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["manifest.json", "state.json", "replicated.safetensors"])
-def test_a_checkpoint(run, name):
+def test_a_corrupted_checkpoint_loads_or_gives_a_clear_error(run, name):
     folder = manifest.list_checkpoints(run / "checkpoints")[0]
     file, sample = folder / name, (folder / name).read_bytes()
 
@@ -366,7 +366,7 @@ def test_a_checkpoint(run, name):
     file.write_bytes(sample)
 
 
-def test_weights_to_start_from(tmp_path):
+def test_corrupted_initial_weights_load_or_give_a_clear_error(tmp_path):
     module, file = nn.Linear(3, 2), tmp_path / "a.safetensors"
     save_file({name: value.numpy() for name, value in module.state_dict().items()}, file)
 
@@ -381,7 +381,7 @@ def test_weights_to_start_from(tmp_path):
 # Configuration and options
 
 
-def test_configuration_files(tmp_path):
+def test_corrupted_toml_files_load_or_give_a_clear_error(tmp_path):
     source = Path(hpctrain.__file__).with_name("digits.toml").read_bytes()
 
     def use(content: bytes) -> None:
@@ -424,12 +424,12 @@ SOME = network_hierarchy.HardwareHierarchy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("option", OPTIONS)
-def test_options(option):
+def test_garbled_options_parse_or_give_a_clear_error(option):
     sample, parse = OPTIONS[option]
     try_all(mutate, sample.encode(), lambda text: parse(text.decode(errors="replace")), 250)
 
 
-def test_durations():
+def test_garbled_durations_parse_or_raise_value_error():
     for sample in ("90", "1.5h", "2-01:30:00"):
         try_all(
             mutate,
@@ -463,7 +463,7 @@ DOCTOR = {
 }
 
 
-def test_scheduler_output(tmp_path, monkeypatch):
+def test_garbled_scheduler_output_parses_or_gives_a_clear_error(tmp_path, monkeypatch):
     slurm = {"SLURM_JOB_ID": "1", "SLURM_JOB_NUM_NODES": "2"}
     address = {"SLURM_TOPOLOGY_ADDR": "s.a", "SLURM_TOPOLOGY_ADDR_PATTERN": "switch.node"}
 

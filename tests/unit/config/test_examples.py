@@ -61,7 +61,7 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert run.data.describe_missing_files() is None
 
 
-def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
+def test_a_printed_example_keeps_the_comments_of_its_base_file(tmp_path, monkeypatch):
     monkeypatch.setattr(example_configs, "EXAMPLES_DIR", tmp_path)
     Path("a.toml").write_text(
         '# A.\n[model]\nkind = "cnn"\nhidden = 3  # gone\n[train]\nepochs = 1\n'
@@ -79,7 +79,7 @@ def test_comments_follow_their_keys_through_a_base(tmp_path, monkeypatch):
     )
 
 
-def test_the_short_list_has_the_starting_points_of_the_index(capsys):
+def test_the_short_list_shows_the_examples_that_the_index_recommends_first(capsys):
     assert run_command_line(["config", "--example"]) == 0
     table, footer = capsys.readouterr().out.split("\n\n")
     rows = [re.split(" {2,}", line) for line in table.splitlines()[1:]]
@@ -170,14 +170,14 @@ def test_missing_user_files_are_reported_without_a_download_command(data):
         ("evaluate.metrics", "my-scores.f1", None),
     ],
 )
-def test_only_a_valid_spelling_is_advised(key, typed_name, advice):
+def test_an_error_suggests_a_spelling_only_if_it_is_valid(key, typed_name, advice):
     with pytest.raises(ConfigError) as error:
         load_config(None, [f"{key}={typed_name}"])
     message = str(error.value).partition(f'"{typed_name}"')[2]
     assert f'"{advice}' in message if advice else "write" not in message
 
 
-def test_a_dotted_name_is_followed_but_not_into_pythons_library():
+def test_a_dotted_name_is_resolved_unless_it_leads_into_the_standard_library():
     assert import_user_function("data", "torch:nn.Identity") is torch.nn.Identity
     with pytest.raises(ConfigError, match='write "torch.nn:Identity.forward"'):
         import_user_function("data", "torch.nn.Identity:forward")

@@ -63,7 +63,7 @@ def test_no_module_is_imported_from_a_world_writable_directory(workdir):
     assert callable(import_user_function("data", "own_three:make"))
 
 
-def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):
+def test_external_functions_are_listed_without_being_imported(workdir):
     Path("own_four.py").write_text("raise SystemExit\n")
     near = workdir / "runs"
     near.mkdir()

@@ -74,7 +74,7 @@ LIMITS = {
 GOOD = 'data.kind = "synthetic"\nmodel.kind = "mlp"\nlr.base = 0.1\ntrain.steps = 2\n'
 
 
-def test_the_page_states_the_limits_of_the_code():
+def test_the_documented_input_limits_match_the_code():
     section = PAGE.read_text().partition("## Input limits")[2]
     rows = dict(re.findall(r"^\| (?!input )(.+) \| (.+) \|$", section, re.M))
     assert len(rows) == len(LIMITS)
@@ -90,7 +90,7 @@ def sparse_file(path: Path, n_bytes: int) -> Path:
 
 
 @pytest.mark.parametrize("read", [load_config, load_site_profile])
-def test_a_toml_file_must_be_small_and_have_an_end(read, tmp_path):
+def test_an_oversized_toml_file_a_device_and_an_idle_pipe_are_refused(read, tmp_path):
     os.mkfifo(tmp_path / "pipe.toml")
     (tmp_path / "device.toml").symlink_to(os.devnull)
     sparse_file(tmp_path / "large.toml", size_limits.MAX_TOML_BYTES + 1)
@@ -113,7 +113,7 @@ def test_a_pipe_is_read_up_to_the_limit():
         read_pipe(lambda path: size_limited_read.read_with_size_limit(path, 10, pipe=True))
 
 
-def test_a_chain_of_base_files(tmp_path):
+def test_a_chain_of_more_than_32_base_files_is_refused(tmp_path):
     (tmp_path / "0.toml").write_text(GOOD)
     for number in range(1, 34):
         (tmp_path / f"{number}.toml").write_text(f'base = "{number - 1}.toml"')
@@ -132,7 +132,7 @@ def test_a_chain_of_base_files(tmp_path):
         lambda n: "a={" + ".".join("a" * (n - 1)) + "=1}",
     ],
 )
-def test_nesting(nested):
+def test_nesting_beyond_32_levels_is_refused(nested):
     for read in (
         lambda text: parse_toml(text, "my.toml"),
         lambda text: parse_cli_overrides([text]),
@@ -143,7 +143,7 @@ def test_nesting(nested):
                 read(nested(depth))
 
 
-def test_a_dictionary_that_contains_itself():
+def test_a_dictionary_that_contains_itself_is_refused():
     tree = {}
     tree["model"] = tree
     with pytest.raises(ConfigError, match="more than 32 levels"):
@@ -151,12 +151,12 @@ def test_a_dictionary_that_contains_itself():
 
 
 @pytest.mark.parametrize("number", ["1" + "0" * 100, "9" * 5000, "0x" + "f" * 5000], ids=len)
-def test_long_integers(number):
+def test_integers_of_more_than_100_digits_are_refused(number):
     with pytest.raises(ConfigError, match="more than 100 digits"):
         parse_toml(f"seed = {number}", "my.toml")
 
 
-def test_messages_stay_short(tmp_path):
+def test_error_messages_stay_short_for_huge_input(tmp_path):
     path = tmp_path / "my.toml"
     path.write_text(f'{GOOD}seed = "{"x" * 9000}"\n' + "".join(f"k{n} = 1\n" for n in range(300)))
     with pytest.raises(ConfigError, match="only the first 20 are listed") as caught:
@@ -168,7 +168,7 @@ def test_messages_stay_short(tmp_path):
         parse_cli_overrides(["name=" + "x" * 100_000])
 
 
-def test_options_name_their_limits():
+def test_an_option_beyond_its_limit_gets_an_error_that_states_the_limit():
     submit_options.JobResourceOptions(nodes=999_999, queue="q" * 128).validate_option_values()
     for refused, message in [
         (
@@ -213,7 +213,7 @@ def words(n_words: int, repeats: int = 6) -> list[str]:
         (["1e39,1", "1,2"] * 9, {"standardise": False}, r"the limit is 3.4e\+38"),
     ],
 )
-def test_tables_beyond_a_limit(rows, keys, message, tmp_path):
+def test_tables_beyond_a_size_limit_are_refused(rows, keys, message, tmp_path):
     with pytest.raises(DataError, match=message):
         table(tmp_path, rows, **keys)
 
@@ -224,7 +224,7 @@ def test_fifty_categories_are_read(tmp_path):
     assert data.columns.endswith(" and 30 more: 0 or 1 each)")
 
 
-def test_classes_and_encoded_inputs(tmp_path, monkeypatch):
+def test_too_many_classes_or_encoded_columns_are_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(tabular, "MAX_CLASSES", 2)
     monkeypatch.setattr(tabular, "MAX_COLUMNS", 2)
     with pytest.raises(DataError, match="3 classes, and the limit is 2"):
@@ -234,7 +234,7 @@ def test_classes_and_encoded_inputs(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("source", [Libsvm, lambda train: NamedColumns(train=train, targets="y")])
-def test_text_files_and_their_lines(source, tmp_path, monkeypatch):
+def test_oversized_text_files_and_overlong_lines_are_refused(source, tmp_path, monkeypatch):
     path = sparse_file(tmp_path / "data", chunked_text_reader.MAX_LINE_BYTES + 1)
     with pytest.raises(DataError, match="a line is longer than 16 MiB"):
         load_data(source(train=str(path)))
@@ -245,7 +245,7 @@ def test_text_files_and_their_lines(source, tmp_path, monkeypatch):
         load_data(source(train=str(path)))
 
 
-def test_a_table_that_does_not_fit_into_memory(tmp_path, monkeypatch):
+def test_a_table_that_does_not_fit_into_memory_raises_a_data_error(tmp_path, monkeypatch):
     def fail(*_, **__):
         raise pandas.errors.ParserError("Error tokenizing data. C error: out of memory")
 

@@ -23,7 +23,9 @@ SUBMIT = ["submit", IMAGES, "--time", "1:00:00", "--dry-run", "--site", "generic
         ([*SUBMIT, "--site", "./site.toml"], False),
     ],
 )
-def test_only_the_python_that_reads_images_needs_pillow(argv, warns, tmp_path, monkeypatch, capsys):
+def test_missing_pillow_is_reported_only_if_this_python_will_read_the_images(
+    argv, warns, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))  # an installed Apptainer would refuse the empty image
     (tmp_path / "image.sif").touch()

@@ -54,7 +54,7 @@ def test_the_bounds_of_a_policy_are_checked_against_the_real_initial_batch():
         load_config(RELEASED / "full.toml", ["batch.kind=goodput", "batch.batch_max=64"])
 
 
-def test_top_k_gives_gradients_in_a_script():
+def test_top_k_in_a_script_returns_gradients_and_refuses_to_return_updates():
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.AdamW(model.parameters())
     assert choose_exchange_config(model, optimizer, Topk()) == Topk(gives="gradient")

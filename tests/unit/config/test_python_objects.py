@@ -47,7 +47,7 @@ def load_with(**tables):
     return load_config_from_dict(tree | tables).run
 
 
-def test_functions_and_classes_are_written_down_by_name(tmp_path):
+def test_functions_and_classes_are_saved_by_their_import_path(tmp_path):
     run = load_with(
         model={"kind": net, "args": {"width": 8}},
         optimiser={"kind": torch.optim.RMSprop},
@@ -62,7 +62,7 @@ def test_functions_and_classes_are_written_down_by_name(tmp_path):
     assert load_config(tmp_path / "run.toml").run == run
 
 
-def test_values_of_python_and_its_libraries_are_plain_ones():
+def test_paths_tuples_and_numpy_and_torch_values_become_plain_values():
     run = load_with(
         data={"kind": "synthetic", "root": Path("a/b"), "n_train": np.int64(96)},
         model={"kind": "mlp", "widths": (8, 4)},
@@ -100,7 +100,7 @@ def test_a_function_inside_another_is_refused():
         load_with(model={"kind": inner})
 
 
-def test_functions_of_a_notebook_are_not_looked_for_elsewhere():
+def test_notebook_functions_are_refused_in_another_process_or_job():
     with pytest.raises(ConfigError, match=r"defines gone, .* another process"):
         import_user_function("model", "__main__:gone")
     tree = {"data": {"kind": "digits"}, "model": {"kind": "__main__:net"}, "lr": {"base": 0.1}}
@@ -108,7 +108,7 @@ def test_functions_of_a_notebook_are_not_looked_for_elsewhere():
         hpctrain.submit({**tree, "name": "a", "train": {"epochs": 1}}, scheduler="slurm")
 
 
-def test_tab_shows_what_there_is_to_call():
+def test_dir_lists_exactly_the_public_api():
     assert dir(hpctrain) == sorted(hpctrain.__all__)
     assert {"train", "submit", "attach", "track"} <= set(dir(hpctrain))
 
@@ -121,7 +121,9 @@ def test_tab_shows_what_there_is_to_call():
         (0, 2, "MPICH Version: 5.0.2", "mpirun -n 4"),
     ],
 )
-def test_the_next_command_works_for_root_and_on_few_cores(user, cores, library, argv, monkeypatch):
+def test_the_suggested_mpirun_command_works_for_root_and_on_few_cores(
+    user, cores, library, argv, monkeypatch
+):
     monkeypatch.setattr("os.getuid", lambda: user)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
     assert format_mpirun_command(4, library) == argv

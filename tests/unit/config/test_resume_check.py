@@ -32,7 +32,7 @@ def train(folder: Path, *settings: str) -> int:
     ].step
 
 
-def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
+def test_a_run_found_by_resume_auto_keeps_its_saved_settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for number, settings in enumerate(([*SMALL, "lr.base=0.01", "train.steps=300"], []), start=1):
         options = TrainCommandOptions(resume="auto", walltime_s=0.001)
@@ -47,8 +47,8 @@ def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
         assert read_status(Path("runs/digits-001")).attempt == number
 
 
-def test_a_run_writes_down_how_its_images_were_scaled(tmp_path, monkeypatch):
-    """Others are scaled alike by `hpctrain evaluate`, whatever their own mean is."""
+def test_a_run_saves_the_mean_and_std_of_its_images(tmp_path, monkeypatch):
+    """`hpctrain evaluate` needs them to normalize other images in the same way."""
     images = write_mnist(tmp_path)["train-images-idx3-ubyte"]
     keys = ["data.kind=idx", f"data.root={tmp_path}"]
     assert train(tmp_path / "run", *keys) == 2
@@ -57,7 +57,7 @@ def test_a_run_writes_down_how_its_images_were_scaled(tmp_path, monkeypatch):
     assert train(tmp_path / "run", *keys) == 2, "the same settings"
 
 
-def test_a_start_that_makes_no_step_changes_no_file(tmp_path):
+def test_a_relaunch_that_takes_no_step_changes_no_file(tmp_path):
     run = tmp_path / "run"
     assert train(run, "train.steps=3") == 3
 

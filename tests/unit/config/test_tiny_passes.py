@@ -48,7 +48,9 @@ def test_the_full_example_still_fits_many_ranks(ranks: int) -> None:
 
 
 @pytest.mark.parametrize(("ranks", "given", "advised"), [(32, 4, 32), (64, 2, 32), (128, 1, 16)])
-def test_the_warning_names_the_passes_and_a_remedy(ranks: int, given: int, advised: int) -> None:
+def test_the_warning_gives_the_micro_batch_size_and_a_remedy(
+    ranks: int, given: int, advised: int
+) -> None:
     (text,) = warnings(ranks, *GROWING)
     assert f"batch_global = 128 on {ranks} rank(s) gives passes of {given} sample(s)" in text
     assert f"set batch.micro_batch = {advised}," in text
@@ -64,14 +66,14 @@ def test_the_warning_names_the_passes_and_a_remedy(ranks: int, given: int, advis
         (64, ["batch.batch_global=128"]),
     ],
 )
-def test_larger_chosen_or_unavoidable_passes_get_no_warning(
+def test_large_explicit_or_unavoidable_micro_batches_get_no_warning(
     ranks: int, overrides: list[str]
 ) -> None:
     assert warnings(ranks, *overrides) == []
 
 
 @pytest.mark.parametrize(("options", "count"), [([], 0), (["--ranks=4"], 0), (["--ranks=64"], 1)])
-def test_check_warns_once(
+def test_check_warns_once_of_tiny_micro_batches(
     options: list[str], count: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_command_line(["check", *options, *(f"--set={key}" for key in GROWING)]) == 0
@@ -79,7 +81,7 @@ def test_check_warns_once(
 
 
 @pytest.mark.slow
-def test_a_run_warns_once_and_larger_passes_grow_the_batch_alike(
+def test_a_run_warns_once_and_the_remedy_keeps_its_batch_growth(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     tiny, large = tmp_path / "tiny", tmp_path / "large"

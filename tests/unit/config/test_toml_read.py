@@ -72,7 +72,9 @@ TYPOS = [
 
 
 @pytest.mark.parametrize(("right", "typed", "line", "answer"), TYPOS)
-def test_the_answer_names_the_line_and_what_to_write(tmp_path, right, typed, line, answer):
+def test_a_toml_mistake_is_reported_with_its_line_and_a_correction(
+    tmp_path, right, typed, line, answer
+):
     assert right in FILE
     path = tmp_path / "a.toml"
     path.write_text(FILE.replace(right, typed, 1))
@@ -96,7 +98,7 @@ def test_hints_for_set_and_dictionaries_give_the_full_key():
         load_config_from_dict({"lr.base": 0.1})
 
 
-def test_a_line_is_found_in_any_toml():
+def test_the_line_of_a_key_is_found_despite_multiline_values_and_arrays():
     text = 'a = """\nb = 1\n"""\n[[c]]\nb = [\n  1,\n]\n[[c]]\n"b" = 2\nd.e = { f = 3 }\n'
     places = {
         ("a",): 1,
@@ -110,6 +112,6 @@ def test_a_line_is_found_in_any_toml():
 
 
 @pytest.mark.parametrize("kind", ["digits.", "digits,", "\uff44\uff49\uff47\uff49\uff54\uff53"])
-def test_a_kind_with_punctuation_or_in_full_width(kind):
+def test_a_kind_with_stray_punctuation_or_full_width_letters_gets_a_suggestion(kind):
     with pytest.raises(ConfigError, match='did you mean "digits"'):
         load_config_from_dict({"data": {"kind": kind}})

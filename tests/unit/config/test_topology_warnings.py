@@ -42,7 +42,7 @@ def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
         ("digits", 4, 1, []),
     ],
 )
-def test_no_warning_where_every_method_acts(name, nodes, ranks, overrides):
+def test_there_is_no_warning_if_every_method_has_an_effect(name, nodes, ranks, overrides):
     assert warnings(name, nodes, ranks, *overrides) == []
 
 
@@ -64,7 +64,9 @@ def test_no_warning_where_every_method_acts(name, nodes, ranks, overrides):
         ("flagship", 2, 2, [], "one group: the [[sync]] rules", "topology.groups=size:2"),
     ],
 )
-def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides, idle, remedy):
+def test_the_setting_that_a_warning_suggests_removes_the_warning(
+    name, nodes, ranks, overrides, idle, remedy
+):
     (text,) = [text for text in warnings(name, nodes, ranks, *overrides) if idle in text]
     assert remedy.replace("=", " = ") in text.replace('"', "")
     assert not any(idle in text for text in warnings(name, nodes, ranks, *overrides, remedy))
@@ -97,7 +99,9 @@ def test_top_k_acts_between_the_gpus_of_a_node_only_without_nccl():
         ("fashion-gossip", 3, 1, ['sync=[{kind="gossip", matrix=[[1.0]]}]'], "are 3 replicas"),
     ],
 )
-def test_other_warnings(name, nodes, ranks, overrides, fragment):
+def test_a_questionable_setting_for_the_layout_gets_exactly_one_warning(
+    name, nodes, ranks, overrides, fragment
+):
     (text,) = warnings(name, nodes, ranks, *overrides)
     assert fragment in text
 
@@ -115,7 +119,7 @@ def test_other_warnings(name, nodes, ranks, overrides, fragment):
         (["exchange.kind=topk", HOROVOD, "exchange.hierarchy=false"], "no such sum"),
     ],
 )
-def test_loading_refuses_what_no_start_would_take(overrides, fragment):
+def test_settings_that_can_never_start_are_refused_at_load_time(overrides, fragment):
     with pytest.raises(ConfigError) as raised:
         load_config(CONFIGS / "fashion-cnn.toml", overrides)
     assert fragment in str(raised.value)
@@ -129,13 +133,13 @@ def test_loading_refuses_groups_that_fit_no_machine(groups, fragment):
         load_config(CONFIGS / "full.toml", [f"topology.groups={groups}"])
 
 
-def test_a_run_that_began_on_one_rank_keeps_its_settings():
+def test_a_saved_run_may_keep_noise_measurement_with_asynchronous_training():
     tree = load_config(CONFIGS / "fashion-cnn.toml", ASYNCHRONOUS).tree
     tree["batch"]["measure"] = "on"
     assert validate_config(tree, "a run", {}, is_saved=True).batch.measure == "on"
 
 
-def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
+def test_the_startup_summary_lists_the_methods_and_warns_of_ineffective_ones(tmp_path, capfd):
     text = (
         (CONFIGS / "full-qsparse.toml")
         .read_text()
@@ -184,7 +188,7 @@ def test_top_k_warns_once_in_a_custom_loop(dense_below, count, capfd):
 
 
 @pytest.mark.cold
-def test_the_warnings_load_nothing_large():
+def test_the_warnings_import_neither_numpy_nor_torch_nor_mpi():
     code = (
         "import sys, hpctrain.config.topology_warnings; "
         "sys.exit(bool({'numpy', 'torch', 'mpi4py'} & set(sys.modules)))"

@@ -77,7 +77,7 @@ def test_a_rank_that_becomes_slow_on_the_only_node_is_named_with_its_ratio():
         *("larger batch", "smaller batch", "no samples", "shared core"),
     ],
 )
-def test_no_slow_node_is_named(speed):
+def test_no_node_is_reported_unless_it_is_persistently_slower(speed):
     assert slow_warnings([0, 1, 2], speed) == {}
 
 
@@ -112,7 +112,7 @@ def test_a_spike_is_named_with_step_and_ranks(step, ranks, named, offset):
     assert text.startswith(f"loss spike at step {step} on {named}: ")
 
 
-def test_ranks_just_below_the_threshold_share_the_spike():
+def test_a_spike_is_also_attributed_to_ranks_just_below_the_threshold():
     losses = falling_losses()
     losses[300] += [0.6, 0.6, 0.6, 1.5]
     assert "on all ranks" in spike_warnings(losses)[0]
@@ -138,7 +138,7 @@ def test_warnings_of_spikes_become_rarer():
     ],
     ids=["regression", "classifier", "batch of 4", "hinge", "no noise"],
 )
-def test_noise_is_no_spike(draw):
+def test_ordinary_loss_noise_is_not_reported_as_a_spike(draw):
     assert spike_warnings(draw(np.random.default_rng(0), (1000, 16))) == []
 
 

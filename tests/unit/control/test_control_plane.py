@@ -68,7 +68,7 @@ def tree(steps: int, **sections: object) -> dict[str, object]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("left_at", [12, 24, 36])
-def test_sums_that_are_pending_at_a_stop_are_logged_after_the_resume(left_at, tmp_path):
+def test_loss_sums_pending_at_a_stop_are_logged_after_the_resume(left_at, tmp_path):
     checkpoint = {"every_steps": left_at, "keep": 99}
     config = tree(40, **APART, checkpoint=checkpoint)
     uninterrupted = trained(config, [0, 1])
@@ -87,7 +87,7 @@ def test_sums_that_are_pending_at_a_stop_are_logged_after_the_resume(left_at, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rules", [APART, {}], ids=["replicas", "one model"])
-def test_a_run_that_ends_early_has_a_line_for_its_last_step(rules):
+def test_a_run_that_stops_early_logs_its_last_step(rules):
     config = tree(60, **rules, evaluate=ENDS_EARLY, record={"every_steps": 50, "progress": "none"})
     run = trained(config, [0, 1])
     last = run.outcomes[0].step
@@ -98,7 +98,7 @@ def test_a_run_that_ends_early_has_a_line_for_its_last_step(rules):
     assert rows[-1]["loss_to_step"] == (last if rules else None)
 
 
-def test_the_bytes_of_the_start_are_of_no_step():
+def test_startup_traffic_is_not_counted_for_any_step():
     sent = [line["bytes_sent_inter"] for line in lines(trained(tree(5), [0, 1]).folder)]
     assert sent[0] is None
     assert sent[1:] == [sent[1]] * 4

@@ -64,7 +64,7 @@ def test_a_custom_loop_warns_once_of_idle_cores(name, monkeypatch, capsys):
     assert "".join(capsys.readouterr()).count("mpirun --bind-to none") == 1
 
 
-def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):
+def test_image_loading_defaults_to_one_worker_per_spare_core(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
     (affinity,) = run_threads(1, find_cpu_affinity)
     config = ImageFolder(train="x")

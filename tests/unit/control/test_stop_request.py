@@ -77,7 +77,7 @@ print("alive")
     assert (done.stdout, done.stderr) == (f"{describe_stop_reason(signals.USR1)}\nalive\n", "")
 
 
-def test_what_ends_a_job_stops_the_later_runs_of_a_script_too(monkeypatch):
+def test_sigusr1_stops_later_runs_of_a_script_but_sigint_does_not(monkeypatch):
     monkeypatch.setattr(signals, "_early_signal", signals.NONE)
     for number, later in ((signal.SIGINT, signals.NONE), (signal.SIGUSR1, signals.USR1)):
         with StopRequestWatcher(environment={}) as stop:
@@ -86,7 +86,7 @@ def test_what_ends_a_job_stops_the_later_runs_of_a_script_too(monkeypatch):
         assert StopRequestWatcher(environment={}).poll_stop_reason(0.0) == later
 
 
-def test_a_storm_of_signals_does_no_harm():
+def test_hundreds_of_stop_signals_do_not_kill_the_process():
     child = start("wait")
     for _ in range(300):
         child.send_signal(signal.SIGUSR1)
@@ -100,7 +100,7 @@ def test_a_storm_of_signals_does_no_harm():
     assert child.communicate()[1] == ""
 
 
-def test_the_second_interrupt_kills():
+def test_a_second_sigint_kills_the_process():
     child = start("wait")
     child.send_signal(signal.SIGINT)
     assert child.stdout.readline().strip() == describe_stop_reason(signals.INT)
@@ -109,7 +109,7 @@ def test_the_second_interrupt_kills():
     assert child.returncode == -signal.SIGINT
 
 
-def test_old_handlers_come_back_and_usr2_is_left_alone():
+def test_previous_signal_handlers_are_restored_and_sigusr2_is_untouched():
     numbers = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGUSR2)
     before = [signal.getsignal(number) for number in numbers]
     with StopRequestWatcher():
@@ -119,7 +119,7 @@ def test_old_handlers_come_back_and_usr2_is_left_alone():
     assert all(a != b for a, b in zip(inside[:3], before[:3], strict=True))
 
 
-def test_outside_of_the_main_thread_the_rest_still_works(tmp_path):
+def test_the_stop_file_works_outside_the_main_thread(tmp_path):
     (tmp_path / "STOP").touch()
     codes = []
 
@@ -159,11 +159,13 @@ class Clock:
         (20.0, 1.0, 30.0, 22.0),  # what the save needs is always left
     ],
 )
-def test_budget(save, poll, total, expected):
+def test_the_walltime_margin_depends_on_save_time_step_time_and_job_length(
+    save, poll, total, expected
+):
     assert walltime_safety_margin_s(save, poll, total) == pytest.approx(expected)
 
 
-def test_deadline_by_walltime_counts_from_the_start_and_knows_the_longest_step():
+def test_the_walltime_deadline_counts_from_the_start_and_allows_for_the_longest_step():
     clock = Clock(1000.0)
     stop = StopRequestWatcher(3600.0, environment={}, start_s=900.0, clock=clock)
     assert stop.job_end_time_s == 4500.0
@@ -178,7 +180,7 @@ def test_deadline_by_walltime_counts_from_the_start_and_knows_the_longest_step()
     assert stop.poll_stop_reason(10.0) == signals.DEADLINE, "once asked, it stays asked"
 
 
-def test_the_earlier_of_walltime_and_slurm_counts():
+def test_the_earlier_of_walltime_and_slurms_end_time_is_the_deadline():
     for walltime, end in ((100.0, 1100.0), (9000.0, 5000.0), (None, 5000.0)):
         environment = {"SLURM_JOB_END_TIME": "5000"}
         stop = StopRequestWatcher(walltime, Path("STOP"), environment=environment, start_s=1000.0)
@@ -192,7 +194,9 @@ def test_the_earlier_of_walltime_and_slurm_counts():
     ("squeue_output", "seconds"),
     [("59:30\n", 3570), ("2:00:00", 7200), ("1-00:00:05", 86405), ("INVALID", None), ("", None)],
 )
-def test_a_job_that_was_given_more_time_uses_it(tmp_path, monkeypatch, squeue_output, seconds):
+def test_an_extended_slurm_time_limit_postpones_the_deadline(
+    tmp_path, monkeypatch, squeue_output, seconds
+):
     """SLURM is asked once before each end; without an answer the earlier end stays valid."""
     (tmp_path / "squeue").write_text(
         f"#!/bin/sh\necho $* >>{tmp_path}/asked\nprintf '{squeue_output}'\n"

@@ -46,7 +46,7 @@ def clip(samples: int, batch: int, weighted: bool = False, comm=None) -> np.ndar
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=20, deadline=None)
 def test_a_contrastive_loss_trains_as_in_one_process(size, samples, batch, weighted):
-    """Also where the last batch has fewer samples than there are ranks."""
+    """This holds even if the last batch has fewer samples than there are ranks."""
     alone = clip(samples, batch)
     for result in run_threads(size, lambda comm: clip(samples, batch, weighted, comm)):
         np.testing.assert_allclose(result, alone, rtol=1e-12, atol=1e-12)

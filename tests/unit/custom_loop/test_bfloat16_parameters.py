@@ -68,7 +68,7 @@ def test_the_mean_is_computed_in_float32_and_rounded_once():
     ],
     ids=lambda exchange: exchange.kind,
 )
-def test_an_exchange_trains_as_in_float32(exchange):
+def test_a_bfloat16_model_trains_nearly_like_a_float32_one(exchange):
     def train(initial):
         def rank_program(comm):
             model = copy.deepcopy(initial)
@@ -100,7 +100,7 @@ def test_an_exchange_trains_as_in_float32(exchange):
         (Dense(dense_backend="horovod", wire_dtype="float32"), True, 4, 0),
     ],
 )
-def test_bfloat16_gradients_are_sent_as_such_by_default(
+def test_bfloat16_gradients_are_sent_as_bfloat16_by_default(
     capfd, exchange, trains_body, itemsize, n_warnings
 ):
     def rank_program(comm):
@@ -119,7 +119,7 @@ def test_bfloat16_gradients_are_sent_as_such_by_default(
 
 
 @pytest.mark.slow
-def test_a_begun_run_keeps_its_wire_format(tmp_path, monkeypatch):
+def test_a_resumed_run_keeps_its_wire_dtype(tmp_path, monkeypatch):
     def train(name, steps, **keys):
         def rank_program(comm):
             model = Mixed()
@@ -162,7 +162,7 @@ def test_the_check_for_nan_reads_the_gradients_that_the_optimizer_gets():
     run_threads(2, rank_program, only_waits=True)
 
 
-def test_another_memory_format_keeps_parameters_and_gradients():
+def test_changing_the_memory_format_preserves_parameters_and_gradients():
     model = Mixed()
     flat = FlatModel(model, allows_bfloat16=True)
     model(0).backward()
@@ -172,7 +172,7 @@ def test_another_memory_format_keeps_parameters_and_gradients():
     assert torch.equal(flatten(t for p in model.parameters() for t in (p, p.grad)), before)
 
 
-def test_float16_and_a_method_that_needs_one_vector_are_refused():
+def test_float16_parameters_and_a_flat_view_of_bfloat16_ones_are_refused():
     with pytest.raises(ConfigError, match=r"bfloat16, float32 or float64.*dtype=torch.float32"):
         FlatModel(Mixed().half(), allows_bfloat16=True)
     with pytest.raises(ConfigError, match=r"has bfloat16 parameters.*model.float\(\)"):

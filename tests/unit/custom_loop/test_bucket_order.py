@@ -64,7 +64,9 @@ def device(request, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
-def test_buckets_follow_the_backward_pass_and_keep_their_sums(name, device, monkeypatch):
+def test_buckets_are_reordered_to_match_backward_without_changing_the_result(
+    name, device, monkeypatch
+):
     orders = [(3, 0, 1, 2), (3, 1, 0, 2)]
     started, weights = train(EXCHANGES[name], device, orders)
     assert started == [0, 3, 3]

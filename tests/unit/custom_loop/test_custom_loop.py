@@ -49,7 +49,7 @@ def with_ranks(size: int, program: Callable[..., object], **options: object) -> 
 
 
 def test_weighted_backward_gives_the_mean_over_all_accumulated_samples():
-    """Also right after each `backward`, where the loop may clip."""
+    """The mean is also correct right after each `backward`, where the loop may clip."""
 
     def program(comm, sync, model, optimizer):
         alone = copy.deepcopy(model)
@@ -98,7 +98,7 @@ def test_a_rank_with_fewer_batches_gets_the_final_state_at_join():
 @pytest.mark.parametrize("renewed", ["group", "optimizer"])
 @pytest.mark.parametrize("weighted", [False, True])
 def test_a_replaced_head_is_averaged(weighted, renewed):
-    """It has as many parameters. The ranks' parts of a batch have 3 and 2 samples."""
+    """The new head is as large as the old one. The ranks have 3 and 2 samples of each batch."""
     inputs, targets = batch(0, slice(None))
 
     def loop(comm=None):
@@ -128,7 +128,7 @@ def test_a_replaced_head_is_averaged(weighted, renewed):
         np.testing.assert_allclose(local, alone, rtol=1e-9, atol=1e-12)
 
 
-def test_a_new_layer_may_be_reached_on_one_rank_alone():
+def test_a_new_layer_that_only_one_rank_uses_is_averaged():
     def program(comm, sync, model, optimizer):
         model.append(nn.Linear(1, 1).double())
         optimizer.add_param_group({"params": model[-1].parameters()})
@@ -208,7 +208,7 @@ def test_an_infinite_gradient_leaves_the_weights_unchanged():
     with_ranks(2, program)
 
 
-def test_mean_sum_and_broadcast():
+def test_mean_sum_and_broadcast_combine_values_across_ranks():
     def program(comm, sync, model, optimizer):
         assert sync.mean(float(comm.rank)) == 0.5
         assert sync.mean(comm.rank, samples=1 + 2 * comm.rank) == 0.75
@@ -343,8 +343,8 @@ def test_a_discarded_gradient_leaves_no_residual(exchange):
     ],
 )
 @pytest.mark.parametrize("change", ["the scale of the loss", "the samples", "the parameters"])
-def test_the_residual_is_fully_sent_after_a_change(change, exchange):
-    """After some steps without a gradient all that came in has been sent."""
+def test_the_residual_survives_a_change_of_loss_scale_batch_or_parameters(change, exchange):
+    """After some steps with a zero gradient, the whole residual has been applied."""
 
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(40, 40, bias=False), nn.Linear(40, 1))
@@ -394,7 +394,7 @@ def test_identical_batches_on_all_ranks_cause_a_warning(capfd):
     assert capfd.readouterr().err.count("hpctrain.share(loader)") == 1
 
 
-def test_error_feedback_needs_the_grad_scaler():
+def test_error_feedback_refuses_a_grad_scaler_that_attach_was_not_given():
     def rank_program(comm):
         model = nn.Linear(40, 40)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -409,7 +409,7 @@ def test_error_feedback_needs_the_grad_scaler():
 
 @pytest.mark.parametrize("entry_point", [attach, reconcile])
 def test_a_model_in_ddp_is_refused(entry_point):
-    """Its replicas would never differ, and a sum of its sums means nothing."""
+    """DDP already averages the gradients, so replicas would never differ."""
 
     def body(comm):
         wrapped = nn.parallel.DistributedDataParallel.__new__(nn.parallel.DistributedDataParallel)

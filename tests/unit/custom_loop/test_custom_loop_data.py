@@ -133,7 +133,7 @@ def test_loaders_without_a_length_or_without_batches_can_be_tracked(tmp_path, lo
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=15, deadline=None)
 def test_update_bn_gives_all_ranks_the_statistics_of_all_samples(size, samples, batch, synced):
-    """Also of a model whose layers see all samples anyway, and of batches that are made anew."""
+    """This also holds for synchronized layers, and for batches that the loop rebuilds."""
     assume(samples % batch != 1)  # torch refuses a single one
     inputs = torch.randn(samples, 2, generator=torch.Generator().manual_seed(0)).double()
 

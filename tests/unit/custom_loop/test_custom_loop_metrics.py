@@ -17,7 +17,7 @@ from tests.support.recorded import lines
 
 @pytest.mark.slow
 def test_rows_report_the_full_batch_size_and_no_samples_without_a_loader(tmp_path):
-    """The last batch of an epoch is smaller, which is no change of the batch."""
+    """The smaller last batch of an epoch does not count as a change of the batch size."""
 
     def rank_program(comm, folder, count):
         model = nn.Linear(2, 1)
@@ -88,7 +88,7 @@ def test_a_value_appears_at_its_step_and_no_row_spans_two_epochs(batches, replic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [3, 4])
-def test_a_resumed_run_has_each_value_once(stop_at, tmp_path):
+def test_a_resumed_run_logs_each_value_once(stop_at, tmp_path):
     with pytest.raises(RankError):
         run_threads(2, lambda comm: record_epochs(comm, tmp_path, 3, stop_at=stop_at))
     run_threads(2, lambda comm: record_epochs(comm, tmp_path, 3))

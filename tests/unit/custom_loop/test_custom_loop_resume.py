@@ -152,7 +152,7 @@ class Prefetcher:
 @pytest.mark.slow
 @pytest.mark.parametrize("as_text", [False, True])
 def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as_text):
-    """Each rank has its own. With other ranks than wrote it, all begin with that of rank 0."""
+    """Each rank restores its own. On another number of ranks, all get that of rank 0."""
 
     def rank_program(comm, out, stop_at=None):
         torch.manual_seed(comm.rank)
@@ -181,7 +181,7 @@ def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as
 @pytest.mark.slow
 @pytest.mark.parametrize("loops", [1, 6])
 def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
-    """Also with whole numbers and text, which are equal on all ranks that train one model."""
+    """This includes integers and strings, which are equal only among ranks that train one model."""
 
     def rank_program(comm, out, stop_at=None):
         model = nn.Linear(4, 1, bias=False)
@@ -210,7 +210,7 @@ def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
 
 
 def test_an_untracked_optimizer_causes_a_warning(tmp_path, capfd):
-    """Programs for sharpness-aware minimisation keep one inside, whose state theirs lacks."""
+    """Sharpness-aware minimization wraps an inner optimizer and omits it from its state."""
 
     def rank_program(comm):
         model = nn.Linear(4, 1, dtype=torch.float64)

@@ -110,7 +110,7 @@ def test_a_seeded_library_is_reproducible_beside_an_unseeded_one():
     assert chance != another
 
 
-def test_permutations_are_those_of_one_process():
+def test_permutations_match_those_of_a_single_process():
     def rank_program(comm):
         torch.manual_seed(0)
         sgd(nn.Linear(3, 2), comm)
@@ -185,7 +185,7 @@ class NoisySgd(torch.optim.SGD):
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_an_optimizer_draws_the_same_on_all_ranks(closes):
+def test_an_optimizer_draws_the_same_random_numbers_on_all_ranks(closes):
     def rank_program(comm):
         torch.manual_seed(0)
         model, masks = nn.Linear(3, 2), []

@@ -55,7 +55,7 @@ def samples_of(rank: int, step: int) -> int:
     ("algorithm", "node_of"), [("gather", [0, 1]), ("owner", [0, 1, 1]), ("exclusive", [0, 1, 2])]
 )
 def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_of, means):
-    """Also where the passes differ in samples, and in how many ranks have a loss."""
+    """This holds even if the sample counts vary and some ranks have no loss."""
     size, steps = len(node_of), 9
 
     def rank_program(comm):
@@ -95,8 +95,8 @@ def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [*ALGORITHMS, "dense in 4 bits"])
-def test_discarded_backward_passes_change_no_bit(algorithm):
-    """One or several before an update; also in what a checkpoint of that moment holds."""
+def test_discarded_backward_passes_leave_the_result_bit_identical(algorithm):
+    """One or several are discarded before an update. The checkpoint state is compared too."""
 
     in_bits = Dense(wire_dtype="int4", bucket_mib=0.001)
     config = in_bits if algorithm == "dense in 4 bits" else exchange(algorithm)
@@ -183,7 +183,7 @@ def test_the_residual_is_not_copied():
 
 
 def test_unfreezing_a_layer_keeps_the_residual_on_uneven_nodes():
-    """One rank of three has no part in what its node exchanges."""
+    """One of the three ranks takes no part in the exchange between nodes."""
 
     def rank_program(comm):
         model = nn.ParameterList([torch.zeros(shape) for shape in SHAPES])

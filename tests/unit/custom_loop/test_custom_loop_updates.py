@@ -16,7 +16,7 @@ from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def test_assigned_gradients_have_the_weight_of_their_samples():
+def test_manually_assigned_gradients_are_weighted_by_sample_count():
     def rank_program(comm):
         model = nn.Linear(1, 1, bias=False).double()
         data = TensorDataset(torch.tensor([[1.0], [2.0], [6.0]]).double())
@@ -47,7 +47,7 @@ def test_uncleared_gradients_do_not_affect_the_next_update():
     assert run_threads(2, rank_program) == [[pytest.approx(1.0)] * 3] * 2
 
 
-def test_two_optimizers_of_one_attached_model():
+def test_two_optimizers_of_one_model_match_a_single_process():
     """One optimizer takes only the matrices, like Muon."""
     inputs = torch.randn(8, 3, generator=torch.Generator().manual_seed(1)).double()
 
@@ -98,7 +98,7 @@ def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
     ids=lambda value: getattr(value, "kind", ""),
 )
 def test_a_layer_without_a_gradient_is_not_updated(exchange, moves):
-    """The loss reaches it in the fourth alone, on one rank."""
+    """The loss uses the layer only in the fourth step, and only on one rank."""
 
     def rank_program(comm):
         torch.manual_seed(0)
@@ -145,7 +145,7 @@ def test_the_default_device_does_not_affect_internal_tensors(exchange):
 
 
 def test_dependent_model_outputs_are_weighted_once():
-    """A model of fully_shard that returns its loss and the logits; its hooks alone."""
+    """The model returns its loss and its logits. Only the hooks for fully_shard are tested."""
     sharded = FsdpGradientReducer.__new__(FsdpGradientReducer)
     sharded.is_accumulating, sharded._needs_early_divisor = True, False
     sharded._update_hooks = SimpleNamespace(gradients=SimpleNamespace(on_gradient=lambda: None))

@@ -53,7 +53,7 @@ def clipped_step(rule):
     return SEEN.pop()
 
 
-def test_built_in_rules_ask_for_nothing_that_they_do_not_use():
+def test_built_in_rules_request_no_gradient_norm_or_rebuild_that_they_do_not_use():
     for kind in (Average, DiLoCo, Elastic, FedAware, Gossip, Leader, OrthoLoCo, SparseLoCo):
         assert not kind().may_have_need("reads_gradient_norm")
     for kind in (Average, Gossip, Leader):
@@ -68,7 +68,7 @@ def test_a_subclass_with_its_own_build_declares_its_own_needs():
         clipped_step(Denied())
 
 
-def test_no_rule_reads_a_scaled_norm(monkeypatch):
+def test_a_rule_that_reads_the_gradient_norm_refuses_a_grad_scaler(monkeypatch):
     with pytest.raises(UsageError, match=r"Declared.* which a GradScaler changes"):
         DdpMethods.from_arguments(sync=Declared()).check_scaler(torch.amp.GradScaler("cpu"))
     create = replica_setup.ReplicaSynchronizer
@@ -81,7 +81,7 @@ def test_no_rule_reads_a_scaled_norm(monkeypatch):
         clipped_step(Undeclared())
 
 
-def test_an_exchange_gets_nccl_for_its_subgroups_until_the_end():
+def test_an_exchange_gets_nccl_subgroups_that_are_closed_at_the_end():
     connected = {}
 
     class WithinNodes(ExchangeTable):

@@ -50,7 +50,7 @@ def train(method, comm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
-def test_the_weights_and_the_dtypes_of_the_state_are_the_same(method):
+def test_the_default_dtype_changes_neither_weights_nor_state_dtypes(method):
     weights, dtypes = run_threads(2, lambda comm: train(method, comm))[0]
     try:
         for default in (torch.bfloat16, torch.float16, torch.float64):

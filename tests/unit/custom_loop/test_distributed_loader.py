@@ -87,7 +87,7 @@ def test_batches_are_the_same_at_any_world_size(kind):
     assert len({row[1] for batch in alone for row in batch}) == sum(map(len, alone))
 
 
-def test_worker_processes_change_nothing():
+def test_worker_processes_do_not_change_the_batches():
     assert global_batches(1, "shuffled", workers=2) == global_batches(1, "shuffled")
 
 
@@ -140,7 +140,7 @@ def test_an_epoch_resumes_at_the_saved_batch():
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
-def test_a_small_last_batch_has_its_true_weight(size):
+def test_a_small_last_batch_is_weighted_by_its_sample_count(size):
     inputs = torch.randn(13, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
     def loop(comm=None):
@@ -171,8 +171,8 @@ def test_a_small_last_batch_has_its_true_weight(size):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shuffled", "own generator"])
-def test_an_evaluation_inside_a_pass_changes_nothing(kind):
-    """Also where some ranks have fewer batches in it, and all ranks synchronize between batches."""
+def test_evaluating_in_mid_epoch_does_not_change_the_training_batches(kind):
+    """This holds even if some ranks have fewer batches and all synchronize between batches."""
 
     def rank_program(comm, evaluates):
         torch.manual_seed(2)

@@ -49,7 +49,7 @@ def shares(size: int) -> list[slice]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
-def test_uneven_shares_equal_the_whole_batch(size):
+def test_uneven_batch_shares_train_like_a_single_process(size):
     def rank_program(comm):
         model, optimizer = make()
         with attach(model, optimizer, comm=comm) as sync:
@@ -65,7 +65,7 @@ def test_uneven_shares_equal_the_whole_batch(size):
         np.testing.assert_allclose(result, alone(), rtol=1e-11, atol=1e-14)
 
 
-def test_accumulation_and_zero_grad_to_none_change_nothing():
+def test_accumulation_with_zero_grad_to_none_matches_a_single_process():
     def rank_program(comm):
         model, optimizer = make()
         with attach(model, optimizer, comm=comm) as sync:

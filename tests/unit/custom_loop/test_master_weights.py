@@ -110,7 +110,7 @@ def train(model, optimizer, handle, steps, gain=1.0, skew=0.0):
     ],
     ids=lambda value: getattr(value, "kind", value),
 )
-def test_the_broadcast_a_round_and_the_final_average_survive(place, rule):
+def test_master_weights_do_not_undo_a_broadcast_a_round_or_the_final_average(place, rule):
     def program(comm):
         model = build(comm.rank)
         optimizer = MasterSgd(model.parameters(), place=place)
@@ -142,7 +142,7 @@ def test_the_broadcast_a_round_and_the_final_average_survive(place, rule):
     [Leader(every=3, drip=0.1), Elastic(every=3), Gossip(every=3, order="before")],
     ids=lambda rule: rule.kind,
 )
-def test_float32_master_weights_change_no_bit(rule):
+def test_float32_master_weights_train_exactly_like_plain_sgd(rule):
     def program(kind, comm):
         model = build(dtype=torch.float32)
         optimizer = kind(model.parameters(), lr=0.1)
@@ -155,7 +155,7 @@ def test_float32_master_weights_change_no_bit(rule):
 
 
 @pytest.mark.parametrize("place", ["state", "list"])
-def test_attach_gives_all_ranks_the_first_ones_master_weights(place):
+def test_attach_broadcasts_the_master_weights_of_rank_0(place):
     def program(comm):
         model = build(comm.rank, torch.float32)
         optimizer = MasterSgd(model.parameters(), place=place)
@@ -167,7 +167,7 @@ def test_attach_gives_all_ranks_the_first_ones_master_weights(place):
 
 
 @pytest.mark.parametrize(("key", "moves"), [("slow_buffer", True), ("z", True), ("p0", False)])
-def test_slow_weights_move_with_a_round_and_other_state_stays(key, moves):
+def test_a_round_shifts_the_optimizers_slow_weights_but_not_its_momentum(key, moves):
     def program(every, comm):
         model = build(dtype=torch.float32)
         optimizer = KeepsWeights(model.parameters(), key)
@@ -183,7 +183,7 @@ def test_slow_weights_move_with_a_round_and_other_state_stays(key, moves):
     assert torch.equal(momentum, own_momentum)
 
 
-def test_track_looks_into_a_wrapper(tmp_path, monkeypatch):
+def test_track_finds_master_weights_inside_an_optimizer_wrapper(tmp_path, monkeypatch):
     class Wrapper:
         def __init__(self, optimizer):
             self.optimizer = optimizer
@@ -208,7 +208,7 @@ def test_track_looks_into_a_wrapper(tmp_path, monkeypatch):
     assert run_threads(2, program) == [[2.0], [2.0]]
 
 
-def test_a_copy_that_cannot_be_found_is_refused():
+def test_an_optimizer_with_hidden_master_weights_is_refused():
     def program(comm):
         model = build()
         optimizer = MasterSgd(model.parameters(), place="hidden")
@@ -221,7 +221,7 @@ def test_a_copy_that_cannot_be_found_is_refused():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [Average(every=1), Average(every=2), DiLoCo(every=3)], ids=str)
-def test_momentum_on_very_different_data_is_not_refused(rule):
+def test_momentum_on_skewed_data_is_not_mistaken_for_master_weights(rule):
     def program(comm):
         model = build(dtype=torch.float32)
         optimizer = KeepsWeights(model.parameters(), "p0")
@@ -259,7 +259,7 @@ def test_steps_between_rounds_cost_no_tensor_operation(kind, busy):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["lazy state", "group", "list"])
-def test_a_resume_keeps_the_bits(tmp_path, place):
+def test_master_weights_resume_exactly(tmp_path, place):
     def program(out, steps, comm):
         model = build()
         optimizer = MasterSgd(model.parameters(), place=place)
@@ -300,7 +300,7 @@ def test_a_configured_run_trains_and_resumes_as_with_sgd(tmp_path, place, moment
 
 
 @pytest.mark.slow
-def test_the_mean_of_a_resume_on_other_replicas_survives(tmp_path):
+def test_resuming_on_fewer_replicas_averages_the_master_weights(tmp_path):
     def program(steps, gain, comm):
         model = build()
         optimizer = MasterSgd(model.parameters(), lr=0.2)
@@ -315,7 +315,7 @@ def test_the_mean_of_a_resume_on_other_replicas_survives(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_round_before_a_second_optimizers_first_step_after_a_resume_survives(tmp_path):
+def test_resume_is_exact_if_a_round_precedes_the_second_optimizers_first_step(tmp_path):
     def train_until(comm, end, out):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))

@@ -53,7 +53,9 @@ def four(track):
 
 
 @pytest.mark.parametrize(("method", "start"), [("epochs", 0), ("steps", 5)])
-def test_the_start_counts_until_there_is_a_checkpoint(tmp_path, capsys, method, start):
+def test_the_start_argument_applies_only_until_there_is_a_checkpoint(
+    tmp_path, capsys, method, start
+):
     assert job(tmp_path, lambda track: getattr(track, method)(2, 6), stop_at=3) == [2, 3]
     assert job(tmp_path, lambda track: getattr(track, method)(start, count=6)) == [4, 5]
     assert ("start at step 5, but continues at 4" in capsys.readouterr().err) == (start == 5)
@@ -68,7 +70,7 @@ def test_a_range_with_a_stride_is_refused(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(("lr", "loads"), [(0.1, True), (0.2, True), (0.2, False)])
-def test_only_a_real_change_of_settings_is_named(tmp_path, momentum, lr, loads):
+def test_only_a_real_change_of_optimizer_settings_causes_a_warning(tmp_path, momentum, lr, loads):
     own = []
     job(tmp_path, four, stop_at=1, momentum=momentum, own=own)
     job(tmp_path, four, lr=lr, momentum=momentum, own=own if loads else None)
@@ -77,7 +79,9 @@ def test_only_a_real_change_of_settings_is_named(tmp_path, momentum, lr, loads):
 
 
 @pytest.mark.slow
-def test_new_arguments_for_a_complete_run_are_named_but_not_quoted(tmp_path, monkeypatch, capsys):
+def test_new_arguments_for_a_complete_run_cause_a_warning_that_leaks_no_secret(
+    tmp_path, monkeypatch, capsys
+):
     def warns(token, epochs=2):
         for module in (environment_info, relaunch):
             monkeypatch.setattr(module, "ARGV", ("train.py", "--token", token))
@@ -103,7 +107,7 @@ def test_new_arguments_for_a_complete_run_are_named_but_not_quoted(tmp_path, mon
         (hpctrain.reconcile, [Average(every=3)], "average"),
     ],
 )
-def test_one_line_confirms_the_methods(tmp_path, capsys, start, method, expected):
+def test_the_methods_in_use_are_printed_once(tmp_path, capsys, start, method, expected):
     def program(comm):
         model = nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters())
@@ -119,7 +123,7 @@ def test_one_line_confirms_the_methods(tmp_path, capsys, start, method, expected
     assert expected in line
 
 
-def test_reconcile_confirms_the_rule_that_a_resumed_run_keeps(tmp_path, capsys):
+def test_a_resumed_run_prints_the_rule_that_it_was_started_with(tmp_path, capsys):
     def program(comm, rule, epochs):
         model = nn.Linear(1, 1)
         optimizer = torch.optim.AdamW(model.parameters())

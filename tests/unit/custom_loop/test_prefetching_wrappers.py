@@ -133,7 +133,7 @@ def slow(*values):
         slow(filtered, plain),
     ],
 )
-def test_a_resume_repeats_the_fetched_batches(tmp_path, loop, give):
+def test_a_resume_loses_no_prefetched_batch(tmp_path, loop, give):
     whole = job(tmp_path / "whole", loop, give=give)
     # The first stop is requested inside an epoch, and the second one near its end.
     parts = [job(tmp_path / "parts", loop, stop_at, give) for stop_at in (2, 3, None)]
@@ -143,13 +143,13 @@ def test_a_resume_repeats_the_fetched_batches(tmp_path, loop, give):
 
 
 @pytest.mark.slow
-def test_a_wrapper_around_a_shared_loader(tmp_path):
+def test_a_prefetcher_around_a_shared_loader_resumes_exactly(tmp_path):
     parts = [job(tmp_path / "parts", counted, stop, Ahead, shares=True) for stop in (3, None)]
     assert sum(parts, []) == job(tmp_path / "whole", counted, give=Ahead, shares=True)
 
 
 @pytest.mark.slow
-def test_a_prefetching_thread_is_named_and_stops_between_epochs(tmp_path):
+def test_a_prefetching_thread_causes_a_warning_and_defers_a_stop_to_the_epoch_end(tmp_path):
     def loop(track, loader, train):
         for _ in track.epochs(2):
             with ThreadPoolExecutor(1) as pool:
@@ -164,7 +164,7 @@ def test_a_prefetching_thread_is_named_and_stops_between_epochs(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_a_validation_loader_with_persistent_workers_keeps_the_random_numbers(tmp_path, is_kept):
+def test_a_run_with_persistent_validation_workers_resumes_exactly(tmp_path, is_kept):
     def loop(track, loader, train):
         kept = DataLoader(DATA, 6, num_workers=1, persistent_workers=True)
         for _ in track.epochs(3):
@@ -176,7 +176,7 @@ def test_a_validation_loader_with_persistent_workers_keeps_the_random_numbers(tm
     assert sum(parts, []) == job(tmp_path / "whole", loop)
 
 
-def test_a_prefetcher_that_began_before_track_is_named(tmp_path):
+def test_a_prefetcher_started_before_track_causes_a_warning(tmp_path):
     def loop(track, prefetcher, train):
         for _ in track.steps(2):
             train(prefetcher.next())
@@ -192,7 +192,7 @@ def test_a_wrapper_around_two_loaders_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize(("give", "owner"), [(Ahead, "data"), (plain, "data.loader")])
-def test_the_advice_names_an_object_that_has_first_batch(tmp_path, give, owner):
+def test_the_enumerate_advice_names_an_object_with_a_first_batch_attribute(tmp_path, give, owner):
     def loop(track, given, train):
         data = given if give is Ahead else Ahead(given)
         for i, batch in enumerate(data):

@@ -101,7 +101,7 @@ def test_seeds_by_rank_never_repeat_a_number_on_any_world_size(name, tmp_path):
     assert len(set(noise)) == len(noise)
 
 
-def test_attach_keeps_its_equal_orders_and_its_noise_by_rank_after_a_single_rank(tmp_path):
+def test_growing_from_one_rank_keeps_a_common_order_and_gives_each_rank_its_own_noise(tmp_path):
     (expected,) = launch(tmp_path / "whole", 1, attach=True)
     launch(tmp_path / "parts", 1, 5, attach=True)
     first, second = launch(tmp_path / "parts", 2, attach=True)
@@ -111,7 +111,7 @@ def test_attach_keeps_its_equal_orders_and_its_noise_by_rank_after_a_single_rank
         assert noise != other_noise
 
 
-def test_seeding_by_rank_after_track_counts_after_a_single_rank(tmp_path):
+def test_seeding_by_rank_after_track_applies_when_a_run_grows_from_one_rank(tmp_path):
     def loop(track, source, loader):
         torch.manual_seed(track.rank)
         yield from NESTED(track, source, loader)
@@ -123,7 +123,9 @@ def test_seeding_by_rank_after_track_counts_after_a_single_rank(tmp_path):
 
 
 @pytest.mark.parametrize("by_rank", [False, True])
-def test_the_script_decides_after_a_checkpoint_without_marks(by_rank, tmp_path, monkeypatch):
+def test_the_scripts_seeding_applies_if_a_checkpoint_has_no_replay_state(
+    by_rank, tmp_path, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.setattr(RandomReplay, "state", lambda self: State())
         launch(tmp_path, 3, 5, by_rank=by_rank)
@@ -146,7 +148,7 @@ def test_an_untracked_loader_does_not_repeat_the_samples_of_the_first_job(worker
     assert len({sample for sample, _ in first + second}) == N
 
 
-def test_only_a_list_that_keeps_its_order_between_epochs_gets_a_warning(tmp_path):
+def test_only_an_unsaved_list_shuffled_in_place_across_epochs_gets_a_warning(tmp_path):
     def script(comm):
         model = mlp()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -49,26 +49,26 @@ def gpu(monkeypatch):
 
 
 @pytest.mark.parametrize("idle", ["backward", "step", "join"])
-def test_auto_chooses_its_format_outside_backward(idle):
+def test_the_auto_wire_dtype_keeps_ranks_equal_when_one_has_no_loss(idle):
     assert torch.equal(*train(Dense(wire_dtype="auto"), "cpu", idle))
 
 
 @pytest.mark.parametrize("exchange", [Auto(), Topk(gives="gradient")], ids=["auto", "topk"])
-def test_top_k_does_not_block_either(exchange):
+def test_top_k_keeps_ranks_equal_when_one_has_no_loss(exchange):
     assert torch.equal(*train(exchange, "cpu", "backward"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("idle", ["backward", "step", "join"])
 @pytest.mark.parametrize("wire_dtype", ["native", "bfloat16", "int4"])
-def test_gpus_give_the_result_of_a_loss_with_no_weight(gpu, wire_dtype, idle):
+def test_a_missing_loss_on_gpus_equals_a_loss_with_zero_weight(gpu, wire_dtype, idle):
     exchange = Dense(wire_dtype=wire_dtype, **SMALL)
     expected, _ = train(exchange, "cuda", "zero weight", steps=2)
     assert all(torch.equal(results, expected) for results in train(exchange, "cuda", idle, steps=2))
 
 
 @pytest.mark.slow
-def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
+def test_deferring_buckets_leaves_the_result_bit_identical(gpu, monkeypatch):
     results = []
     for patience_s in (60.0, -1.0):
         monkeypatch.setattr(int4_allreduce_gpu, "_DIVISOR_TIMEOUT_S", patience_s)
@@ -77,7 +77,7 @@ def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
 
 
 @pytest.mark.slow
-def test_nccl_has_connected_everything_before_the_first_step(gpu, monkeypatch):
+def test_all_nccl_connections_exist_before_the_first_step(gpu, monkeypatch):
     """Both formats of "auto" are used, within two nodes and between them."""
     began, late, use = [], [], fake_gpu_nccl.Group.use
 

@@ -150,7 +150,7 @@ def test_every_sample_of_a_shared_loader_counts_once(make):
 
 @pytest.mark.parametrize("how", ["closure", "backward", "nothing"])
 def test_a_replica_without_samples_makes_no_step_in_any_loop(how):
-    """Nor does a second optimizer. Rank 1 of 2 has none in every other step."""
+    """A second optimizer does not step either. Rank 1 has no samples in every other step."""
 
     def rank_program(comm):
         model = nn.ParameterList([torch.zeros(1, dtype=torch.float64) for _ in range(2)])
@@ -199,7 +199,7 @@ def test_mean_averages_a_module_over_replicas():
 
 
 def test_unequal_step_counts_warn_and_then_abort(capfd):
-    """Rank 0 gets these positions: all ranks wait, and the first has finished its loop."""
+    """The watchdog sees that all ranks wait, and that rank 0 has finished its loop."""
     ended = []
     (watch,) = run_threads(1, lambda comm: TrainingLoopWatchdog(comm, ended.append))
     watch.replica_handle_name = "sync"
@@ -221,13 +221,13 @@ def test_unequal_step_counts_warn_and_then_abort(capfd):
     assert "sync.average()" in message
 
 
-def test_replicas_are_pulled_to_the_best():
+def test_the_leader_rule_pulls_replicas_to_the_best_one():
     first, second = run_threads(2, lambda comm: take_steps(comm, Leader(every=3, pull=1.0), 3))
     assert not torch.equal(first[0][1], second[0][1])
     assert torch.equal(first[0][2], second[0][2])
 
 
-def test_the_pull_follows_a_warm_up():
+def test_the_leader_pull_is_weaker_during_learning_rate_warmup():
     rule = Leader(every=1, pull=1.0, pull_follows_lr=True)
     first, second = run_threads(2, lambda comm: take_steps(comm, rule, 1, warms_up=True))
     assert not torch.equal(first[0][0], second[0][0])
@@ -324,7 +324,7 @@ def test_replicas_are_weighted_by_the_gradient_norm_before_clipping(passes):
         assert result == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])
 
 
-def test_a_center_that_was_saved_with_ignored_buffers_resumes(tmp_path):
+def test_an_elastic_center_saved_with_ignored_buffers_resumes(tmp_path):
     """Release 0.3.0 saved it as the first launch here does."""
 
     def rank_program(comm, ignored):

@@ -255,8 +255,8 @@ def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
 
 
 @pytest.mark.slow
-def test_a_batch_dropped_early_in_the_first_epoch_is_accounted_for(tmp_path):
-    """Near its end workers read as far ahead as if there had been none."""
+def test_a_loader_that_drops_an_early_batch_resumes_exactly(tmp_path):
+    """Near the end of the epoch, workers prefetch as if no batch had been dropped."""
 
     def make():
         return WithoutTheSecond(Noisy(), batch_size=2, num_workers=1)
@@ -389,7 +389,7 @@ def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, cap
 
 
 @pytest.mark.cold
-def test_workers_end_with_a_script_whose_loader_did_not_start():
+def test_workers_exit_when_the_script_fails_during_loader_startup():
     """Startup fails, as when memory cannot be pinned, after some workers have started."""
     script = """
 import time
@@ -428,7 +428,7 @@ def next_shard(stream):
     stream.state += 1
 
 
-def test_a_stream_in_persistent_workers_is_named_at_the_first_batch(tmp_path):
+def test_a_stream_in_persistent_workers_causes_a_warning_at_the_first_batch(tmp_path):
     options = {"num_workers": 1, "persistent_workers": True}
     run(lambda: DataLoader(Carrying(0, next_shard), **options), tmp_path, stop_at=1)
     ((category, text),) = read_resume_warnings(tmp_path)
@@ -444,7 +444,7 @@ def test_a_stream_in_persistent_workers_is_named_at_the_first_batch(tmp_path):
         (np.random.default_rng(0), lambda stream: stream.state.random()),
     ],
 )
-def test_a_stream_that_carries_state_is_named_in_the_first_job(state, advance, tmp_path):
+def test_a_stream_with_unsaved_state_causes_a_warning_in_the_first_job(state, advance, tmp_path):
     run(lambda: DataLoader(Carrying(state, advance)), tmp_path, stop_at=3)
     ((_, text),) = read_resume_warnings(tmp_path)
     assert "Carrying, which changes its attribute state" in text

@@ -84,7 +84,7 @@ def with_a_temperature(order):
 @pytest.mark.parametrize(
     "make", [swapped_layers, swapped_in_the_optimizer, a_group_for_each, with_a_temperature]
 )
-def test_each_parameter_gets_its_own_moments(make, tmp_path):
+def test_reordered_parameters_get_their_own_optimizer_state_back(make, tmp_path):
     straight, resumed = stop_and_reorder(make, tmp_path)
     assert resumed == straight
 
@@ -125,7 +125,7 @@ def an_optimizer_with_a_list(order):
         (an_optimizer_with_a_list, "StateInAList keeps state that cannot be matched by name"),
     ],
 )
-def test_state_without_names_is_refused(make, message, tmp_path):
+def test_reordered_parameters_are_refused_if_optimizer_state_has_no_names(make, message, tmp_path):
     with pytest.raises(ConfigError, match=message):
         stop_and_reorder(make, tmp_path)
 
@@ -154,7 +154,7 @@ def resume_in_another_order(method, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [Dense(), Average(every=2)], ids=["dense", "average"])
-def test_a_method_without_flat_state_resumes(method, tmp_path):
+def test_a_method_without_flat_state_resumes_with_reordered_layers(method, tmp_path):
     resumed, straight = resume_in_another_order(method, tmp_path)
     assert resumed == straight
 
@@ -163,7 +163,7 @@ def test_a_method_without_flat_state_resumes(method, tmp_path):
 @pytest.mark.parametrize(
     "method", [Topk(gives="gradient", dense_below=0), DiLoCo(every=2)], ids=["topk", "diloco"]
 )
-def test_a_method_with_flat_state_is_refused(method, tmp_path):
+def test_a_method_with_flat_state_refuses_reordered_layers(method, tmp_path):
     with pytest.raises(RankError, match="by position. Define the layers in the earlier order"):
         resume_in_another_order(method, tmp_path)
 
@@ -185,7 +185,7 @@ def configured_model(spec):
     ],
     ids=["topk", "diloco", "sharded"],
 )
-def test_a_configured_run_takes_the_order_of_its_checkpoint(tables, tmp_path):
+def test_a_configured_run_resumes_exactly_with_reordered_layers(tables, tmp_path):
     def train(order, steps, out):
         ORDER[0] = order
         tree = {
@@ -242,7 +242,9 @@ class Shadow:
     [(Average(every=2), True, 2), (Average(every=2), False, 3), (Dense(), False, 1)],
     ids=["compact", "other replicas", "other ranks"],
 )
-def test_an_average_that_only_rank_0_updates_is_not_mixed(kind, method, compact, ranks, tmp_path):
+def test_a_weight_average_that_only_rank_0_updates_is_restored_unchanged(
+    kind, method, compact, ranks, tmp_path
+):
     def train(comm):
         net = nn.Sequential(Net(), nn.BatchNorm1d(4))
         optimizer = torch.optim.SGD(net.parameters(), 0.05)

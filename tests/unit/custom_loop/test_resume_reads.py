@@ -64,7 +64,9 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_that_one_rank_repeats_is_undone(tmp_path, change, read_again):
+def test_resume_is_exact_if_one_rank_changes_a_module_at_each_epoch_start(
+    tmp_path, change, read_again
+):
     def body(comm):
         class Changing(Script):
             def begin_epoch(self, epoch):

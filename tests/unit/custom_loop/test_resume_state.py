@@ -137,7 +137,7 @@ def test_a_configured_run_saves_extra_state_too(tmp_path):
     assert run_threads(1, lambda comm: train(comm, 31))[0] > first
 
 
-def test_an_export_has_the_plain_names_and_extra_tensors(tmp_path):
+def test_an_export_has_unwrapped_names_and_includes_extra_state(tmp_path):
     class Counting(Ramp):
         def get_extra_state(self):
             return torch.tensor(self.calls)
@@ -149,7 +149,7 @@ def test_an_export_has_the_plain_names_and_extra_tensors(tmp_path):
     assert (exported.keys(), exported["4._extra_state"]) == (net.state_dict().keys(), 12)
 
 
-def test_the_format_is_new_only_where_an_older_reader_would_lose_something(tmp_path):
+def test_only_checkpoints_with_extra_state_get_the_newer_format_number(tmp_path):
     for name, net in (("plain", mlp()), ("extra", mlp().append(Ramp()))):
         run_threads(1, lambda comm, n=name, net=net: run(Script(net), comm, tmp_path / n))
     states = [newest(tmp_path / name) / "state.json" for name in ("plain", "extra")]
@@ -167,7 +167,7 @@ def test_unsupported_extra_state_causes_a_warning(tmp_path):
     assert "['3._extra_state']['odd'] is a builtins.object" in text
 
 
-def test_names_below_compiled_ddp_of_an_old_checkpoint():
+def test_an_old_checkpoint_with_the_ddp_module_prefix_loads():
     old, net = get_module_state(nn.ModuleDict({"module": mlp()})), mlp()
     nn.init.zeros_(net[0].weight)
     load_module_state(net, old)
@@ -192,11 +192,11 @@ class Unfreezes(Script):
 @pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [6, 10])
 @pytest.mark.parametrize("adds_group", [False, True])
-def test_layers_that_the_loop_has_unfrozen(adds_group, stop_at, tmp_path):
+def test_a_loop_that_unfreezes_layers_resumes_exactly(adds_group, stop_at, tmp_path):
     exact(lambda: Unfreezes(adds_group), tmp_path, stop_at=stop_at)
 
 
-def test_a_parameter_of_the_optimizer_that_no_module_holds(tmp_path):
+def test_an_optimizer_parameter_outside_any_module_is_restored(tmp_path):
     class Tempered(Script):
         def __init__(self):
             net, self.temperature = mlp(), nn.Parameter(torch.ones(()))
@@ -208,7 +208,7 @@ def test_a_parameter_of_the_optimizer_that_no_module_holds(tmp_path):
     exact(Tempered, tmp_path)
 
 
-def test_float32_state_of_a_bfloat16_model(tmp_path):
+def test_float32_optimizer_state_of_a_bfloat16_model_is_restored(tmp_path):
     class Master(torch.optim.Optimizer):
         @torch.no_grad()
         def step(self):
@@ -232,7 +232,7 @@ def test_a_non_optimizer_is_rejected(tmp_path):
         run_threads(1, lambda comm: run(Script(optimizer="adam"), comm, tmp_path))
 
 
-def test_the_sparse_momentum_of_an_embedding(tmp_path):
+def test_the_sparse_momentum_of_an_embedding_is_restored(tmp_path):
     class Embeds(Script):
         def __init__(self):
             table = nn.Embedding.from_pretrained(mlp()[0].weight.data, freeze=False, sparse=True)
@@ -244,7 +244,7 @@ def test_the_sparse_momentum_of_an_embedding(tmp_path):
     exact(Embeds, tmp_path)
 
 
-def test_generators_dataclasses_and_schedulers_inside_schedulers(tmp_path):
+def test_generators_dataclasses_and_nested_schedulers_are_restored(tmp_path):
     @dataclass
     class Progress:
         recent: deque
@@ -294,7 +294,7 @@ def test_the_first_job_warns_of_an_object_that_a_resume_cannot_create(tmp_path):
     assert "keep its state_dict() in its place" in text
 
 
-def test_the_scaler_inside_accelerates_optimizer(tmp_path):
+def test_the_grad_scaler_inside_accelerates_optimizer_is_restored(tmp_path):
     class Accelerated(torch.optim.AdamW):
         gradient_state = True
 
@@ -328,7 +328,7 @@ def test_ranks_with_different_models_resume(tmp_path):
         run_threads(1, lambda comm: run(make(comm), comm, tmp_path / "stopped"))
 
 
-def test_averaged_weights_that_differ_between_ranks_fit_another_world_size(tmp_path):
+def test_another_world_size_resumes_with_the_ema_of_rank_0(tmp_path):
     def script(comm):
         net, average = mlp().requires_grad_(False), mlp()
         average[0].bias.data.fill_(comm.rank + 1)
@@ -345,7 +345,7 @@ def test_averaged_weights_that_differ_between_ranks_fit_another_world_size(tmp_p
     assert run_threads(3, resume) == [1.0] * 3
 
 
-def test_an_object_that_only_one_rank_gives_is_refused(tmp_path):
+def test_an_object_that_only_one_rank_tracks_is_refused(tmp_path):
     def start(comm):
         run(Script(given={} if comm.rank else {"ema": mlp()}), comm, tmp_path)
 
@@ -402,7 +402,7 @@ def test_an_error_while_loading_shows_its_cause(tmp_path):
     assert "changed" not in str(caught.value)
 
 
-def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
+def test_a_resume_holds_no_second_copy_of_the_state_in_memory(tmp_path, monkeypatch):
     run_threads(1, lambda comm: run(Script(), comm, tmp_path, 6))
     read, real = [], tensor_reader.CheckpointReader._read_from_file
 
@@ -443,8 +443,8 @@ def test_a_snapshot_is_in_host_memory_under_another_default_device():
     assert snapshot.replicated["model/w"].tolist() == [1.0] * 3
 
 
-def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
-    """Its own GPU's generator is saved and its own copies are waited for, without set_device."""
+def test_a_checkpoint_uses_the_models_gpu_rather_than_the_current_one(tmp_path, monkeypatch):
+    """That GPU's generator is saved and its stream is synchronized, without set_device."""
     devices = []
 
     def program(comm):

@@ -93,7 +93,7 @@ class HalfStep(RuleTable):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [*RULES.values(), HalfStep(every=3)], ids=[*RULES, "custom"])
-def test_loading_before_the_first_step_equals_loading_before_the_setup(rule):
+def test_weights_loaded_before_the_first_step_act_like_initial_weights(rule):
     def program(comm, seed):
         loop = Loop(comm, rule, build(seed))
         loop.model.load_state_dict(build(5).state_dict())
@@ -104,7 +104,7 @@ def test_loading_before_the_first_step_equals_loading_before_the_setup(rule):
     assert torch.equal(late, early)
 
 
-def test_one_element_that_is_set_before_the_first_step_stays():
+def test_a_single_weight_set_before_the_first_step_survives_the_round():
     def program(comm):
         loop = Loop(comm, DiLoCo(every=1))
         loop.model[0].weight.data[0, 1] = 3.0  # which is not in the watcher's sample
@@ -114,7 +114,7 @@ def test_one_element_that_is_set_before_the_first_step_stays():
     assert run_threads(2, program)[0][1] == 3.0
 
 
-def test_what_a_users_rule_writes_between_rounds_is_not_taken_for_set_weights():
+def test_a_rules_own_writes_are_not_mistaken_for_weights_set_by_the_script():
     class Halving(RuleTable):
         def build(self, context):
             class Rule(PeriodicRule):
@@ -146,7 +146,7 @@ SETTERS = {
 @pytest.mark.slow
 @each_rule
 @pytest.mark.parametrize(("how", "after"), [("copy", 6), ("assign", 7)])
-def test_weights_set_during_training_stay(rule, how, after):
+def test_weights_set_during_training_survive_later_rounds(rule, how, after):
     def program(comm):
         loop = Loop(comm, rule)
         loop.train(range(after))
@@ -161,7 +161,7 @@ def test_weights_set_during_training_stay(rule, how, after):
 
 @pytest.mark.parametrize("name", ["diloco", "sparseloco"])
 @pytest.mark.parametrize("gain", [torch.nan, torch.inf])
-def test_weights_that_replace_nan_stay(name, gain):
+def test_weights_loaded_after_a_nan_survive_later_rounds(name, gain):
     def program(comm):
         loop = Loop(comm, RULES[name])
         loop.train(range(6))
@@ -194,7 +194,7 @@ def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentu
 
 @pytest.mark.slow
 @each_rule
-def test_projections_and_swaps_for_validation_restart_nothing(rule, monkeypatch):
+def test_clamping_weights_or_swapping_them_for_validation_resets_no_rule_state(rule, monkeypatch):
     def project(model):
         model[0].weight.data[::2] = 0.0
         for p in model.parameters():
@@ -240,7 +240,7 @@ def test_rounds_and_checkpoints_leave_swapped_out_weights_alone(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sets_at", [5, 6, 7])
-def test_weights_set_around_a_checkpoint_resume_with_the_same_bits(tmp_path, sets_at):
+def test_weights_set_around_a_checkpoint_resume_exactly(tmp_path, sets_at):
     def program(comm, out, steps):
         loop = Loop(comm, Average(every=4, outer=SlowMo()), lrs=(0.02, 0.01))
         loop.sync.track(out=tmp_path / out)
@@ -258,7 +258,7 @@ def test_weights_set_around_a_checkpoint_resume_with_the_same_bits(tmp_path, set
 
 @pytest.mark.slow
 @each_rule
-def test_nothing_moves_after_one_replica_becomes_two(tmp_path, rule):
+def test_growing_from_one_replica_to_two_does_not_move_the_weights(tmp_path, rule):
     def program(comm, steps, lr):
         loop = Loop(comm, rule)
         loop.sync.track(out=tmp_path)
@@ -315,7 +315,7 @@ def test_the_leaders_pull_follows_the_learning_rate_of_each_group():
 
 
 @pytest.mark.parametrize("lags", [False, True])
-def test_different_rates_are_reported_unless_a_schedule_only_lags(capfd, lags):
+def test_replicas_with_different_learning_rates_get_a_warning_unless_one_only_lags(capfd, lags):
     def program(comm):
         loop = Loop(comm, Average(every=2))
         for step in range(12):

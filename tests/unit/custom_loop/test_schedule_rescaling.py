@@ -116,7 +116,7 @@ def changes(out):
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_it_ends_like_a_run_that_always_had_the_last_size(name, tmp_path):
+def test_a_resized_run_follows_the_schedule_of_its_final_world_size(name, tmp_path):
     build = SCHEDULES[name]
     for ranks, batches in [(3, 10), (1, 7), (2, 2)]:
         job(tmp_path, ranks, build, batches)
@@ -126,7 +126,7 @@ def test_it_ends_like_a_run_that_always_had_the_last_size(name, tmp_path):
 
 
 @pytest.mark.parametrize("loading", ["tracked", "shared", "untracked"])
-def test_the_log_says_what_has_changed(loading, tmp_path, capfd):
+def test_a_rescaled_schedule_logs_its_new_step_and_batch_size(loading, tmp_path, capfd):
     job(tmp_path, 2, lr.CosineAnnealingLR, 5, loading=loading)
     rates = job(tmp_path, 1, lr.CosineAnnealingLR, loading=loading)
     assert rates == pytest.approx(plain_rates(lr.CosineAnnealingLR, 96)[-len(rates) :])
@@ -188,7 +188,7 @@ def test_a_loop_over_steps_continues_at_the_same_fraction(old, new, is_nested, t
 
 
 @pytest.mark.parametrize("build", [linear_lambda, lambda *_: CustomSchedule()])
-def test_a_loop_over_steps_stays_with_a_schedule_that_cannot_move(build, tmp_path):
+def test_the_step_count_is_not_rescaled_if_the_schedule_cannot_be(build, tmp_path):
     steps_job(tmp_path, 1, build, 6)
     assert steps_job(tmp_path, 2, build) == [7, 8, 9]
     assert any("track.steps continues at 7 of 10" in text for text in changes(tmp_path))
@@ -203,7 +203,7 @@ def test_new_arguments_extend_a_complete_run(arguments, expected, tmp_path, monk
 
 
 @pytest.mark.parametrize(("is_nested", "total", "stop_at"), [(False, 16, 9), (True, 23, 14)])
-def test_ranks_with_unequal_loaders_move_together(is_nested, total, stop_at, tmp_path):
+def test_ranks_with_unequal_loaders_rescale_to_the_same_step(is_nested, total, stop_at, tmp_path):
     def script(comm):
         model, steps, seen = mlp(), total // comm.size, []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -227,7 +227,7 @@ def test_ranks_with_unequal_loaders_move_together(is_nested, total, stop_at, tmp
     assert first[-1][0] == total // 2 - 1
 
 
-def test_a_fixed_number_of_steps_stays(tmp_path):
+def test_a_schedule_of_fixed_length_is_not_rescaled(tmp_path):
     def build(optimizer, steps):
         return lr.OneCycleLR(optimizer, 0.1, 200)
 
@@ -236,7 +236,7 @@ def test_a_fixed_number_of_steps_stays(tmp_path):
     assert not changes(tmp_path)
 
 
-def test_a_schedule_that_counts_epochs_stays(tmp_path):
+def test_a_schedule_that_counts_epochs_is_not_rescaled(tmp_path):
     def build(optimizer, steps):
         return linear_lambda(optimizer, EPOCHS)
 
@@ -250,7 +250,7 @@ def test_a_schedule_that_counts_epochs_stays(tmp_path):
     assert not changes(tmp_path)
 
 
-def test_a_change_that_the_loop_has_made_to_the_rate_is_kept(tmp_path):
+def test_a_manual_learning_rate_change_survives_rescaling(tmp_path):
     def halve_once(scheduler, epoch, loader):
         scheduler.step()
         if (epoch, loader.batch) == (0, 3):
@@ -261,7 +261,7 @@ def test_a_change_that_the_loop_has_made_to_the_rate_is_kept(tmp_path):
     assert doubled == pytest.approx(plain_rates(lr.CosineAnnealingLR, 96)[-len(doubled) :])
 
 
-def test_a_lambda_gets_a_warning_whose_line_works(tmp_path):
+def test_lambda_lr_gets_a_warning_whose_suggested_fix_works(tmp_path):
     def as_advised(scheduler, epoch, loader):
         scheduler.last_epoch = epoch * len(loader) + loader.batch - 1
         scheduler.step()
@@ -273,13 +273,13 @@ def test_a_lambda_gets_a_warning_whose_line_works(tmp_path):
     assert "scheduler.last_epoch = epoch * len(loader) + loader.batch - 1" in warning
 
 
-def test_a_length_that_is_out_of_proportion_gets_a_warning(tmp_path):
+def test_a_schedule_length_not_proportional_to_the_epoch_length_gets_a_warning(tmp_path):
     job(tmp_path, 2, lr.CosineAnnealingLR, 15)
     job(tmp_path, 1, lambda optimizer, steps: lr.CosineAnnealingLR(optimizer, 3 * steps))
     assert any("cannot tell" in text for text in changes(tmp_path))
 
 
-def test_an_adaptive_batch_size_does_not_take_the_move_for_a_step():
+def test_an_adaptive_batch_size_does_not_mistake_rescaling_for_a_scheduler_step():
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
     scheduler = linear_lambda(optimizer, 100)
     follower = ScheduleFollower([scheduler])

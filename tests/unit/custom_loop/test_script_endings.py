@@ -117,7 +117,7 @@ def test_every_successful_ending_writes_a_checkpoint(loop, entry_point, tmp_path
 
 
 def test_the_final_checkpoint_needs_no_new_thread(tmp_path, monkeypatch):
-    """Python 3.12 starts none in an atexit handler."""
+    """Python 3.12 cannot start a thread in an atexit handler."""
 
     def refuse(thread):
         raise RuntimeError("can't create new thread at interpreter shutdown")
@@ -225,7 +225,7 @@ def test_export_warns_where_the_checkpoint_is_older_than_the_run(tmp_path):
     assert "the run reached step 50, but its newest good checkpoint is of step 4" in output
 
 
-def test_a_folder_with_hidden_files_only_is_empty(tmp_path):
+def test_a_folder_with_only_hidden_files_is_accepted_as_a_new_run_folder(tmp_path):
     (tmp_path / ".DS_Store").write_bytes(b"\0")
     (tmp_path / "Thumbs.db").write_bytes(b"\0")
     run_threads(1, lambda comm: Script(comm, tmp_path).handle.join())
@@ -236,7 +236,7 @@ def test_a_folder_with_hidden_files_only_is_empty(tmp_path):
 @pytest.mark.parametrize("out", ["runs/a", None])
 @pytest.mark.parametrize("begun_in", ["start", "changed"])
 def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, monkeypatch):
-    """Also one that release 0.2.0 has begun below the directory to which the script changes."""
+    """This includes a run that release 0.2.0 created below the script's new directory."""
 
     def program(comm, stops):
         script = Script(comm, out)
@@ -259,7 +259,7 @@ def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, mon
     assert read_status(status.parent).attempt == 2
 
 
-def test_a_single_rank_is_watched_where_the_user_sets_a_limit(tmp_path, monkeypatch, capfd):
+def test_abort_s_also_ends_a_hung_run_of_a_single_rank(tmp_path, monkeypatch, capfd):
     codes = []
     monkeypatch.setattr(os, "_exit", codes.append)
 

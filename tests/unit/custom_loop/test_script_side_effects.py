@@ -40,7 +40,9 @@ def python_profiler():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("profiler", [python_profiler, cProfile.Profile])
-def test_a_profiler_stays_and_a_prefetcher_still_resumes_exactly(tmp_path, profiler):
+def test_a_users_profiler_stays_installed_and_a_prefetcher_still_resumes_exactly(
+    tmp_path, profiler
+):
     def loop(track, loader, train):
         sys.settrace(None)  # of a coverage tool, in this rank's thread
         with profiler():
@@ -70,7 +72,7 @@ def test_a_profiler_that_starts_at_the_first_batch_is_not_removed(tmp_path):
     job(tmp_path, loop)
 
 
-def test_a_warning_if_no_hook_is_free(tmp_path):
+def test_a_profiler_and_a_debugger_together_cause_a_resume_warning(tmp_path):
     def loop(track, loader, train):
         sys.settrace(ignore)
         with python_profiler():
@@ -82,7 +84,7 @@ def test_a_warning_if_no_hook_is_free(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_prefetcher_is_measured_after_a_loop_without_one(tmp_path):
+def test_a_prefetching_loop_after_a_plain_loop_resumes_exactly(tmp_path):
     def loop(*args):
         counted(*args)
         inner(*args)
@@ -116,7 +118,9 @@ def test_the_class_of_a_tracked_loader_makes_ordinary_loaders(tmp_path):
         ("GradScaler", 6, None),
     ],
 )
-def test_an_unsaved_object_that_starts_late_is_named(tmp_path, name, created_at, stop_at):
+def test_an_untracked_object_that_is_first_used_late_causes_a_warning(
+    tmp_path, name, created_at, stop_at
+):
     category, make, act = OMISSIONS[name]
 
     class Late(Script):
@@ -148,7 +152,7 @@ def test_the_heap_is_searched_only_if_there_may_be_a_new_instance(monkeypatch):
     assert finder.find_new() == []
 
 
-def test_a_variable_is_found_in_a_frozen_heap():
+def test_an_instance_is_found_after_gc_freeze():
     class Thing:
         pass
 
@@ -159,7 +163,7 @@ def test_a_variable_is_found_in_a_frozen_heap():
 
 
 @forks
-def test_a_child_gets_the_earlier_handlers(request):
+def test_a_forked_child_gets_the_original_signal_handlers(request):
     def check():
         assert [signal.getsignal(number) for number in numbers] == before
         assert signal.pthread_sigmask(signal.SIG_BLOCK, []) == mask
@@ -181,7 +185,7 @@ def test_a_child_gets_the_earlier_handlers(request):
 
 
 @forks
-def test_a_pool_ends_its_busy_worker():
+def test_a_multiprocessing_pool_can_still_kill_its_busy_worker():
     with StopRequestWatcher(), FORK.Pool(1, time.sleep, (60,)) as pool:
         (worker,) = pool._pool
     assert worker.exitcode == -signal.SIGKILL

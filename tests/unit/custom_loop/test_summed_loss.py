@@ -39,7 +39,7 @@ def trained(samples: int, batch: int, comm=None) -> np.ndarray:
 @given(st.integers(1, 3), st.integers(1, 12), st.integers(1, 7))
 @settings(max_examples=20, deadline=None)
 def test_sums_over_the_batch_train_as_in_one_process(size, samples, batch):
-    """Also where the last batch has fewer samples than there are ranks."""
+    """This holds even if the last batch has fewer samples than there are ranks."""
     alone = trained(samples, batch)
     for result in run_threads(size, lambda comm: trained(samples, batch, comm)):
         np.testing.assert_allclose(result, alone, rtol=1e-12, atol=1e-12)
@@ -64,7 +64,7 @@ def vae(out, x):
         (lambda out, x: torch.stack([row.mean() for row in (out - x).square()]).sum(), False),
     ],
 )
-def test_a_sum_over_the_batch_is_noticed(loss, warns, capfd):
+def test_an_undeclared_summed_loss_causes_a_warning(loss, warns, capfd):
     def rank_program(comm):
         model = nn.Linear(3, 3)
         with attach(model, comm=comm):
@@ -90,7 +90,7 @@ def test_a_sum_over_the_batch_is_noticed(loss, warns, capfd):
         ),
     ],
 )
-def test_means_and_sums_are_not_mixed(first, then, message):
+def test_mixing_mean_and_summed_losses_is_refused(first, then, message):
     def rank_program(comm):
         with pytest.raises(UsageError, match=message):
             then(attach(nn.Linear(1, 1), comm=comm, loss=first), comm)

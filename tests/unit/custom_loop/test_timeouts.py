@@ -99,7 +99,7 @@ def test_the_node_of_a_lost_heartbeat_is_blamed(job):
     assert job.failed == ["c"]
 
 
-def test_the_defaults_are_those_of_torch(monkeypatch):
+def test_the_default_timeouts_match_those_of_torch(monkeypatch):
     assert group_timeouts.torch_timeout_s() == dist.constants.default_pg_timeout.total_seconds()
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     nccl = dist.constants.default_pg_nccl_timeout or timedelta(minutes=10)  # None without NCCL

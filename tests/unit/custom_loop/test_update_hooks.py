@@ -33,7 +33,7 @@ def noise(*seed):
     return torch.randn(16, 20, generator=torch.Generator().manual_seed(hash(seed) % 2**31))
 
 
-def test_one_file_registers_optimizer_hooks():
+def test_only_the_hooks_module_registers_optimizer_hooks():
     folder = Path(hpctrain.__file__).parent / "custom_loop"
     pattern = re.compile(r"register_\w*(step|state_dict)_(pre|post)_hook")
     assert [f.name for f in folder.rglob("*.py") if pattern.search(f.read_text())] == ["hooks.py"]
@@ -48,7 +48,7 @@ class Subclass(SGD):
         return super().step(closure)
 
 
-def test_events_come_in_the_written_order():
+def test_update_events_fire_in_the_expected_order():
     model, (_, other) = two_weights()
     given, scaler, events = Subclass([model[0]]), torch.amp.GradScaler("cpu"), []
 
@@ -94,7 +94,7 @@ def test_events_come_in_the_written_order():
         "(ba)|(a|b)(a)|(ba)|(ba)|",
     ],
 )
-def test_steps_are_combined_into_updates(updates):
+def test_steps_of_several_optimizers_are_grouped_into_updates(updates):
     """A step outside the parentheses was not expected, and | ends a batch."""
     model, optimizers = two_weights()
     log = []
@@ -119,7 +119,7 @@ def test_steps_are_combined_into_updates(updates):
 @pytest.mark.slow
 @pytest.mark.parametrize("n_given", [1, 2])
 @pytest.mark.parametrize("late", [0, 1])
-def test_the_period_holds_while_an_optimizer_has_not_started(late, n_given):
+def test_the_sync_period_is_kept_while_one_optimizer_has_not_yet_stepped(late, n_given):
     def rank_program(comm):
         model, optimizers = two_weights()
         equal = []
@@ -211,7 +211,7 @@ def test_gradients_that_are_only_delayed_do_not_count_as_discarded(tmp_path):
 
 
 @pytest.mark.parametrize("result", [torch.Tensor.item, lambda loss: None, lambda loss: loss])
-def test_a_closure_passes_the_checks_of_attach(result):
+def test_a_closures_loss_is_averaged_and_checked_for_nan(result):
     def rank_program(comm):
         model, (optimizer, _) = two_weights()
 
@@ -277,7 +277,7 @@ def test_a_perturbation_inside_a_step_is_not_taken_for_loaded_weights():
     )
 
 
-def test_a_second_optimizer_cannot_train_what_the_rules_do_not_know():
+def test_a_second_optimizer_may_not_train_parameters_frozen_at_reconcile():
     def rank_program(comm):
         model, (first, second) = two_weights()
         model[1].requires_grad_(False)
@@ -353,7 +353,7 @@ def hooks_and_patches(model, optimizers):
 
 
 @pytest.mark.parametrize("entry_point", ["attach", "reconcile", "track"])
-def test_a_refused_setup_can_be_repeated_and_the_end_leaves_nothing(entry_point, tmp_path):
+def test_a_refused_setup_can_be_retried_and_no_hook_remains_at_the_end(entry_point, tmp_path):
     (tmp_path / "file").touch()
     scripts = [two_weights() for _ in range(1 if entry_point == "track" else 2)]
     before = [hooks_and_patches(*script) for script in scripts]
@@ -384,7 +384,9 @@ def test_a_refused_setup_can_be_repeated_and_the_end_leaves_nothing(entry_point,
 
 
 @pytest.mark.parametrize(("metric", "is_kept"), [("euclidean", True), ("optimizer", False)])
-def test_half_a_measurement_is_resumed_only_in_its_own_metric(tmp_path, metric, is_kept):
+def test_a_partial_noise_measurement_is_resumed_only_with_the_same_metric(
+    tmp_path, metric, is_kept
+):
     def train_one_step(comm, diversity):
         model = torch.nn.Linear(2, 1)
         optimizer = torch.optim.AdamW(model.parameters())

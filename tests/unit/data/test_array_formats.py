@@ -87,7 +87,7 @@ def write_drawn_file(rng, form, path, shape):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMATS)
-def test_samples_of_drawn_files_equal_those_of_xarray_or_h5py(form):
+def test_randomly_generated_files_are_read_as_xarray_or_h5py_reads_them(form):
     for seed in range(30):
         rng = np.random.default_rng([FORMATS.index(form), seed])
         shape = tuple(rng.integers(1, 5, rng.integers(0, 3)).tolist())
@@ -109,7 +109,7 @@ def test_samples_of_drawn_files_equal_those_of_xarray_or_h5py(form):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.zarr:fields/v", "a.zarr/fields/v"])
-def test_the_zeros_of_a_plain_zarr_array_are_no_gaps(name):
+def test_zeros_in_a_plain_zarr_array_are_not_treated_as_missing_values(name):
     import zarr
 
     values = np.eye(10, dtype="f4")
@@ -119,7 +119,7 @@ def test_the_zeros_of_a_plain_zarr_array_are_no_gaps(name):
     assert np.array_equal(read_all(data.train)[1], values[data.train.rows])
 
 
-def test_only_packed_hdf5_needs_xarray(monkeypatch):
+def test_hdf5_needs_xarray_only_for_variables_with_a_scale_factor(monkeypatch):
     monkeypatch.setitem(sys.modules, "xarray", None)
     values = np.ones((10, 2), "f4")
     neutral = {"_FillValue": -999.0, "scale_factor": 1.0, "missing_value": "N/A"}
@@ -220,7 +220,7 @@ def test_no_read_of_a_chunked_dataset_spans_several_chunks(monkeypatch):
 
 
 @pytest.mark.parametrize(("rows_per_chunk", "n_warnings"), [(1, 0), (4, 0), (100, 1)])
-def test_long_chunks_get_one_warning_with_the_remedy(rows_per_chunk, n_warnings):
+def test_chunks_that_span_many_samples_get_one_warning_with_the_remedy(rows_per_chunk, n_warnings):
     with h5py.File("a.h5", "w") as file:
         file.create_dataset("x", (999, 64, 64), "f4", chunks=(rows_per_chunk, 8, 8), compression=1)
     warnings = load_arrays(inputs="a.h5:x", targets="a.h5:x").warnings
@@ -239,7 +239,7 @@ def test_long_chunks_get_one_warning_with_the_remedy(rows_per_chunk, n_warnings)
         (".", b"", "is a folder, but no Zarr store"),
     ],
 )
-def test_another_format_is_named(name, start, cause):
+def test_an_unsupported_file_format_is_named_in_the_error(name, start, cause):
     if start:
         Path(name).write_bytes(start + bytes(100))
     with pytest.raises(DataError, match=cause):
@@ -257,7 +257,7 @@ def test_a_truncated_netcdf3_file_is_refused():
 
 
 @pytest.mark.slow
-def test_blosc_is_read_with_hdf5plugin_and_named_without_it():
+def test_blosc_is_read_with_hdf5plugin_and_gives_install_advice_without_it():
     import hdf5plugin
 
     hdf5plugin.register()  # in place of netCDF4's filters, with which h5py cannot write

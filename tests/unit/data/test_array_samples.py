@@ -46,7 +46,9 @@ def with_gaps(values):
         ({"inputs": "first", "targets": "last", "channels_last": "targets"}, (3, 4, 5), (2, 4, 5)),
     ],
 )
-def test_lists_and_channels_last_put_the_channels_first(keys, input_shape, target_shape):
+def test_variable_lists_and_channels_last_arrays_become_channels_first(
+    keys, input_shape, target_shape
+):
     write_hdf5("a.h5", field=normal(9, 4, 5), first=normal(9, 3, 4, 5), last=normal(9, 4, 5, 2))
     names = {key: np.char.add("a.h5:", keys[key]).tolist() for key in PLAIN}
     spec = load_arrays(**keys | names).spec
@@ -60,7 +62,7 @@ def test_tokens_with_an_unused_fill_value_stay_ids_for_a_built_in_model():
     assert (spec.task, spec.input_dtype) == ("language", "int64")
 
 
-def test_a_short_last_axis_gets_a_hint():
+def test_a_short_last_axis_gets_a_channels_last_hint():
     write_hdf5("a.h5", x=normal(9, 8, 8, 2), y=normal(9))
     assert "data.channels_last = true" in load_arrays(**PLAIN).hint
     assert not load_arrays(**PLAIN, channels_last=True).hint
@@ -82,7 +84,7 @@ def test_the_loss_refuses_another_order_of_axes_but_not_merged_axes():
         per_sample_loss(torch.nn.Identity(), spec, values, values.movedim(1, -1))
 
 
-def test_the_loss_warns_once_of_a_sequence_in_other_pieces(capsys):
+def test_the_loss_warns_once_if_outputs_and_targets_match_only_when_flattened(capsys):
     spec = Spec("regression", (10, 6), "float32", 60)
     values = torch.arange(60.0).reshape(1, 10, 6)
     for _ in range(2):
@@ -90,7 +92,7 @@ def test_the_loss_warns_once_of_a_sequence_in_other_pieces(capsys):
     assert capsys.readouterr().err.count("Both are flattened") == 1
 
 
-def test_statistics_are_those_of_the_training_rows_without_their_gaps(monkeypatch):
+def test_statistics_come_from_the_training_rows_and_skip_missing_values(monkeypatch):
     monkeypatch.setattr(statistics, "_BLOCK_VALUES", 16)
     values = normal(20, 2, 3, 4) + np.array([1e5, 3])[:, None, None]
     values[:, 1, 0, 0] = np.nan
@@ -106,14 +108,14 @@ def test_statistics_are_those_of_the_training_rows_without_their_gaps(monkeypatc
         load_arrays(**PLAIN, standardize=True, std=[1.0])
 
 
-def test_nan_is_no_gap_unless_it_is_declared():
+def test_nan_is_refused_unless_it_is_declared_as_the_fill_value():
     write_hdf5("a.h5", x=with_gaps(normal(10)), y=np.full(10, np.nan))
     with pytest.raises(DataError, match="a.h5:y holds inf or NaN that are not declared"):
         load_arrays(inputs="a.h5:x", targets=["a.h5:x", "a.h5:y"])
 
 
 @pytest.mark.parametrize("shape", [(30,), (30, 2, 2)])
-def test_integer_labels_with_gaps_stay_classes(shape):
+def test_integer_labels_with_missing_values_stay_classes(shape):
     labels = np.resize(np.array([0, 1, 2, 255], "u1"), shape)
     write_hdf5("a.h5", x=normal(30, 2, 2), y=(labels, {"_FillValue": np.uint8(255)}))
     data = load_arrays(**PLAIN, standardize=True)
@@ -123,7 +125,7 @@ def test_integer_labels_with_gaps_stay_classes(shape):
 
 
 @pytest.mark.parametrize("fill_value", [np.nan, -999.0])
-def test_float_label_maps_with_gaps_are_classes_on_request(fill_value):
+def test_float_label_maps_with_missing_values_become_classes_on_request(fill_value):
     labels = np.resize([0, 1, 2, fill_value], (30, 2, 2))
     write_hdf5("a.h5", x=normal(30, 2, 2), y=(labels, {"_FillValue": fill_value}))
     data = load_arrays(**PLAIN, task="classification")
@@ -132,30 +134,30 @@ def test_float_label_maps_with_gaps_are_classes_on_request(fill_value):
 
 
 @pytest.mark.parametrize("attributes", [{"missing_value": False}, {"_Unsigned": [1, 2]}])
-def test_attributes_with_another_meaning_leave_labels_alone(attributes):
+def test_unrelated_attributes_do_not_change_how_labels_are_read(attributes):
     write_hdf5("a.h5", x=normal(10, 2), y=(np.arange(10) % 2, attributes))
     assert load_arrays(**PLAIN).spec == Spec("classification", (2,), "float32", 2)
 
 
-def test_a_built_in_model_gets_the_unrounded_mean_for_a_gap_among_integers():
+def test_a_missing_integer_input_becomes_the_unrounded_mean_for_a_built_in_model():
     write_hdf5("a.h5", x=[[0], [1]], y=normal(2), held_out=([[-1], [1]], {"_FillValue": -1}))
     config = ArrayFiles(**PLAIN, test_inputs="a.h5:held_out", test_targets="a.h5:y")
     assert read_all(load(config.with_input_target_pairs()).test)[0].tolist() == [[0.5], [1]]
 
 
-def test_ids_whose_padding_is_a_gap_get_a_hint_that_keeps_them_ids():
+def test_ids_padded_with_the_fill_value_get_a_hint_to_turn_decoding_off():
     write_hdf5("a.h5", x=([[3, 0]] * 10, {"_FillValue": 0}), y=normal(10))
     assert "data.decode = false" in load_arrays(**PLAIN).hint
     assert load_arrays(**PLAIN, decode=False).spec.input_dtype == "int64"
 
 
-def test_validation_files_need_the_channels_of_the_statistics():
+def test_standardizing_refuses_validation_files_with_other_channels():
     write_hdf5("a.h5", x=normal(4, 2, 3, 3), y=normal(4), other=normal(4, 4, 3, 3))
     with pytest.raises(DataError, match="same channels"):
         load_arrays(**PLAIN, test_inputs="a.h5:other", test_targets="a.h5:y", standardize=True)
 
 
-def test_pairs_span_the_hourly_files_of_wrf():
+def test_forecast_pairs_span_hourly_wrf_files():
     for hour in range(6):
         write_hdf5(f"wrfout_{hour}:00", T2=normal(1, 2), XTIME=[60.0 * hour])
     data = load_arrays(inputs="wrfout_*:T2", targets="wrfout_*:T2", lead=1)
@@ -188,7 +190,7 @@ def test_integers_stay_ids_for_a_custom_model_and_are_floats_for_a_built_in_one(
         ([[None] * 3, [None] * 3], [0, 1, 3, 4]),
     ],
 )
-def test_pairs_span_files_only_where_time_continues(times, first_rows):
+def test_forecast_pairs_span_files_only_where_time_is_contiguous(times, first_rows):
     for number, rows in enumerate(np.split(np.arange(6.0), len(times))):
         coordinate = {} if None in times[number] else {"time": times[number]}
         write_hdf5(f"{number}.h5", x=rows, **coordinate)
@@ -220,7 +222,7 @@ def test_each_file_may_count_time_from_its_own_start(form):
         load_arrays(inputs="*.data:turned", targets="*.data:turned", lead=1)
 
 
-def test_a_computed_split_holds_each_row_once_and_a_begun_run_keeps_its_own(monkeypatch):
+def test_a_lazy_split_holds_each_row_once_and_a_resumed_run_keeps_its_split(monkeypatch):
     write_hdf5("a.h5", x=np.arange(50.0)[:, None], y=normal(50))
     _, released = train_test_split(None, 50, 0.2)
     assert np.array_equal(load_arrays(**PLAIN).test.rows, released)
@@ -237,7 +239,7 @@ def test_a_computed_split_holds_each_row_once_and_a_begun_run_keeps_its_own(monk
 
 
 @pytest.mark.slow
-def test_gaps_count_in_no_rmse_on_any_number_of_ranks_and_predict_agrees():
+def test_rmse_skips_missing_values_on_any_number_of_ranks_and_predict_agrees():
     values = 280 + 5 * normal(31, 3, 4)
     values[np.random.default_rng(1).random(values.shape) < 0.3] = np.nan
     values[[4, 29]] = np.nan
@@ -250,7 +252,7 @@ def test_gaps_count_in_no_rmse_on_any_number_of_ranks_and_predict_agrees():
 
 
 @pytest.mark.slow
-def test_predict_answers_in_the_units_and_axes_of_the_files():
+def test_predictions_have_the_units_and_axes_of_the_files():
     u, v = normal(2, 30, 3, 3)
     targets = np.stack([1000 + 50 * u, v / 10], axis=-1)
     write_hdf5("a.h5", u=u + 1e5, v=v, y=targets)

@@ -66,7 +66,7 @@ def test_all_array_formats_load_the_same_samples(folder):
 
 
 @pytest.mark.slow
-def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
+def test_regression_on_hdf5_has_the_same_losses_on_any_number_of_ranks(folder, tmp_path):
     def train(ranks, workers):
         tree = {
             "data": {
@@ -93,7 +93,7 @@ def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
 
 @pytest.mark.parametrize("held_as", ["u2", "u4", ">i8", ">u2", "?"])
 @pytest.mark.parametrize("shape", [(N,), (N, 1)])
-def test_labels_of_any_integers_are_classes(held_as, shape, folder, tmp_path):
+def test_labels_of_any_integer_dtype_are_classes(held_as, shape, folder, tmp_path):
     """Keras saves them as (N, 1)."""
     classes = 2 if held_as == "?" else 3
     labels = np.arange(N) % classes
@@ -150,7 +150,7 @@ def test_suspicious_targets_get_a_hint(targets, question, folder, tmp_path):
 
 
 def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
-    """Sorted by class, of which a short run takes the first ones."""
+    """The data are sorted by class, and a short run takes only the first samples."""
     np.save(tmp_path / "x.npy", np.zeros((300, 4)))
     np.save(tmp_path / "y.npy", np.arange(300) // 100)
     np.save(tmp_path / "two.npy", np.arange(300) // 150)
@@ -171,7 +171,7 @@ def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
     assert fewer == "3 classes; 1 of them without a validation sample"
 
 
-def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
+def test_nan_inputs_are_reported_before_the_first_update(folder, tmp_path):
     inputs = np.load(folder / "x.npy")
     inputs[::7, 1] = np.nan
     np.save(tmp_path / "x.npy", inputs)
@@ -191,20 +191,20 @@ def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
         )
 
 
-def test_a_value_that_is_no_class_is_named(folder, tmp_path):
+def test_fractional_class_labels_are_refused(folder, tmp_path):
     np.save(tmp_path / "y.npy", np.arange(N) / 2)
     keys = {"inputs": "x.npy", "targets": str(tmp_path / "y.npy"), "task": "classification"}
     with pytest.raises(DataError, match="targets that are not classes"):
         load(folder, **keys).train.batch(np.arange(24), 0)
 
 
-def test_hdf5_is_read_where_the_file_system_gives_no_lock(folder):
+def test_hdf5_is_read_even_if_the_file_cannot_be_locked(folder):
     with open(folder / "flow.h5", "rb") as locked:
         fcntl.flock(locked, fcntl.LOCK_EX)
         assert len(load(folder, inputs="flow.h5:fields/u", targets="flow.h5:force").train) == 24
 
 
-def test_rows_that_a_damaged_file_does_not_give_are_named(folder, tmp_path):
+def test_a_damaged_file_gives_an_error_with_the_unreadable_rows(folder, tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
         dataset = file.create_dataset("x", data=np.ones((N, 4)), chunks=(5, 4), fletcher32=True)
         file["y"] = np.ones(N)
@@ -219,7 +219,7 @@ def test_rows_that_a_damaged_file_does_not_give_are_named(folder, tmp_path):
         data.train.batch(np.arange(24), 0)
 
 
-def test_rows_of_integers_are_tokens_where_the_inputs_are_too(tmp_path):
+def test_integer_inputs_and_targets_are_treated_as_tokens(tmp_path):
     np.save(tmp_path / "tokens.npy", np.arange(N).reshape(N, 1))
     keys = {"inputs": "tokens.npy", "targets": "tokens.npy"}
     assert load(tmp_path, n_outputs=N, **keys).spec.task == "language"
@@ -228,7 +228,7 @@ def test_rows_of_integers_are_tokens_where_the_inputs_are_too(tmp_path):
 
 
 @pytest.mark.parametrize("held_as", [">f4", ">c8", "c16"])
-def test_inputs_keep_their_values(held_as, folder, tmp_path):
+def test_input_values_survive_the_dtype_conversion(held_as, folder, tmp_path):
     values = (np.arange(4 * N).reshape(N, 4) * (1 + 2j if "c" in held_as else 1)).astype(held_as)
     np.save(tmp_path / "values.npy", values)
     data = load(folder, inputs=str(tmp_path / "values.npy"), targets="classes.npy")
@@ -265,7 +265,7 @@ def test_invalid_data_is_rejected_with_its_cause(inputs, targets, message, folde
         load(folder, inputs="x.npy", targets="x.npy", test_inputs="x.npy")
 
 
-def test_a_file_that_becomes_shorter_under_a_run_is_an_error(tmp_path):
+def test_a_file_truncated_during_a_run_raises_a_data_error(tmp_path):
     np.save(tmp_path / "x.npy", np.zeros((999, 9)))
     np.save(tmp_path / "y.npy", np.arange(999) % 2)
     data = load(tmp_path, inputs="x.npy", targets="y.npy")

@@ -20,7 +20,7 @@ def by_hand(image: np.ndarray, top: int, left: int, mirrored: bool) -> np.ndarra
     return cropped[:, :, ::-1] if mirrored else cropped
 
 
-def test_equals_numpys_padding_image_by_image():
+def test_crop_and_flip_match_a_per_image_numpy_reference():
     samples = np.arange(100, 160)
     got = random_crop_and_flip(IMAGES, 5, 2, samples)
     for image, result, *drawn in zip(
@@ -31,7 +31,7 @@ def test_equals_numpys_padding_image_by_image():
 
 
 @given(st.lists(st.integers(0, 59), min_size=0, max_size=20), st.integers(0, 3))
-def test_a_sample_is_augmented_alike_in_whatever_batch(chosen, epoch):
+def test_the_augmentation_of_a_sample_does_not_depend_on_its_batch(chosen, epoch):
     samples = InMemoryArrayDataset(
         IMAGES, np.zeros(60, np.uint8), (1.0, 2.0, 3.0), (3.0, 5.0, 7.0), 9
     )
@@ -41,7 +41,7 @@ def test_a_sample_is_augmented_alike_in_whatever_batch(chosen, epoch):
     assert torch.equal(together, torch.cat([torch.empty(0, 3, 9, 11), *alone]))
 
 
-def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
+def test_crop_offsets_are_uniform_and_vary_with_seed_epoch_and_sample():
     samples = np.arange(90_000)
     top, left, mirrored = sample_crop_flip_params(0, 0, samples)
     expected = len(samples) / (2 * PAD + 1)
@@ -56,7 +56,7 @@ def test_draws_are_uniform_and_change_with_seed_epoch_and_sample():
         assert abs((other[0] == top).mean() - 1 / 9) < 0.01
 
 
-def test_batches_are_copies():
+def test_modifying_a_batch_does_not_change_the_dataset():
     before = IMAGES.copy()
     samples = InMemoryArrayDataset(IMAGES, np.zeros(60, np.uint8))
     samples.batch(np.arange(5), 0)[0].zero_()

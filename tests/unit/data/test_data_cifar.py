@@ -21,7 +21,7 @@ def train(tmp_path) -> np.ndarray:
 
 @pytest.mark.parametrize("ending", ["", ".tar", ".tar.gz", ".tar.bz2", ".tar.xz"])
 @pytest.mark.parametrize("below", ["", "cifar10"])
-def test_folder_and_archives(tmp_path, train, ending, below):
+def test_cifar_loads_from_a_folder_or_an_archive(tmp_path, train, ending, below):
     folder = tmp_path / "cifar-10-batches-bin"
     (tmp_path / below).mkdir(exist_ok=True)
     if ending:
@@ -51,20 +51,20 @@ def test_limits_take_the_first_records(tmp_path, train, archive):
     assert data.train.labels().tolist() == train[:9, 0].tolist()
 
 
-def test_a_missing_set_lists_every_place(tmp_path):
+def test_a_missing_dataset_error_lists_every_searched_path(tmp_path):
     with pytest.raises(DataError) as caught:
         load(CifarBinary(root=str(tmp_path)))
     for name in ("cifar-10-batches-bin", "cifar10/cifar-10-binary.tar.xz"):
         assert f"  {tmp_path}/{name}\n" in str(caught.value)
 
 
-def test_the_version_that_torchvision_fetches_is_named(tmp_path):
+def test_the_python_version_of_cifar_is_refused_with_advice(tmp_path):
     (tmp_path / "cifar-10-batches-py").mkdir()
     with pytest.raises(DataError, match=r"for Python.*Fetch the binary version"):
         load(CifarBinary(root=str(tmp_path)))
 
 
-def test_a_folder_without_one_file(tmp_path, train):
+def test_a_missing_batch_file_is_named_in_the_error(tmp_path, train):
     (tmp_path / "cifar-10-batches-bin" / "data_batch_2.bin").unlink()
     with pytest.raises(DataError, match="data_batch_2.bin not found"):
         load(CifarBinary(root=str(tmp_path), **SMALL))
@@ -72,7 +72,7 @@ def test_a_folder_without_one_file(tmp_path, train):
 
 @pytest.mark.parametrize("archive", [False, True])
 @pytest.mark.parametrize("cut_bytes", [100, CIFAR_RECORD_BYTES])
-def test_a_cut_file(tmp_path, train, archive, cut_bytes):
+def test_a_truncated_batch_file_is_refused(tmp_path, train, archive, cut_bytes):
     path = tmp_path / "cifar-10-batches-bin"
     file = path / "data_batch_2.bin"
     file.write_bytes(file.read_bytes()[:-cut_bytes])
@@ -96,7 +96,7 @@ def test_a_label_out_of_range_names_record_and_byte(tmp_path, train, archive):
 
 @pytest.mark.parametrize("ending", [".tar", ".tar.gz", ".tar.xz"])
 @pytest.mark.parametrize("fraction", [0.0, 0.3, 0.8])
-def test_a_truncated_archive(tmp_path, train, ending, fraction):
+def test_a_truncated_archive_is_refused(tmp_path, train, ending, fraction):
     path = tmp_path / f"c{ending}"
     pack(tmp_path / "cifar-10-batches-bin", path)
     path.write_bytes(path.read_bytes()[: int(path.stat().st_size * fraction)])
@@ -104,7 +104,7 @@ def test_a_truncated_archive(tmp_path, train, ending, fraction):
         load(CifarBinary(path=str(path), **SMALL))
 
 
-def test_an_archive_of_something_else(tmp_path):
+def test_an_archive_without_cifar_files_is_refused(tmp_path):
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder" / "readme").write_text("x" * 50_000)
     pack(tmp_path / "folder", tmp_path / "c.tar.gz")

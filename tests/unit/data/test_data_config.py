@@ -22,13 +22,13 @@ ADAPTER = TypeAdapter(DataConfig)
         ({"kind": "my.module:make", "args": {"n": 3}}, CustomData),
     ],
 )
-def test_kind_selects_the_member_and_survives_a_round_trip(tree, member):
+def test_kind_selects_the_config_class_and_survives_a_round_trip(tree, member):
     config = ADAPTER.validate_python(tree)
     assert type(config) is member
     assert ADAPTER.validate_python(config.model_dump()) == config
 
 
-def test_an_unknown_kind_lists_the_members():
+def test_an_unknown_kind_lists_the_allowed_kinds():
     with pytest.raises(ValidationError) as caught:
         ADAPTER.validate_python({"kind": "cifar"})
     for name in ("digits", "idx", "cifar-binary", "text", "libsvm", "synthetic", "module:function"):

@@ -129,7 +129,7 @@ def config(name: str, **keys) -> CustomData:
     return CustomData(kind=f"users_data:{name}", **keys)
 
 
-def test_classification_by_classes():
+def test_a_dataset_with_classes_is_loaded_as_classification_and_split():
     data = load(config("pictures"))
     assert data.spec == Spec("classification", (1, 2, 2), "float32", 3)
     assert (len(data.train), len(data.test)) == (24, 6)
@@ -141,7 +141,7 @@ def test_classification_by_classes():
     assert sorted([*inputs[:, 0, 0, 0].tolist(), *test_ids.tolist()]) == list(range(30))
 
 
-def test_regression_language_and_arguments():
+def test_regression_and_language_tasks_are_inferred_and_args_are_passed():
     data = load(config("regression", args={"n": 40}))
     assert data.spec == Spec("regression", (3,), "float32", 1)
     assert data.train.batch(np.arange(4), 0)[1].shape == (4, 1)
@@ -173,12 +173,12 @@ def test_pictures_without_a_transform_are_on_the_scale_0_to_1(mode, channels, mo
     assert targets.dtype == torch.int64
 
 
-def test_a_pair_is_train_and_test():
+def test_two_returned_datasets_become_the_train_and_test_sets():
     data = load(config("pair", limit_test=4))
     assert (len(data.train), len(data.test)) == (30, 4)
 
 
-def test_what_random_split_returns_is_a_pair():
+def test_the_result_of_random_split_becomes_the_train_and_test_sets():
     data = load(config("split", n_outputs=2))
     assert (len(data.train), len(data.test)) == (7, 3)
 
@@ -243,7 +243,7 @@ def test_held_out_targets_of_another_length_are_refused():
         data.test.batch(np.arange(4), 0)
 
 
-def test_a_module_that_does_not_exist():
+def test_a_missing_module_gives_a_pythonpath_hint():
     with pytest.raises(ConfigError, match=r"No module named 'no_such_module'.*PYTHONPATH"):
         load(CustomData(kind="no_such_module:f"))
 
@@ -276,12 +276,12 @@ def test_an_unreadable_item_is_named_with_a_remedy(workers, tmp_path, monkeypatc
         ("ragged", r"item 1 has shapes \[\(2,\), \(\)\], item 0 has"),
     ],
 )
-def test_the_item_that_fits_no_batch_is_named(name, message):
+def test_an_item_that_cannot_be_collated_is_named_in_the_error(name, message):
     with pytest.raises(DataError, match=message):
         load(config(name, n_outputs=2)).train.batch(np.arange(8), 0)
 
 
-def test_wrong_items_are_named_when_they_come():
+def test_a_bad_target_or_shape_is_reported_when_its_batch_is_read():
     data = load(config("points", args={"bad": 4}, n_outputs=3))
     part = data.train if 4 in data.train.rows else data.test
     with pytest.raises(DataError, match=r"item 4 has target 7, which is not in 0\.\.2"):

@@ -11,14 +11,14 @@ from hpctrain.data.spec import Spec
 from tests.support.data_files import load
 
 
-def test_the_file_holds_what_scikit_learn_has_in_the_same_order():
+def test_the_bundled_digits_equal_those_of_scikit_learn():
     pixels, labels = load_digits(return_X_y=True)
     for actual, expected in zip(digits._read_digits(), (pixels, labels), strict=True):
         assert actual.dtype == np.uint8
         np.testing.assert_array_equal(actual, expected)
 
 
-def test_all_digits_scaled_and_split_by_class():
+def test_the_digits_are_scaled_and_their_split_is_stratified():
     data = load(Digits())
     assert data.spec == Spec("classification", (1, 8, 8), "float32", 10)
     assert (len(data.train), len(data.test)) == (1438, 359)
@@ -33,7 +33,7 @@ def test_all_digits_scaled_and_split_by_class():
     assert abs(fractions - 0.2).max() < 0.01
 
 
-def test_the_seed_plays_no_part_and_limits_take_the_beginning():
+def test_the_split_ignores_the_seed_and_limits_take_the_first_samples():
     full, limited = load(Digits(), seed=1), load(Digits(limit_train=30, limit_test=5), seed=2)
     assert (len(limited.train), len(limited.test)) == (30, 5)
     np.testing.assert_array_equal(limited.train.inputs, full.train.inputs[:30])

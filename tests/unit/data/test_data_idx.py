@@ -16,7 +16,7 @@ from tests.support.data_files import idx_bytes, load, load_on, random_images, wr
 IMAGES, LABELS = "train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"
 
 
-def test_reads_plain_and_compressed_and_normalises_by_the_training_set(tmp_path):
+def test_plain_and_gzip_files_are_read_and_normalized_by_the_training_set(tmp_path):
     arrays = write_mnist(tmp_path)
     data = load(Idx(root=str(tmp_path)))
     assert data.spec == Spec("classification", (1, 6, 5), "float32", 10)
@@ -32,7 +32,7 @@ def test_reads_plain_and_compressed_and_normalises_by_the_training_set(tmp_path)
     np.testing.assert_allclose(test_images[0, 0].numpy(), expected, atol=1e-6)
 
 
-def test_given_moments_limits_and_other_names(tmp_path):
+def test_custom_mean_std_limits_and_file_names_are_applied(tmp_path):
     arrays = write_mnist(tmp_path)
     (tmp_path / "mnist").rename(tmp_path / "other")
     (tmp_path / "other" / IMAGES).unlink()
@@ -49,7 +49,7 @@ def test_given_moments_limits_and_other_names(tmp_path):
     np.testing.assert_allclose(images[:, 0].numpy(), expected, atol=1e-6)
 
 
-def test_files_as_other_tools_leave_them(tmp_path):
+def test_file_layouts_of_other_download_tools_are_accepted(tmp_path):
     """torchvision's folder, a name with a dot, and .gz that a browser has unpacked."""
     arrays = write_mnist(tmp_path)
     folder = tmp_path / "mnist"
@@ -62,7 +62,7 @@ def test_files_as_other_tools_leave_them(tmp_path):
     assert (len(data.train), len(data.test)) == (40, 12)
 
 
-def test_images_with_channels(tmp_path):
+def test_multichannel_images_are_normalized_per_channel(tmp_path):
     arrays = write_mnist(tmp_path)
     for name in ("train-images-idx3-ubyte", "t10k-images-idx3-ubyte"):
         colour = random_images(len(arrays[name]), (2, 6, 5))
@@ -83,7 +83,7 @@ def test_augmentation_touches_training_images_only(tmp_path):
     assert other.test.batch(indices, 0)[0].equal(plain.test.batch(indices, 0)[0])
 
 
-def test_a_missing_file_lists_every_place_and_what_to_do(tmp_path, monkeypatch):
+def test_a_missing_file_error_lists_the_searched_paths_and_the_remedy(tmp_path, monkeypatch):
     write_mnist(tmp_path)
     (tmp_path / "mnist" / IMAGES).unlink()
     monkeypatch.setenv("HPCTRAIN_DATA", str(tmp_path))
@@ -95,7 +95,7 @@ def test_a_missing_file_lists_every_place_and_what_to_do(tmp_path, monkeypatch):
     assert "data.train_images" in str(caught.value)
 
 
-def test_the_root_is_the_key_else_the_variable_and_then_the_working_directory(
+def test_the_root_comes_from_the_key_then_the_variable_then_the_working_directory(
     tmp_path, monkeypatch
 ):
     write_mnist(tmp_path)
@@ -149,7 +149,7 @@ def test_a_flipped_bit_in_a_gz_is_found(tmp_path):
         load(Idx(root=str(tmp_path)))
 
 
-def test_no_gz_at_all(tmp_path):
+def test_an_html_page_saved_as_gz_is_refused(tmp_path):
     write_mnist(tmp_path)
     (tmp_path / "mnist" / IMAGES).write_bytes(b"<html>404</html>")
     with pytest.raises(DataError, match="starts with bytes 3c 68"):
@@ -193,7 +193,7 @@ def test_trailing_bytes_in_a_gz_are_rejected(tmp_path):
         ({"augment": "crop-flip"}, "shifts by 4 pixels; the images have 6x4"),
     ],
 )
-def test_keys_that_do_not_fit_the_images(tmp_path, keys, wrong):
+def test_settings_that_do_not_fit_the_images_are_refused(tmp_path, keys, wrong):
     write_mnist(tmp_path)
     for name, count in (("train-images-idx3-ubyte", 40), ("t10k-images-idx3-ubyte", 12)):
         (tmp_path / "mnist" / name).write_bytes(idx_bytes(np.zeros((count, 6, 4))))
@@ -206,7 +206,7 @@ def test_keys_that_do_not_fit_the_images(tmp_path, keys, wrong):
 @pytest.mark.parametrize(
     ("folder", "mean", "std"), [("mnist", 0.1307, 0.3081), ("fashion-mnist", 0.2860, 0.3530)]
 )
-def test_the_real_sets(data_root, folder, mean, std):
+def test_the_real_datasets_have_the_known_size_mean_and_std(data_root, folder, mean, std):
     data = load(Idx(root=str(data_root), folder=folder))
     assert (len(data.train), len(data.test)) == (60_000, 10_000)
     assert data.nbytes == 70_000 * 785
@@ -214,7 +214,7 @@ def test_the_real_sets(data_root, folder, mean, std):
     assert data.train.std_C[0] / 255 == pytest.approx(std, abs=1e-4)
 
 
-def test_a_header_larger_than_the_memory_is_rejected(tmp_path):
+def test_a_header_that_declares_more_data_than_fits_in_memory_is_rejected(tmp_path):
     write_mnist(tmp_path)
     for name, sizes in ((IMAGES, [2**32 - 1] * 3), (LABELS, [2**32 - 1])):
         header = bytes([0, 0, 8, len(sizes)]) + np.array(sizes, ">u4").tobytes()

@@ -45,7 +45,7 @@ def load(folder, **keys):
 
 
 @pytest.mark.parametrize("augment", ["none", "crop-flip"])
-def test_workers_read_what_the_rank_would(augment, folder):
+def test_batches_are_the_same_with_and_without_workers(augment, folder):
     alone, shared = (load(folder, augment=augment, workers=n) for n in (0, 2))
     try:
         assert (len(alone.train), len(alone.test), alone.spec.n_outputs) == (22, 2, 2)
@@ -73,7 +73,7 @@ def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
 
 @pytest.mark.slow
 def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
-    """Also with a damaged image, and where a notebook leaves a folder between two jobs."""
+    """This holds with a damaged image, and with a notebook's folder added between two jobs."""
     images = shutil.copytree(folder / "train", tmp_path / "train")
     (images / "cat" / "3.png").write_bytes((images / "cat" / "3.png").read_bytes()[:60])
 
@@ -115,7 +115,7 @@ def test_invalid_data_is_rejected_with_its_cause(folder, tmp_path):
 
 @pytest.mark.parametrize("beside", ["", ".ipynb_checkpoints", "@eaDir", "a-new-one"])
 def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_path):
-    """They get no number, whenever they come: a run of several jobs can resume."""
+    """They never get a class index, so one that appears later does not prevent a resume."""
     shutil.copytree(folder / "train", tmp_path / "train")
     if beside:
         (tmp_path / "train" / beside).mkdir()
@@ -132,7 +132,7 @@ def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_pat
     assert np.bincount(data.train.labels()).tolist() == [12, 12]
 
 
-def test_links_back_to_a_folder_add_nothing(folder, tmp_path):
+def test_symlink_cycles_add_no_images(folder, tmp_path):
     shutil.copytree(folder / "train", tmp_path / "train")
     (tmp_path / "train" / "cat" / "all").symlink_to(tmp_path / "train" / "cat")
     (tmp_path / "train" / "dog" / "up").symlink_to("..")
@@ -172,7 +172,7 @@ def test_implausible_class_folders_are_rejected_before_the_first_step(folders, m
 
 
 def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
-    """It took hidden and empty folders for classes: its model has outputs for them."""
+    """That release counted hidden and empty folders as classes, so they have model outputs."""
     shutil.copytree(folder / "train", tmp_path / "train")
     (tmp_path / "train" / ".hidden").mkdir()
 
@@ -203,8 +203,8 @@ def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
     assert result.step == 6
 
 
-def test_damaged_images_end_no_run(folder, tmp_path, caplog):
-    """The next one of the class stands in, whoever reads and whatever was read before."""
+def test_a_damaged_image_is_replaced_by_the_next_of_its_class(folder, tmp_path, caplog):
+    """The replacement depends neither on the worker nor on the order of reading."""
     shutil.copytree(folder / "train", tmp_path / "train")
     intact = load(tmp_path, test="train", workers=0)
     rows = np.arange(24)
@@ -226,7 +226,7 @@ def test_damaged_images_end_no_run(folder, tmp_path, caplog):
     assert f"{names[3]}: cannot be read as an image" in caplog.text
 
 
-def test_a_short_run_has_images_of_all_classes(folder):
+def test_a_sample_limit_keeps_images_of_all_classes(folder):
     data = load(folder, test="train", workers=0, limit_train=5, limit_test=2)
     assert np.bincount(data.train.labels()).tolist() == [3, 2]
     assert data.test.labels().tolist() == [0, 1]
@@ -246,7 +246,7 @@ def test_a_scan_error_is_raised_on_every_rank_of_a_node(tmp_path):
 @pytest.mark.parametrize(
     ("ending", "held_as"), [("png", np.uint16), ("tif", np.uint16), ("ppm", np.int32)]
 )
-def test_sixteen_bits_of_grey_keep_their_shades(ending, held_as, tmp_path):
+def test_16_bit_grayscale_images_keep_their_shades(ending, held_as, tmp_path):
     shades = np.repeat(np.linspace(0, 65535, 40), 40).reshape(40, 40).astype(held_as)
     data = _one_of_each(tmp_path, ending, shades)
     pixels = data.train.read_raw_batch(np.arange(1), 0)[0][0].double()
@@ -254,13 +254,13 @@ def test_sixteen_bits_of_grey_keep_their_shades(ending, held_as, tmp_path):
     assert (pixels[:, 1:] > pixels[:, :-1]).all()
 
 
-def test_grey_without_a_known_white_is_refused(tmp_path):
+def test_32_bit_grayscale_images_are_refused(tmp_path):
     data = _one_of_each(tmp_path, "tif", np.full((40, 40), 0.5, np.float32))
     with pytest.raises(DataError, match=r"\.tif: its pixels are 32-bit .* convert the images"):
         data.train.batch(np.arange(1), 0)
 
 
-def test_an_image_that_pillow_takes_for_a_bomb_is_named(folder, monkeypatch):
+def test_an_image_above_pillows_pixel_limit_is_named_in_the_error(folder, monkeypatch):
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 100)
     with pytest.raises(DataError, match=r"cat/0\.png: cannot be read as an image: Image size"):
         load(folder, test="train", workers=0).train.batch(np.arange(1), 0)

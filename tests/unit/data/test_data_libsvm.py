@@ -31,14 +31,14 @@ def test_lines_become_dense_rows_and_labels_classes(tmp_path):
 
 
 @pytest.mark.parametrize("labels", [(-1, 1), (1, 2), (0, 1), (3, 7, 12), (-0.5, 0.5)])
-def test_any_set_of_labels_maps_to_0_to_c(tmp_path, labels):
+def test_arbitrary_labels_map_to_consecutive_class_indices(tmp_path, labels):
     config = write(tmp_path, "".join(f"{labels[i % len(labels)]} 1:{i}\n" for i in range(12)))
     data = load(config)
     assert data.spec.n_outputs == len(labels)
     assert data.train.labels().tolist() == [i % len(labels) for i in range(12)]
 
 
-def test_the_set_may_be_wider_than_what_occurs(tmp_path):
+def test_rows_are_zero_padded_to_the_number_of_features(tmp_path):
     (tmp_path / "t").write_text("-1 2:3\n+1 1:1\n")
     write(tmp_path, LINES)
     data = load(Libsvm(root=str(tmp_path), train="a", test="t"))
@@ -48,13 +48,13 @@ def test_the_set_may_be_wider_than_what_occurs(tmp_path):
     assert wide.train.batch(np.arange(4), 0)[0][:, 4:].abs().sum() == 0
 
 
-def test_counting_from_0(tmp_path):
+def test_feature_indices_can_start_at_zero(tmp_path):
     (tmp_path / "a").write_text("1 0:5 2:6\n2 1:7\n")
     data = load(Libsvm(root=str(tmp_path), train="a", test="a", first_index=0))
     assert data.train.batch(np.arange(2), 0)[0].tolist() == [[5, 0, 6], [0, 7, 0]]
 
 
-def test_a_part_is_held_out_by_class_and_limits_hold(tmp_path):
+def test_the_split_is_stratified_and_sample_limits_apply(tmp_path):
     (tmp_path / "a.bz2").write_bytes(
         bz2.compress("".join(f"{1 + (i % 10 == 0)} 1:{i + 1}\n" for i in range(200)).encode())
     )
@@ -89,14 +89,14 @@ def test_a_part_is_held_out_by_class_and_limits_hold(tmp_path):
         ("\xff 1:1", "is not a label"),
     ],
 )
-def test_a_malformed_line_is_named(tmp_path, line, wrong):
+def test_a_malformed_line_is_reported_with_its_number(tmp_path, line, wrong):
     (tmp_path / "a").write_text(f"-1 1:1\n\n{line}\n+1 1:1\n", encoding="latin-1")
     with pytest.raises(DataError, match=rf"a: line 3: .*{wrong}"):
         load_on(2, Libsvm(root=str(tmp_path), train="a", test="a"))
 
 
 @pytest.mark.parametrize("end", ["nan", "1,5", "1:", "x"])
-def test_a_mistake_behind_much_that_is_right_is_found(tmp_path, end):
+def test_a_mistake_at_the_end_of_a_very_long_line_is_found(tmp_path, end):
     """A pattern that backtracks through the pairs would never finish."""
     pairs = " ".join(f"{index}:{100 + index}" for index in range(1, 10_000))
     (tmp_path / "a").write_text(f"1 1:1\n2 {pairs} 10000:{end}\n")
@@ -104,13 +104,13 @@ def test_a_mistake_behind_much_that_is_right_is_found(tmp_path, end):
         load(Libsvm(root=str(tmp_path), train="a", test="a"))
 
 
-def test_an_index_beyond_the_width(tmp_path):
+def test_an_index_beyond_n_features_is_refused(tmp_path):
     (tmp_path / "a").write_text("1 1:1\n2 5:1\n")
     with pytest.raises(DataError, match=r"line 2: index 5 is beyond data.n_features = 4"):
         load(Libsvm(root=str(tmp_path), train="a", test="a", n_features=4))
 
 
-def test_a_label_that_training_lacks(tmp_path):
+def test_a_test_label_missing_from_training_is_refused(tmp_path):
     (tmp_path / "a").write_text("1 1:1\n2 1:1\n")
     (tmp_path / "t").write_text("# t\n2 1:1\n3 1:1\n")
     with pytest.raises(DataError, match=r"t: line 3: label 3 does not occur in .* are 1, 2"):
@@ -129,7 +129,7 @@ def test_a_label_that_training_lacks(tmp_path):
         ("".join(f"{i / 7} 1:1\n" for i in range(1500)), "1500 distinct label"),
     ],
 )
-def test_sets_that_cannot_be_classified(tmp_path, text, wrong):
+def test_data_unfit_for_classification_are_refused(tmp_path, text, wrong):
     (tmp_path / "a").write_text(text)
     with pytest.raises(DataError, match=wrong):
         load(Libsvm(root=str(tmp_path), train="a"))
@@ -145,7 +145,7 @@ def test_sets_that_cannot_be_classified(tmp_path, text, wrong):
         ("phishing", "", (8_844, 2_211, 68)),
     ],
 )
-def test_the_real_sets(data_root, train, test, shape):
+def test_the_real_datasets_have_the_known_shapes(data_root, train, test, shape):
     folder = data_root / "libsvm"
     data = load(Libsvm(root=str(folder), train=train, test=test))
     assert (len(data.train), len(data.test), *data.spec.input_shape) == shape
@@ -165,7 +165,7 @@ def test_continuous_labels_need_an_explicit_task(tmp_path):
 
 @pytest.mark.parametrize("task", ["classification", "regression"])
 def test_sparse_storage_gives_the_same_batches_as_dense(tmp_path, monkeypatch, task):
-    """A set that would take gigabytes as a dense one takes what is in it."""
+    """Sparse storage holds only the nonzero entries of a set that would take gigabytes."""
     draw = np.random.default_rng(0)
     lines = []
     for row in range(40):

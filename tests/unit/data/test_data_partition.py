@@ -39,7 +39,7 @@ def test_every_sample_is_in_exactly_one_part(labels, size, alpha):
         assert sorted(np.concatenate(parts).tolist()) == list(range(len(labels)))
 
 
-def test_label_pieces_are_contiguous_in_the_sorted_order_and_equal():
+def test_partition_by_label_gives_equal_contiguous_label_ranges():
     labels = np.random.default_rng(0).integers(0, 10, 1000)
     parts = partition_by_label(labels, 1000, 5)
     assert [len(part) for part in parts] == [200] * 5
@@ -47,7 +47,7 @@ def test_label_pieces_are_contiguous_in_the_sorted_order_and_equal():
     assert all(a[1] <= b[0] for a, b in zip(bounds, bounds[1:], strict=False))
 
 
-def test_alpha_decides_how_mixed_the_parts_are():
+def test_dirichlet_alpha_controls_the_label_skew():
     labels = np.arange(20_000) % 10
 
     def spread(alpha: float) -> float:
@@ -76,7 +76,7 @@ def test_dirichlet_needs_labels():
         partition_dataset(source, floats, 2, 0)
 
 
-def test_shards_of():
+def test_partition_dataset_applies_the_configured_partition():
     samples = InMemoryArrayDataset(np.zeros((6, 2), np.float32), np.array([1, 0, 1, 0, 1, 0]))
     assert partition_dataset(Digits(), samples, 2, 0) is None
     parts = partition_dataset(Digits(partition="shard"), samples, 2, 0)
@@ -89,7 +89,7 @@ def test_shards_of():
     assert [p.tolist() for p in parts] == [p.tolist() for p in expected]
 
 
-def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
+def test_the_schedule_length_counts_the_smaller_batches_of_exhausted_shards():
     tree = MLP | {"data": {"kind": "digits", "partition": "dirichlet", "alpha": 0.1}}
 
     def body(comm):
@@ -103,7 +103,7 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
     assert schedule == consumed < 30 * 50
 
 
-def test_hold_out_takes_its_share_of_every_class_and_never_changes():
+def test_the_train_test_split_is_stratified_and_deterministic():
     labels = np.array([0] * 50 + [1] * 30 + [2] * 20)
     train, test = train_test_split(labels, 100, 0.2)
     assert np.bincount(labels[test]).tolist() == [10, 6, 4]
@@ -112,7 +112,7 @@ def test_hold_out_takes_its_share_of_every_class_and_never_changes():
 
 
 @pytest.mark.parametrize(("fraction", "amount"), [(0.1, "none"), (0.95, "all")])
-def test_nothing_left_to_evaluate_or_to_train_on_is_refused(fraction, amount):
+def test_an_empty_training_or_validation_split_is_refused(fraction, amount):
     """Five samples of each class round to none of them, or to all."""
     labels = np.arange(10) % 2
     with pytest.raises(DataError, match=f"{fraction} of each class holds out {amount} of the 10"):

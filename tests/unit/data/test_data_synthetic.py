@@ -38,7 +38,7 @@ def test_labels_of_the_logistic_teacher_follow_its_softmax():
 
 
 @pytest.mark.parametrize("task", ["logistic", "mlp"])
-def test_without_noise_labels_are_certain(task):
+def test_without_noise_labels_are_the_teachers_argmax(task):
     data = load(Synthetic(task=task, features=6, outputs=4, noise=0.0))
     for part in (data.train, data.test):
         inputs, labels = all_of(part)
@@ -48,7 +48,7 @@ def test_without_noise_labels_are_certain(task):
         np.testing.assert_array_equal(values.argmax(1), labels)
 
 
-def test_the_teacher_seed_decides_and_the_runs_does_not():
+def test_data_depend_on_the_teacher_seed_and_not_on_the_run_seed():
     config = Synthetic(n_train=100)
     first, second = load(config, seed=1), load(config, seed=2)
     np.testing.assert_array_equal(first.train.inputs, second.train.inputs)
@@ -66,7 +66,7 @@ def test_a_smaller_set_is_the_beginning_of_a_larger_one():
         np.testing.assert_array_equal(small.train.targets[:1024], large.train.targets[:1024])
 
 
-def test_ranks_hold_the_same():
+def test_ranks_of_a_node_share_the_same_data():
     first, second = load_on(2, Synthetic(n_train=10))
     assert np.shares_memory(first.train.inputs, second.train.inputs)
     for name, array in first.truth.items():

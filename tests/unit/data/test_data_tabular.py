@@ -79,7 +79,7 @@ def unscaled_rows(data):
 
 
 @pytest.mark.parametrize("kind", SAVED)
-def test_common_csv_dialects_are_read_or_rejected_with_a_key(kind, tmp_path):
+def test_common_csv_dialects_are_read_or_the_error_names_the_needed_option(kind, tmp_path):
     content, key = SAVED[kind]
     fields = write_csv(tmp_path, content)
     if key:
@@ -94,7 +94,7 @@ def test_common_csv_dialects_are_read_or_rejected_with_a_key(kind, tmp_path):
     assert data.columns.startswith(("price from size, age", "price from Größe, age"))
 
 
-def test_parquet_with_and_without_an_index(tmp_path):
+def test_parquet_is_read_with_and_without_an_index(tmp_path):
     pytest.importorskip("pyarrow")
     frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"])
     frame["name"] = "x"
@@ -110,7 +110,7 @@ def test_parquet_with_and_without_an_index(tmp_path):
         )
 
 
-def test_a_number_that_can_be_read_in_two_ways_is_refused(tmp_path):
+def test_an_ambiguous_decimal_point_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1}.500\n" for i in range(40))
     fields = write_csv(tmp_path, text)
     with pytest.raises(DataError, match=r'price holds 1\.500.* decimal = "\." .* thousands = "\."'):
@@ -119,7 +119,7 @@ def test_a_number_that_can_be_read_in_two_ways_is_refused(tmp_path):
     assert unscaled_rows(data)[0].tolist() == pytest.approx([0, 1500], abs=1e-3)
 
 
-def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
+def test_an_ambiguous_decimal_comma_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1},500\n" for i in range(40))
     fields = write_csv(tmp_path, text)
     with pytest.raises(DataError, match=r'decimal = ",".* or .*thousands = ","'):
@@ -169,7 +169,7 @@ def test_text_columns_are_one_hot_and_classes_are_sorted(tmp_path):
     assert data.columns == "kind from city (K., L., R.: 0 or 1 each), size"
 
 
-def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
+def test_a_test_file_changes_neither_the_input_encoding_nor_the_task(tmp_path):
     city = "city,flat,size\n"
     fields = write_csv(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
     fields |= {"targets": "size", "test": str(tmp_path / "new.csv")}
@@ -197,7 +197,7 @@ def test_other_files_are_encoded_with_the_trained_categories_and_classes(tmp_pat
         load(NamedColumns(**fields | inferred | {"classes": ["0", "2"]}))
 
 
-def test_statistics_are_those_of_the_training_rows(tmp_path):
+def test_standardization_uses_the_training_rows_only(tmp_path):
     data = load_on(2, NamedColumns(**write_csv(tmp_path, PLAIN)))[1]
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     for part in (inputs, targets):
@@ -217,14 +217,16 @@ def test_statistics_are_those_of_the_training_rows(tmp_path):
         ("size", {}, "regression", ""),
     ],
 )
-def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, question, tmp_path):
+def test_an_integer_target_with_few_values_is_treated_as_classes(
+    column, keys, task, question, tmp_path
+):
     text = "mark,size,age\n" + "".join(f"{1 + i % 5},{i}.5,{i}\n" for i in range(60))
     data = load(NamedColumns(**write_csv(tmp_path, text) | {"targets": column}, **keys))
     assert (data.spec.task, data.hint) == (task, question)
 
 
 @pytest.mark.slow
-def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_path, monkeypatch):
+def test_a_price_regression_learns_and_reports_its_error_in_the_targets_unit(tmp_path, monkeypatch):
     module = types.ModuleType("own_numbers")
     module.mae = lambda outputs, targets: {
         "mae": float((outputs - targets).abs().mean()), "largest": float(targets.max())
@@ -284,20 +286,20 @@ def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
         ("", "is empty"),
     ],
 )
-def test_a_refusal_names_its_cause(text, message, tmp_path):
+def test_a_malformed_table_is_refused_with_its_cause(text, message, tmp_path):
     with pytest.raises(DataError, match=message):
         load(NamedColumns(**write_csv(tmp_path, text)))
 
 
 @pytest.mark.parametrize("options", [{"encoding": "none"}, {"index_col": 9}, {"chunksize": 5}])
-def test_options_that_pandas_cannot_follow(options, tmp_path):
+def test_invalid_pandas_options_raise_a_config_error(options, tmp_path):
     with pytest.raises(ConfigError, match=r"data\.options"):
         load(NamedColumns(**write_csv(tmp_path, PLAIN), options=options))
 
 
 @pytest.mark.parametrize("rows", [[18], range(39)], ids=["line 20", "every line"])
 @pytest.mark.parametrize("separators", [",|", ",;", ",\t", ";|", "\t;", ";,"])
-def test_another_separator_inside_a_cell(separators, rows, tmp_path):
+def test_a_different_separator_inside_a_cell_does_not_split_it(separators, rows, tmp_path):
     sep, inside = separators
     lines = [f"a{inside if n in rows else ''}b{sep}{n}.5\n" for n in range(39)]
     data = load(NamedColumns(**write_csv(tmp_path, f"tags{sep}price\n" + "".join(lines))))
@@ -306,12 +308,12 @@ def test_another_separator_inside_a_cell(separators, rows, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["PK", "PAR1"])
-def test_a_first_column_named_like_the_mark_of_a_binary_format(name, tmp_path):
+def test_a_csv_whose_header_starts_like_a_binary_format_is_read(name, tmp_path):
     data = load(NamedColumns(**write_csv(tmp_path, PLAIN.replace("size", name))))
     assert data.columns == f"price from {name}, age"
 
 
-def test_a_folder_of_parquet_files(tmp_path):
+def test_a_partitioned_parquet_folder_is_read(tmp_path):
     pytest.importorskip("pyarrow")
     fields = NamedColumns(train=str(tmp_path), targets="price")
     with pytest.raises(DataError, match="a folder without Parquet files"):
@@ -322,7 +324,7 @@ def test_a_folder_of_parquet_files(tmp_path):
 
 
 @pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
-def test_parquet_cells_that_are_no_single_values(cell, tmp_path):
+def test_parquet_cells_with_lists_or_binary_data_are_refused(cell, tmp_path):
     pytest.importorskip("pyarrow")
     pandas.DataFrame({"photo": [cell] * 9, "price": range(9)}).to_parquet(tmp_path / "t.parquet")
     with pytest.raises(DataError, match="photo holds lists or binary data"):
@@ -407,7 +409,7 @@ def cities(*names):
     return "city,price\n" + "".join(f"{names[n % len(names)]},{n}.5\n" for n in range(60))
 
 
-def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
+def test_composed_and_decomposed_accents_are_treated_as_equal(tmp_path):
     text = cities(COMPOSED, "Lyon", DECOMPOSED)
     assert load(NamedColumns(**write_csv(tmp_path, text))).found["words"] == {
         "city": ["Lyon", COMPOSED]
@@ -438,6 +440,6 @@ def test_similar_spellings_get_a_warning(other, tmp_path):
 
 
 @pytest.mark.parametrize("cell", ["\u22123.188", "\u2013.5", "1e\u22123"])
-def test_a_unicode_minus_is_to_be_replaced_and_not_removed(cell, tmp_path):
+def test_the_error_for_a_unicode_minus_advises_the_ascii_one(cell, tmp_path):
     with pytest.raises(DataError, match=r'Replace its Unicode minus .* ASCII "-"'):
         load(NamedColumns(**write_csv(tmp_path, f"{PLAIN}{cell},1,2\n3,1,2\n")))

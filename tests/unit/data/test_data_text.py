@@ -31,7 +31,9 @@ def decode(data, vocabulary: str) -> str:
 @pytest.mark.parametrize("ending", ["", ".gz", ".bz2", ".xz"])
 @pytest.mark.parametrize("tokens", ["byte", "char"])
 @pytest.mark.parametrize("piece_bytes", [7, 1 << 20])
-def test_windows_hold_the_text(tmp_path, monkeypatch, ending, tokens, piece_bytes):
+def test_windows_are_slices_of_the_text_with_targets_shifted_by_one(
+    tmp_path, monkeypatch, ending, tokens, piece_bytes
+):
     monkeypatch.setattr(file_io, "CHUNK_BYTES", piece_bytes)
     pack = {"": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}[ending]
     (tmp_path / f"prose.txt{ending}").write_bytes(pack(PROSE.encode()))
@@ -54,7 +56,7 @@ def test_windows_hold_the_text(tmp_path, monkeypatch, ending, tokens, piece_byte
     assert data.nbytes == len(text)
 
 
-def test_a_plain_file_by_bytes_is_mapped_not_read(tmp_path):
+def test_an_uncompressed_file_of_byte_tokens_is_memory_mapped(tmp_path):
     (tmp_path / "a.txt").write_bytes(PROSE.encode())
     data = load(Text(root=str(tmp_path), train="a.txt", test="a.txt", context=8))
     assert isinstance(data.train.tokens, np.memmap)
@@ -79,20 +81,20 @@ def test_windows_never_overlap_or_leave_the_text(n, context, epoch):
             assert n - 1 - len(flat) < context  # nothing more would fit
 
 
-def test_every_epoch_cuts_elsewhere():
+def test_the_window_offset_varies_between_epochs():
     samples = TokenWindowDataset(np.zeros(1000, np.uint8), 64, 0)
     assert len({samples.first_window_offset(epoch) for epoch in range(50)}) > 20
 
 
 @pytest.mark.parametrize("context", [8, 9])
-def test_limits_count_windows(tmp_path, context):
+def test_sample_limits_count_windows(tmp_path, context):
     (tmp_path / "a.txt").write_bytes(PROSE.encode())
     config = Text(root=str(tmp_path), train="a.txt", context=context, limit_train=5, limit_test=3)
     data = load(config)
     assert (len(data.train), len(data.test)) == (5, 3)
 
 
-def test_more_than_256_characters(tmp_path):
+def test_more_than_256_distinct_characters_use_16_bit_tokens(tmp_path):
     many = "".join(chr(0x4E00 + i % 700) for i in range(5000))
     (tmp_path / "a.txt").write_text(many, encoding="utf-8")
     data = load(Text(root=str(tmp_path), train="a.txt", tokens="char", context=10))
@@ -109,7 +111,7 @@ def test_an_unknown_character_in_the_held_out_text_is_named(tmp_path):
         load_on(2, config)
 
 
-def test_characters_of_the_held_out_part_of_one_file_are_known(tmp_path):
+def test_the_vocabulary_includes_the_validation_part_of_a_single_file(tmp_path):
     (tmp_path / "a.txt").write_text("abc " * 50 + "xyz " * 5 + "never " * 3, encoding="utf-8")
     config = Text(
         root=str(tmp_path),
@@ -122,7 +124,7 @@ def test_characters_of_the_held_out_part_of_one_file_are_known(tmp_path):
     assert load(config).spec.n_outputs == len("abc xyz"), "and not those that nobody reads"
 
 
-def test_a_limit_takes_no_character_of_the_training_file_away(tmp_path):
+def test_characters_beyond_the_training_limit_are_still_valid_in_the_test_file(tmp_path):
     (tmp_path / "a.txt").write_text("abc " * 50 + "xyz", encoding="utf-8")
     (tmp_path / "b.txt").write_text("abx " * 5, encoding="utf-8")
     config = Text(
@@ -131,7 +133,7 @@ def test_a_limit_takes_no_character_of_the_training_file_away(tmp_path):
     assert load(config).spec.n_outputs == len("abc x")
 
 
-def test_texts_as_windows_saves_them(tmp_path):
+def test_a_byte_order_mark_is_skipped_and_utf_16_is_refused(tmp_path):
     (tmp_path / "a.txt").write_text("abc " * 50, encoding="utf-8-sig")
     assert (
         load(Text(root=str(tmp_path), train="a.txt", tokens="char", context=4)).spec.n_outputs == 4
@@ -144,7 +146,9 @@ def test_texts_as_windows_saves_them(tmp_path):
 
 @pytest.mark.parametrize("piece_bytes", [3, 1 << 20])
 @pytest.mark.parametrize(("tail", "place"), [(b"\xff abc", 100), (b"abc\xc3", 103)])
-def test_not_utf8_names_the_byte(tmp_path, monkeypatch, tail, place, piece_bytes):
+def test_invalid_utf_8_is_reported_with_its_byte_offset(
+    tmp_path, monkeypatch, tail, place, piece_bytes
+):
     monkeypatch.setattr(file_io, "CHUNK_BYTES", piece_bytes)
     (tmp_path / "a.txt").write_bytes("é".encode() * 50 + tail)
     with pytest.raises(DataError, match=f"not UTF-8 at byte {place} "):
@@ -159,14 +163,14 @@ def test_not_utf8_names_the_byte(tmp_path, monkeypatch, tail, place, piece_bytes
         (b"abcdefg" * 9, {"context": 20}, "for the test part"),
     ],
 )
-def test_too_short_a_text(tmp_path, content, keys, wrong):
+def test_a_text_that_is_too_short_is_refused(tmp_path, content, keys, wrong):
     (tmp_path / "a.txt").write_bytes(content)
     with pytest.raises(DataError, match=wrong):
         load(Text(root=str(tmp_path), train="a.txt", **keys))
 
 
 @pytest.mark.parametrize("ending", [".gz", ".bz2", ".xz"])
-def test_truncated_compressed_text(tmp_path, ending):
+def test_a_truncated_compressed_text_is_refused(tmp_path, ending):
     pack = {".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}[ending]
     noise = np.random.default_rng(0).integers(0, 256, 50_000, dtype=np.uint8).tobytes()
     (tmp_path / f"a.txt{ending}").write_bytes(pack(noise)[:-2000])
@@ -174,13 +178,13 @@ def test_truncated_compressed_text(tmp_path, ending):
         load(Text(root=str(tmp_path), train="a.txt"))
 
 
-def test_a_folder_is_no_text(tmp_path):
+def test_a_folder_is_refused_as_a_text_file(tmp_path):
     (tmp_path / "a.txt").mkdir()
     with pytest.raises(DataError, match=r"a.txt: cannot be read: Is a directory"):
         load(Text(root=str(tmp_path), train="a.txt"))
 
 
-def test_a_missing_text(tmp_path):
+def test_a_missing_text_error_lists_the_searched_paths(tmp_path):
     (tmp_path / "a.txt").write_bytes(PROSE.encode())
     with pytest.raises(DataError, match=r"the validation text not found(.|\n)*b.txt.xz"):
         load(Text(root=str(tmp_path), train="a.txt", test="b.txt"))
@@ -188,7 +192,7 @@ def test_a_missing_text(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.data
-def test_the_real_texts(data_root):
+def test_the_real_texts_have_the_known_size_and_vocabulary(data_root):
     data = load(Text(root=str(data_root), train="text/tinyshakespeare.txt", tokens="char"))
     assert data.spec.n_outputs == 65
     assert data.nbytes == 1_115_394
@@ -204,7 +208,7 @@ def test_the_real_texts(data_root):
     assert (novels.train.nbytes, novels.test.nbytes) == (49_542_232, 1_876_957)
 
 
-def test_a_text_that_becomes_shorter_under_a_run_is_an_error(tmp_path):
+def test_a_text_truncated_during_a_run_raises_a_data_error(tmp_path):
     (tmp_path / "a.txt").write_bytes(PROSE.encode())
     data = load(Text(root=str(tmp_path), train="a.txt", context=8))
     data.train.batch(np.arange(9), 0)

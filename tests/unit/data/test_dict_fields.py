@@ -74,7 +74,7 @@ def data(name="make", inputs="x", targets="label", **keys):
     return load(CustomData(kind=f"hub:{name}", inputs=inputs, targets=targets, **keys))
 
 
-def test_two_field_names_make_pairs_and_the_spec_is_inferred():
+def test_the_inputs_and_targets_keys_select_fields_and_the_spec_is_inferred():
     sets = data()
     assert sets.spec == Spec("classification", (3,), "float32", 3)
     inputs, targets = sets.train.batch(np.arange(24), 0)
@@ -82,12 +82,12 @@ def test_two_field_names_make_pairs_and_the_spec_is_inferred():
     assert data("plain").spec == Spec("classification", (2,), "float32", 2)
 
 
-def test_classes_have_the_names_that_the_data_set_knows():
+def test_class_names_are_taken_from_the_dataset():
     sets = data("named")
     assert (sets.spec.n_outputs, sets.classes) == (4, ["cat", "dog", "owl", "rat"])
 
 
-def test_pictures_come_on_the_scale_0_to_1():
+def test_images_are_scaled_to_the_range_0_to_1():
     inputs, _ = data(inputs="picture").train.batch(np.arange(2), 0)
     assert inputs.shape == (2, 1, 2, 2)
     assert inputs.unique().tolist() == pytest.approx([0.2])
@@ -95,7 +95,7 @@ def test_pictures_come_on_the_scale_0_to_1():
     assert inputs.tree["picture"].unique().tolist() == pytest.approx([0.2])
 
 
-def test_several_numbers_are_a_vector_and_others_a_dictionary():
+def test_scalar_fields_form_a_vector_and_mixed_fields_a_dictionary():
     sets = data(inputs=["age", "size"], targets=["size"])
     assert sets.spec == Spec("regression", (2,), "float32", 1)
     inputs, targets = sets.train.batch(np.arange(24), 0)
@@ -108,7 +108,7 @@ def test_several_numbers_are_a_vector_and_others_a_dictionary():
     assert targets.shape == (5,)
 
 
-def test_sets_with_names_are_the_training_and_the_held_out_one():
+def test_two_named_splits_become_train_and_test_but_three_are_refused():
     sets = data("two")
     assert (len(sets.train), len(sets.test)) == (N, N)
     with pytest.raises(ConfigError, match=r'of train, validation, test; .* found\["validation"\]'):
@@ -122,7 +122,7 @@ def test_without_field_names_the_error_lists_the_fields():
         Mlp().build(spec)
 
 
-def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
+def test_the_only_field_beside_the_label_is_inferred_as_the_input():
     config = CustomData(kind="hub:plain")
     sets = load(config.with_input_target_pairs())
     assert sets.spec == Spec("classification", (2,), "float32", 2)
@@ -152,13 +152,13 @@ def test_invalid_datasets_are_rejected(keys, message):
         data(**keys)
 
 
-def test_an_empty_field_is_named():
+def test_a_field_with_missing_values_is_named_in_the_error():
     sets = data(inputs=["age", "gap"])
     with pytest.raises(DataError, match="the field gap is empty in some items"):
         sets.train.batch(np.arange(24), 0)
 
 
-def test_one_name_alone_or_beside_collate_is_refused():
+def test_inputs_without_targets_or_together_with_collate_is_refused():
     with pytest.raises(ValidationError, match="give both or neither"):
         CustomData(kind="hub:make", inputs="x")
     with pytest.raises(ValidationError, match="drop inputs and targets, or collate"):

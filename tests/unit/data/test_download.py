@@ -109,21 +109,21 @@ def test_a_file_is_downloaded_once_and_a_damaged_one_again(server, data):
     assert TARGET.stat().st_mode == Path("plain").stat().st_mode, "colleagues may read it"
 
 
-def test_a_copy_that_was_compressed_counts(server, data):
+def test_a_compressed_local_copy_is_not_downloaded_again(server, data):
     TARGET.parent.mkdir()
     Path(f"{TARGET}.xz").write_bytes(lzma.compress(CONTENT))
     assert data("set")[0] == 0
     assert not server.requests
 
 
-def test_the_folder_is_the_one_that_training_searches(data, monkeypatch):
+def test_downloads_go_to_the_folder_that_training_searches(data, monkeypatch):
     monkeypatch.setenv("HPCTRAIN_DATA", "site")
     assert "data.root" not in data("set")[1]
     assert "data.root" in data("set", "--root", "other")[1]
     assert files() == ["other/set/a.txt", "site/set/a.txt"]
 
 
-def test_a_good_copy_does_not_excuse_a_damaged_one_that_training_takes_first(data, monkeypatch):
+def test_a_damaged_copy_that_shadows_a_good_one_is_replaced(data, monkeypatch):
     assert data("set")[0] == 0
     monkeypatch.setenv("HPCTRAIN_DATA", "site")
     assert "already there" in data("set")[1]
@@ -177,7 +177,7 @@ def test_proxy_variables_apply(server, data, monkeypatch):
         (stall, "no answer for 0.2 s"),
     ],
 )
-def test_a_failed_transfer_leaves_what_was_there(answer, message, server, data, monkeypatch):
+def test_a_failed_download_keeps_the_existing_file(answer, message, server, data, monkeypatch):
     if answer is stall:
         monkeypatch.setattr(download, "TIMEOUT_S", 0.2)
     server.answer = answer
@@ -190,7 +190,7 @@ def test_a_failed_transfer_leaves_what_was_there(answer, message, server, data, 
     assert TARGET.read_bytes() == b"old"
 
 
-def test_a_full_disk_leaves_nothing(data, monkeypatch):
+def test_a_full_disk_leaves_no_partial_file(data, monkeypatch):
     def full(_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -216,7 +216,7 @@ def test_two_downloads_at_once_give_one_whole_file(server):
     assert (files(), TARGET.read_bytes()) == ([str(TARGET)], CONTENT)
 
 
-def test_what_a_killed_download_left_is_removed_later(data):
+def test_a_stale_partial_download_is_removed(data):
     TARGET.parent.mkdir()
     Path("set/.a.txt.part-old").touch()
     os.utime("set/.a.txt.part-old", (0, 0))
@@ -226,7 +226,7 @@ def test_what_a_killed_download_left_is_removed_later(data):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_leaves_nothing(number, server, tmp_path):
+def test_a_signal_leaves_no_partial_file(number, server, tmp_path):
     requested = threading.Event()
     server.answer = lambda handler: (requested.set(), stall(handler))
     code = (
@@ -250,14 +250,14 @@ def test_a_terminal_shows_progress(data, monkeypatch):
     assert "1.0/1.0 kB" in data("set")[1]
 
 
-def test_names_that_download_nothing(server, data):
+def test_a_bundled_missing_or_unknown_name_downloads_nothing(server, data):
     assert data("digits") == (0, "the example digits needs no download\n")
     assert [line.split()[0] for line in data()[1].splitlines()] == ["set", "novels"]
     assert data("sett")[0] == 2
     assert not server.requests
 
 
-def test_the_recipe_for_the_novels_makes_what_the_example_reads(data):
+def test_the_documented_commands_build_the_corpus_of_the_novels_example(data):
     code, output = data("novels-gpt")
     assert code == 65
     for split, end in (("train", ""), ("valid", "é")):

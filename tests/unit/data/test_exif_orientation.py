@@ -46,7 +46,7 @@ def test_a_photo_with_damaged_exif_data_is_read_as_stored(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_begun_run_keeps_its_reading_in_training_and_prediction(tmp_path):
+def test_an_older_run_keeps_ignoring_exif_in_training_and_prediction(tmp_path):
     photos = tmp_path / "photos"
     for number in range(20):
         save_sideways(photos / str(number % 2) / f"{number}.png")

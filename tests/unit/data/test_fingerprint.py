@@ -85,7 +85,7 @@ FORMATS = {
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_an_edit_is_a_change_and_a_copy_is_none(tmp_path, name):
+def test_editing_a_file_changes_the_fingerprint_but_copying_does_not(tmp_path, name):
     source, key, file = FORMATS[name]
     first = write_all_formats(tmp_path / "first")
     saved = take(source.model_copy(update={"root": str(first)}))
@@ -100,7 +100,7 @@ def test_an_edit_is_a_change_and_a_copy_is_none(tmp_path, name):
     assert changes(source, "") == []  # a checkpoint without a fingerprint
 
 
-def test_staging_is_no_change_and_another_class_is_one(tmp_path):
+def test_relabeling_an_image_changes_the_fingerprint_but_staging_does_not(tmp_path):
     root = write_all_formats(tmp_path / "data")
     source = IMAGES.model_copy(update={"root": str(root)})
     saved = take(source)
@@ -109,7 +109,7 @@ def test_staging_is_no_change_and_another_class_is_one(tmp_path):
     assert changes(source, saved) == ["train"]
 
 
-def test_an_unpacked_archive_is_no_change(tmp_path):
+def test_unpacking_an_archive_keeps_the_fingerprint(tmp_path):
     write_cifar(tmp_path)
     pack(tmp_path / "cifar-10-batches-bin", tmp_path / "packed.tar.gz")
     saved = take(CifarBinary(path=str(tmp_path / "packed.tar.gz")))
@@ -138,7 +138,7 @@ def test_a_change_far_from_the_start_is_found(tmp_path, packing):
     [(LARGE, bytes), (LARGE, lambda content: gzip.compress(content, 6)), (b"small", bz2.compress)],
     ids=["unpacked", "other level", "other format"],
 )
-def test_another_compression_is_no_change(tmp_path, content, repack):
+def test_recompressing_a_file_keeps_the_fingerprint(tmp_path, content, repack):
     file = tmp_path / "a"
     file.write_bytes(PACKINGS["gzip"](content))
     saved = take(source := Text(train=str(file)))
@@ -168,7 +168,7 @@ def test_one_rank_reads_a_few_blocks_of_a_large_folder_or_file(tmp_path, monkeyp
 
 
 @pytest.mark.slow
-def test_a_resume_warns_once_and_status_keeps_the_warning(tmp_path, monkeypatch, capsys):
+def test_changed_data_cause_one_warning_on_resume_that_status_keeps(tmp_path, monkeypatch, capsys):
     ids = np.random.default_rng(0).integers(1, 50, 4000).astype("<u2")
     file, run = tmp_path / "ids.bin", tmp_path / "run"
     data = {"kind": "text", "train": str(file), "tokens": "uint16", "vocabulary_size": 50}

@@ -53,7 +53,7 @@ def load(path, tokens, vocabulary_size=50257):
     ],
     ids=["raw 16", "raw 32", "header 16", "header 32", "big-endian npy", "npy of rows"],
 )
-def test_token_ids_are_mapped_as_people_save_them(tmp_path, tokens, content):
+def test_common_token_file_formats_are_memory_mapped(tmp_path, tokens, content):
     data = load(write(tmp_path / "ids.bin", content), tokens)
     assert isinstance(data.train.tokens, np.memmap)
     assert data.spec.n_outputs == 50257
@@ -73,7 +73,7 @@ def test_token_ids_are_mapped_as_people_save_them(tmp_path, tokens, content):
     ],
     ids=["truncated", "other header", "other type", "compressed", "large id"],
 )
-def test_a_file_that_does_not_fit_is_refused(tmp_path, name, content, message):
+def test_a_malformed_token_file_is_refused(tmp_path, name, content, message):
     with pytest.raises(DataError, match=message):
         load(write(tmp_path / name, content), "uint16")
 
@@ -111,7 +111,7 @@ WRONG_FILES = {
 
 
 @pytest.mark.parametrize("name", WRONG_FILES)
-def test_ids_of_another_width_or_number_are_refused_with_the_remedy(tmp_path, name):
+def test_a_wrong_token_dtype_or_vocabulary_size_is_refused_with_the_remedy(tmp_path, name):
     content, tokens, vocabulary_size, message = WRONG_FILES[name]
     with pytest.raises(DataError, match=message):
         load(write(tmp_path / "a.bin", bytes(content)), tokens, vocabulary_size)
@@ -132,13 +132,13 @@ REAL_CORPORA = {
 
 @pytest.mark.parametrize("tokens", ["uint16", "uint32"])
 @pytest.mark.parametrize("name", REAL_CORPORA)
-def test_unusual_corpora_raise_no_alarm(tmp_path, name, tokens):
+def test_unusual_but_valid_corpora_get_no_warning(tmp_path, name, tokens):
     ids, vocabulary_size = REAL_CORPORA[name]
     file = write(tmp_path / "a.bin", ids.astype(tokens).tobytes())
     assert not load(file, tokens, vocabulary_size).hint
 
 
-def test_a_doubtful_type_is_named_at_the_start(tmp_path):
+def test_a_token_dtype_that_seems_wrong_gets_a_hint(tmp_path):
     ids = write(tmp_path / "a.bin", zipf_ids(50257).astype("<u2").tobytes())
     assert "seems to hold token ids" in load(ids, "byte", None).hint
     assert "no id above 65,535" in load(ids, "uint16", 128256).hint
@@ -154,26 +154,26 @@ def test_a_large_id_late_in_the_file_is_found_in_its_batch(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("keys", [{"tokens": "uint16"}, {"vocabulary_size": 9}])
-def test_token_ids_and_only_they_need_the_size_of_the_vocabulary(keys):
+def test_vocabulary_size_is_required_for_token_ids_and_refused_otherwise(keys):
     with pytest.raises(ValidationError, match="vocabulary_size"):
         Text(train="a.bin", **keys)
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 16, 17, 1000, 4097])
-def test_a_computed_order_has_every_sample_once(n):
+def test_a_lazy_permutation_has_every_sample_once(n):
     order = IndexPermutation(n, np.random.default_rng(n))
     assert sorted(order[:]) == list(range(n))
     assert order[n // 3 : n // 2].tolist() == order[:][n // 3 : n // 2].tolist()
 
 
-def test_neighbors_in_a_computed_order_are_spread_over_all_samples():
+def test_neighbors_in_a_lazy_permutation_are_spread_uniformly():
     n = 500_000_000
     values = IndexPermutation(n, np.random.default_rng(0))[:40_000]
     pairs = np.bincount(values[::2] * 8 // n * 8 + values[1::2] * 8 // n, minlength=64)
     assert ((pairs - pairs.mean()) ** 2 / pairs.mean()).sum() < 110  # chi-squared, 63 degrees
 
 
-def test_no_rank_holds_the_order_of_half_a_billion_samples():
+def test_shuffling_half_a_billion_samples_takes_little_memory():
     tracemalloc.start()
     try:
         whole = GlobalBatchSampler(500_000_000, 0, 0, 1).next_batch_indices(64).indices
@@ -185,7 +185,7 @@ def test_no_rank_holds_the_order_of_half_a_billion_samples():
 
 
 @pytest.mark.parametrize("limit_before", [10, 1000])
-def test_a_resumed_run_keeps_the_kind_of_order_that_it_began_with(monkeypatch, limit_before):
+def test_a_resumed_run_keeps_its_shuffling_algorithm(monkeypatch, limit_before):
     monkeypatch.setattr(sampler, "MAX_SHUFFLED", limit_before)
     first = GlobalBatchSampler(100, 0, 0, 1)
     first.next_batch_indices(8)

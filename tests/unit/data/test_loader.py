@@ -31,7 +31,7 @@ def numbers(batch: RankBatch) -> list[int]:
 
 
 @pytest.mark.parametrize("prefetch", [1, 3])
-def test_background_batches_are_those_of_the_foreground(prefetch):
+def test_prefetching_does_not_change_the_batches(prefetch):
     with loader(prefetch=0) as plain, loader(prefetch=prefetch) as ahead:
         for batch_global in [8, 8, 8, 5, 5, 30, 8, 8, 8, 8, 8, 1, 60, 60, 7]:
             expected, got = plain.next_batch(batch_global), ahead.next_batch(batch_global)
@@ -74,7 +74,7 @@ def test_state_excludes_prefetched_batches():
 
 
 @pytest.mark.parametrize(("samples", "sizes"), [(10, [4, 3, 3]), (9, [3, 3, 3]), (4, [4])])
-def test_micro_batches(samples, sizes):
+def test_a_batch_is_split_into_contiguous_micro_batches(samples, sizes):
     with loader(micro_batch=4) as source:
         batch = source.next_batch(samples)
         assert [len(targets) for _, targets in batch.micro_batches] == sizes
@@ -96,7 +96,7 @@ def test_ranks_share_a_batch_and_some_may_have_none():
 
 
 @pytest.mark.parametrize("prefetch", [0, 1, 2])
-def test_a_failing_read_comes_out_unchanged_and_costs_nothing(prefetch):
+def test_a_read_error_propagates_and_no_sample_is_skipped(prefetch):
     class Failing(InMemoryArrayDataset):
         broken = True
 
@@ -118,7 +118,7 @@ def test_a_failing_read_comes_out_unchanged_and_costs_nothing(prefetch):
     assert got == [numbers(reference.next_batch(7)) for _ in got]
 
 
-def test_an_impossible_request_is_refused_by_next():
+def test_a_request_for_zero_samples_is_refused():
     with loader() as source, pytest.raises(ConfigError, match="at least one sample"):
         source.next_batch(0)
 
@@ -184,7 +184,7 @@ def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_on_cuda():
+def test_batches_arrive_unchanged_on_the_gpu():
     device = torch.device("cuda", 0)
     with loader(micro_batch=4, device=device) as source, loader(prefetch=0) as plain:
         for _ in range(20):

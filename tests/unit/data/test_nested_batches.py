@@ -126,7 +126,7 @@ def train(folder, name, ranks, **batch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", DATA)
-def test_every_number_of_ranks_ends_as_one_process(name, tmp_path):
+def test_any_number_of_ranks_trains_like_a_single_process(name, tmp_path):
     alone, results = train(tmp_path / "1", name, 1)
     for label, ranks, micro in (("2", 2, {}), ("3", 3, {"micro_batch": 2})):
         actual, shared = train(tmp_path / label, name, ranks, **micro)
@@ -137,7 +137,7 @@ def test_every_number_of_ranks_ends_as_one_process(name, tmp_path):
 
 
 def test_the_exported_model_has_the_recorded_loss_in_plain_pytorch(tmp_path):
-    """Its mean over the pixels that count, not over images."""
+    """The loss is the mean over the pixels that are not ignored, rather than over images."""
     _, results = train(tmp_path / "run", "segmentation", 2)
     net = nn.Conv2d(2, 3, 3, padding=1).double()
     net.load_state_dict(load_file(tmp_path / "run" / "model.safetensors"))
@@ -149,7 +149,7 @@ def test_the_exported_model_has_the_recorded_loss_in_plain_pytorch(tmp_path):
 
 
 def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsys):
-    """Over all samples and outputs, whatever ranks have: the mean of their roots is another one."""
+    """The RMSE covers all samples and outputs. The mean of the ranks' RMSEs would differ."""
     draw = torch.Generator().manual_seed(0)
     held_out = torch.randn(10, 2, generator=draw), torch.randn(10, 3, generator=draw) * 1e5
     MAKERS["forces"] = lambda: (TensorDataset(*held_out),) * 2
@@ -195,7 +195,7 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
         ("mlp", r"items are dictionaries \(words, labels\): name them .*data\.collate"),
     ],
 )
-def test_what_no_built_in_loss_knows_is_refused_with_the_remedy(model, message, tmp_path):
+def test_data_that_fit_no_built_in_loss_are_refused_with_the_remedy(model, message, tmp_path):
     tree = {
         "data": DATA["masked language"][0], "model": {"kind": model}, "lr": {"base": 0.1},
         "train": {"epochs": 1}, "record": {"progress": "none"},

@@ -44,7 +44,7 @@ def on_two_nodes(source, size=4):
     return configs, logged
 
 
-def test_files_are_copied_once_and_read_there(arrays, monkeypatch):
+def test_files_are_copied_once_per_node_and_read_from_the_copy(arrays, monkeypatch):
     monkeypatch.setenv("NEAR", str(arrays / "near"))
     names = {"inputs": "x.npy", "targets": "set.npz:y"}
     source = ArrayFiles(root=str(arrays / "shared"), stage="$NEAR", **names)
@@ -101,7 +101,7 @@ def test_deleted_files_are_removed_from_the_staged_copy(tmp_path):
         on_two_nodes(source.model_copy(update={"stage": str(photos / "near")}))
 
 
-def test_what_was_not_copied_is_neither_deleted_nor_trained_on(tmp_path):
+def test_foreign_files_in_the_staged_copy_are_neither_deleted_nor_trained_on(tmp_path):
     source = ImageFolder(root=str(tmp_path), train="photos", stage=str(tmp_path / "near"))
     (tmp_path / "photos/cat").mkdir(parents=True)
     (tmp_path / "photos/cat/1.png").write_text("cat")
@@ -122,7 +122,7 @@ def test_what_was_not_copied_is_neither_deleted_nor_trained_on(tmp_path):
     assert thesis.read_text() == "three years of work"
 
 
-def test_folders_that_others_made_first_have_no_effect(tmp_path):
+def test_staging_avoids_folders_and_links_that_others_created(tmp_path):
     """On a disk that people share, anybody can compute the name and put a link there."""
     near, home = tmp_path / "near", tmp_path / "home"
     near.mkdir()
@@ -157,7 +157,7 @@ def test_an_unset_variable_and_a_full_disk_are_reported(arrays, monkeypatch):
         on_two_nodes(ArrayFiles(stage=str(arrays / "near"), **keys))
 
 
-def test_other_data_stay_where_they_are():
+def test_built_in_data_are_not_staged():
     assert stage_data_to_local_disk(Digits(), None, print) == Digits()
 
 

@@ -207,7 +207,7 @@ class CountsReads:
         return torch.ones(2), 0.5
 
 
-def test_a_collate_function_for_pairs_causes_no_reads_that_would_advance_a_generator():
+def test_a_collate_function_for_pairs_causes_no_extra_dataset_reads():
     kind = f"{__name__}:CountsReads"
     collated = load(CustomData(kind=kind, collate="torch.utils.data:default_collate"))
     assert collated.train.dataset.reads == load(CustomData(kind=kind)).train.dataset.reads
@@ -218,7 +218,7 @@ def test_a_nan_inside_an_object_is_blamed_on_the_data(tmp_path):
         train(tmp_path / "run", case("named", args={"scale": "nan"}))
 
 
-def test_a_move_keeps_types_and_the_original_and_obeys_a_method_to():
+def test_moving_a_batch_keeps_its_types_and_the_original_and_uses_a_custom_to():
     class InPlace(UserDict):
         def to(self, device):
             self["x"] = self["x"].to(device)

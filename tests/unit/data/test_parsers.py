@@ -67,7 +67,7 @@ FRACTION = st.one_of(st.just(1.0), st.floats(0, 1))
 
 @some
 @given(changes=CHANGES, fraction=FRACTION)
-def test_damaged_libsvm_text(tmp_path, changes, fraction):
+def test_damaged_libsvm_text_is_refused_or_gives_finite_values(tmp_path, changes, fraction):
     text = b"".join(b"%d 1:0.5 3:-2e1 17:%d\n" % (1 + i % 2, i) for i in range(12))
     (tmp_path / "a").write_bytes(damaged(text, changes, fraction))
     train = read_or_refuse(Libsvm(root=str(tmp_path), train="a", test="a"))
@@ -77,7 +77,9 @@ def test_damaged_libsvm_text(tmp_path, changes, fraction):
 
 @some
 @given(changes=CHANGES, fraction=FRACTION, part=st.sampled_from(["images-idx3", "labels-idx1"]))
-def test_damaged_idx_files(tmp_path, changes, fraction, part):
+def test_damaged_idx_files_are_refused_or_keep_their_sample_count(
+    tmp_path, changes, fraction, part
+):
     if not (tmp_path / "mnist").exists():
         write_mnist(tmp_path)
     images, labels = random_images(40, (6, 5)), np.arange(40, dtype=np.uint8) % 10
@@ -92,7 +94,7 @@ def test_damaged_idx_files(tmp_path, changes, fraction, part):
 
 @some
 @given(changes=CHANGES, fraction=FRACTION)
-def test_damaged_cifar_files(tmp_path, changes, fraction):
+def test_damaged_cifar_files_are_refused_or_give_valid_labels(tmp_path, changes, fraction):
     file = tmp_path / "cifar-10-batches-bin/data_batch_2.bin"
     if not file.exists():
         write_cifar(tmp_path)
@@ -116,7 +118,7 @@ def test_damaged_cifar_files(tmp_path, changes, fraction):
     fraction=FRACTION,
 )
 def test_a_truncated_metrics_file_yields_its_complete_lines(tmp_path, lines, fraction):
-    """Every whole line comes back, whatever its text; numbers that JSON lacks as well."""
+    """Every complete line is returned, whatever its text, even with inf or NaN."""
     intact = [(encode_json_line(line) + "\n").encode() for line in lines]
     content = damaged(b"".join(intact), [], fraction)
     path = tmp_path / "metrics.jsonl"

@@ -16,7 +16,7 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import RankError, run_threads
 
 
-def test_different_copies_are_refused(monkeypatch):
+def test_ranks_with_different_sample_counts_are_refused(monkeypatch):
     counts = itertools.cycle([40, 36])
     module = types.ModuleType("mine")
 

@@ -74,7 +74,7 @@ def test_sample_counts_of_future_steps_are_exact(n, first, steps, batch):
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES)
-def test_every_sample_once_per_epoch_whatever_the_batches(n, size, batches):
+def test_every_sample_appears_once_per_epoch_for_any_batch_sizes(n, size, batches):
     ranks, consumed, epochs = make_samplers(n, size), [], 0
     number = 0
     while epochs < 2:
@@ -91,7 +91,7 @@ def test_every_sample_once_per_epoch_whatever_the_batches(n, size, batches):
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES)
-def test_the_sequence_and_its_cuts_do_not_depend_on_the_number_of_ranks(n, size, batches):
+def test_global_batches_do_not_depend_on_the_number_of_ranks(n, size, batches):
     single, many = make_samplers(n, 1), make_samplers(n, size)
     for batch_global in batches:
         assert concat_indices(step(many, batch_global)) == concat_indices(
@@ -106,7 +106,9 @@ def test_shares_differ_by_at_most_one_sample(n, size, batch_global):
 
 
 @given(n=COUNTS, before=SIZES, after=SIZES, batches=BATCHES, stop=st.integers(0, 12))
-def test_resume_anywhere_at_another_number_of_ranks(n, before, after, batches, stop):
+def test_the_sampler_resumes_at_any_step_on_another_number_of_ranks(
+    n, before, after, batches, stop
+):
     reference, first, second = (
         make_samplers(n, 1),
         make_samplers(n, before),
@@ -152,7 +154,7 @@ def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left
 
 @pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), stop=st.integers(0, 12))
-def test_shards_resume_where_they_stood(n, size, batches, seed, stop):
+def test_sharded_sampling_resumes_at_the_saved_position(n, size, batches, seed, stop):
     shards = uneven_shards(n, size, seed)
     reference, parts = make_samplers(n, size, shards=shards), make_samplers(n, size, shards=shards)
     expected = [[s.indices.tolist() for s in step(reference, b)] for b in batches]
@@ -207,7 +209,7 @@ def never_single_samplers(
 
 
 @given(n=st.integers(2, 60), size=SIZES, batches=BATCHES, left=st.integers(1, 200))
-def test_no_rank_gets_a_single_sample_whatever_the_batches_and_the_end(n, size, batches, left):
+def test_never_single_gives_no_rank_a_batch_of_one_sample(n, size, batches, left):
     ranks, remaining, number = never_single_samplers(n, size), left, 0
     consumed: list[int] = []
     while remaining > 0:
@@ -308,7 +310,7 @@ def test_validation_samples_are_evaluated_once_and_never_singly(n, size, limit):
         assert not never or min(map(len, batches)) >= 2
 
 
-def test_epochs_and_seeds_differ_and_nothing_else_decides():
+def test_the_order_depends_only_on_epoch_and_seed():
     np.random.seed(1)  # noqa: NPY002 - must play no part
     first = concat_indices(step(make_samplers(50, 1, seed=0), 50))
     np.random.seed(2)  # noqa: NPY002
@@ -324,17 +326,17 @@ def test_the_order_of_old_checkpoints_stays_what_it_was():
     assert sampler.next_batch_indices(10).indices.tolist() == [3, 5, 7, 9, 6, 2, 0, 4, 8, 1]
 
 
-def test_order_is_kept_in_32_bits():
+def test_sample_indices_are_uint32():
     assert GlobalBatchSampler(1000, 0, 0, 1).next_batch_indices(10).indices.dtype == np.uint32
 
 
 @pytest.mark.parametrize(("n", "seed", "wrong"), [(11, 0, "11 samples"), (10, 1, "seed 1")])
-def test_another_runs_order_is_refused(n, seed, wrong):
+def test_state_with_another_seed_or_dataset_size_is_refused(n, seed, wrong):
     with pytest.raises(ConfigError, match=wrong):
         GlobalBatchSampler(10, 0, 0, 1).load_state(GlobalBatchSampler(n, seed, 0, 1).state())
 
 
-def test_shards_at_another_number_of_ranks_are_refused():
+def test_sharded_state_is_refused_with_other_ranks_or_another_partition():
     labels = np.arange(40) % 4
     two = make_samplers(40, 2, shards=partition_dirichlet(labels, 2, 1.0, 0))
     three = make_samplers(40, 3, shards=partition_dirichlet(labels, 3, 1.0, 0))
@@ -347,7 +349,7 @@ def test_shards_at_another_number_of_ranks_are_refused():
         make_samplers(40, 2)[0].load_state(two[0].state())
 
 
-def test_impossible_requests():
+def test_an_empty_dataset_or_batch_is_refused():
     with pytest.raises(ConfigError, match="no samples"):
         GlobalBatchSampler(0, 0, 0, 1)
     with pytest.raises(ConfigError, match="at least one sample"):

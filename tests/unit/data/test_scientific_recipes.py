@@ -27,7 +27,7 @@ def recipes(monkeypatch):
     monkeypatch.setitem(sys.modules, "recipes", module)
 
 
-def test_trajectories_pair_each_state_with_the_next():
+def test_the_trajectories_recipe_learns_the_next_state():
     write_hdf5("a.h5", u=np.stack([VALUES, -VALUES, VALUES], axis=1))
     data = {"kind": "recipes:Trajectories", "args": {"file": "a.h5"}}
     assert train(data, steps=100).results["rmse"] < 0.1
@@ -51,7 +51,7 @@ def test_tar_shards_give_the_samples_of_all_archives(monkeypatch, request):
 
 
 @pytest.mark.parametrize(("band_axis", "layout"), [(0, None), (-1, "contig")])
-def test_the_last_of_13_bands_decides_the_class(band_axis, layout):
+def test_the_bands_recipe_reads_all_13_bands_of_a_tiff(band_axis, layout):
     import tifffile
 
     for number in range(40):
@@ -65,7 +65,7 @@ def test_the_last_of_13_bands_decides_the_class(band_axis, layout):
     assert train(data, steps=50).results["loss"] < 0.3
 
 
-def test_each_of_several_labels_is_learned():
+def test_the_multi_label_recipe_learns():
     write_hdf5("a.h5", x=VALUES, y=VALUES > 0)
     data = {"inputs": "a.h5:x", "targets": "a.h5:y", "task": "own"}
     model = {"kind": "recipes:MultiLabel", "args": {"labels": 3}}

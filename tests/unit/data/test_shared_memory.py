@@ -29,7 +29,7 @@ def write(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("size", [1, 2, 4])
-def test_one_rank_fills_and_all_see_it(size):
+def test_one_rank_loads_the_arrays_and_all_ranks_see_them(size):
     surveyed = []
 
     def load(comm: Communicator):
@@ -49,7 +49,7 @@ def test_one_rank_fills_and_all_see_it(size):
     assert surveyed == [0]
 
 
-def test_ranks_of_a_node_hold_the_same_memory_and_nodes_do_not():
+def test_memory_is_shared_within_a_node_but_not_between_nodes():
     def load(comm: Communicator):
         return load_into_shared_memory(comm.node(), lambda: ArrayLoadPlan(SHAPES, write)).arrays[
             "b"
@@ -68,7 +68,7 @@ def test_data_are_read_only():
 
 @pytest.mark.parametrize("phase", ["survey", "fill"])
 @pytest.mark.parametrize("error", [DataError("bad byte 7"), ConfigError("bad key")])
-def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
+def test_an_error_on_the_loading_rank_is_raised_on_all_ranks(phase, error):
     def fail(*_: Any) -> Any:
         raise error
 
@@ -82,7 +82,7 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(phase, error):
     assert run_threads(3, load) == [str(error)] * 3
 
 
-def test_a_defect_on_the_filling_rank_reaches_the_others_too():
+def test_an_unexpected_exception_on_the_loading_rank_reaches_the_others():
     def load(comm: Communicator) -> str:
         with pytest.raises(ZeroDivisionError if comm.rank == 0 else HpctrainError) as caught:
             load_into_shared_memory(
@@ -107,7 +107,7 @@ def test_a_defect_on_the_filling_rank_reaches_the_others_too():
     ],
 )
 def test_available_memory_respects_the_cgroup_limit(row: str, job: str, names: Any, tmp_path: Path):
-    """Else the kernel kills the ranks where "needs 20 GB" would have been said."""
+    """Otherwise the kernel would kill the ranks before a clear error is raised."""
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable: 8000 kB\n")
     assert available_memory_bytes(tmp_path) == 8000 * 1024

@@ -43,7 +43,9 @@ def write(folder: Path, pixels: np.ndarray, photometric: str = "rgb", **tags: An
         (RGB.astype("u2"), {"byteorder": ">"}, "16 bits"),
     ],
 )
-def test_lost_values_get_one_warning_and_the_run_can_go_on(pixels, tags, cause, tmp_path, caplog):
+def test_a_lossy_conversion_gets_one_warning_and_loading_continues(
+    pixels, tags, cause, tmp_path, caplog
+):
     data = load_copies(write(tmp_path, pixels, **tags))
     data.train.batch(np.arange(4), 0)
     (warning,) = data.warnings
@@ -64,7 +66,7 @@ def test_a_picture_with_a_thumbnail_gets_no_warning(mode, tmp_path):
     assert not load_copies(file).warnings
 
 
-def test_a_stack_that_the_start_has_missed_is_reported_once_when_read(tmp_path, caplog):
+def test_a_multipage_tiff_missed_at_startup_is_reported_once_when_read(tmp_path, caplog):
     file = str(write(tmp_path, RGB.T, "minisblack"))
     make_image_batch_reader(8, "none", 0)(([file, file], True), [0, 1], 0)
     assert caplog.text.count("several pages") == 1

@@ -90,21 +90,21 @@ def test_a_folder_of_shards_is_refused_with_the_pattern_to_use(folder):
     ("ids", "message"),
     [(IDS.astype("<u4"), "seems to hold uint32"), (IDS + 100, "holds the token id 50")],
 )
-def test_a_late_shard_with_wrong_ids_is_named(ids, message, folder):
+def test_invalid_ids_in_a_later_shard_are_reported_with_its_name(ids, message, folder):
     ids.tofile(folder / "ids50.bin")
     with pytest.raises(DataError, match=f"ids50.bin: {message}"):
         read_all(load(text(folder)).train)
 
 
 @pytest.mark.parametrize("name", ["ids90.bin", "ids95.bin"], ids=["open", "closed"])
-def test_a_shard_that_shrinks_during_the_run_is_named(name, folder):
+def test_a_shard_truncated_during_the_run_is_named_in_the_error(name, folder):
     data = load(text(folder))
     os.truncate(folder / name, 10)
     with pytest.raises(DataError, match=name):
         read_all(data.test)
 
 
-def test_validation_notices_that_the_end_of_a_single_file_is_gone(tmp_path):
+def test_validation_detects_a_truncated_token_file(tmp_path):
     IDS.tofile(tmp_path / "ids.bin")
     data = load(text(tmp_path, "ids.bin"))
     os.truncate(tmp_path / "ids.bin", IDS.nbytes - 2)

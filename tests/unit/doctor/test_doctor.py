@@ -71,7 +71,7 @@ def test_facts_survive_serialization() -> None:
     assert Facts.model_validate(json.loads(json.dumps(original.model_dump()))) == original
 
 
-def test_a_rank_with_another_torch_is_named() -> None:
+def test_a_rank_with_another_torch_version_is_a_fault() -> None:
     ranks = [facts(rank, 4) for rank in range(3)]
     ranks.append(facts(3, 4, versions={**VERSIONS, "torch": "2.5.1"}))
     result = only(diagnose(ranks), "versions")
@@ -79,7 +79,7 @@ def test_a_rank_with_another_torch_is_named() -> None:
     assert result.text == "torch: rank 3 on n1 has 2.5.1; ranks 0-2 have 2.6.0"
 
 
-def test_other_differences() -> None:
+def test_differences_in_horovod_mpi_library_and_processor_are_reported() -> None:
     other = pair(versions={**VERSIONS, "horovod": None})
     assert only(diagnose(other), "versions").text.endswith("rank 1 on n0 has none")
     library = only(diagnose(pair(mpi=mpi(1, 2, library="Open MPI v4.1.4, x"))), "versions")
@@ -87,7 +87,7 @@ def test_other_differences() -> None:
     assert only(diagnose(pair(processor="an older one")), "processors").level == "note"
 
 
-def test_launcher_and_mpi() -> None:
+def test_launcher_mismatch_missing_mpi_and_thread_level_are_reported() -> None:
     assert only(diagnose([facts(0, 1, launcher_size=4)]), "launcher").level == "warning"
     alone = facts(0, launcher_family="none", mpi=None, launcher_size=1)
     assert "mpirun" in only(diagnose([alone]), "launcher").fix
@@ -108,11 +108,11 @@ def test_launcher_and_mpi() -> None:
         ("another", None),
     ],
 )
-def test_families(text: str, family: str | None) -> None:
+def test_the_mpi_family_is_detected_from_the_version_text(text: str, family: str | None) -> None:
     assert detect_mpi_family(text) == family
 
 
-def test_a_node_without_numba_is_named() -> None:
+def test_a_node_without_numba_gets_a_warning() -> None:
     assert diagnose([facts(0, probe=ImportTestResult(numba={"version": "0.60.0"}))]) == []
     missing = ImportTestResult(numba={"problem": "numba is not installed here"})
     result = only(diagnose(pair(probe=missing)), "numba")
@@ -126,7 +126,7 @@ def test_a_node_without_numba_is_named() -> None:
     )
 
 
-def test_horovod() -> None:
+def test_horovod_build_and_import_problems_are_reported() -> None:
     features = {
         "version": "0.28.1", "mpi": True, "nccl": False, "gloo": False,
         "dtypes": ["float", "half"], "mpi_library": "/lib/libmpi.so.12",
@@ -153,7 +153,7 @@ def test_probe_output_is_parsed() -> None:
     assert "120 s" in parse_import_test_output(("mpi",), "", None, "").problems["mpi"]
 
 
-def test_cores() -> None:
+def test_oversubscribed_cores_are_reported() -> None:
     pinned = only(diagnose(pair(cores=[0])), "cores")
     assert pinned.text == "ranks 0-1 on n0: all 2 bound to core 0 with 2 threads in all"
     wide = [facts(rank, 2, cores=[0, 1], omp_threads=2) for rank in range(2)]
@@ -170,7 +170,7 @@ def gpu(*gpu_ids: str, visible: str | None = None) -> GpuInfo:
     )
 
 
-def test_gpus() -> None:
+def test_missing_or_misassigned_gpus_are_reported() -> None:
     assert diagnose([facts(rank, 2, gpus=gpu("GPU-0", "GPU-1")) for rank in range(2)]) == []
     bound = [gpu("MIG-a", visible="CUDA_VISIBLE_DEVICES=MIG-a"), gpu("MIG-b")]
     assert diagnose([facts(rank, 2, gpus=bound[rank]) for rank in range(2)]) == []
@@ -188,7 +188,7 @@ def test_gpus() -> None:
     assert "--nv" in only(diagnose([boxed]), "gpus").fix
 
 
-def test_a_gpu_at_other_cores_than_its_rank() -> None:
+def test_a_rank_bound_far_from_its_gpu_gets_a_warning() -> None:
     near = [list(range(16)), list(range(16, 32))]
     both = GpuInfo(devices=["nvidia0"], torch_count=2, seen=["GPU-0", "GPU-1"], near=near)
     good = [facts(0, 2, gpus=both, cores=[0, 1]), facts(1, 2, gpus=both, cores=[16, 17])]
@@ -200,7 +200,7 @@ def test_a_gpu_at_other_cores_than_its_rank() -> None:
     assert "--gpus-per-node=N --gpu-bind=none" in result.fix
 
 
-def test_intel_gpus_are_named_as_training_names_them() -> None:
+def test_intel_gpus_are_reported_as_unsupported() -> None:
     torch = {"version": "2.6.0+xpu", "cuda": None, "hip": None, "xpu": True, "nccl": False}
     result = only(diagnose(pair(probe=ImportTestResult(torch=torch))), "gpus")
     assert result.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
@@ -210,7 +210,7 @@ def test_intel_gpus_are_named_as_training_names_them() -> None:
     )
 
 
-def test_slow_gpus_are_named() -> None:
+def test_slow_gpus_are_reported() -> None:
     speeds = [GpuSpeed(r, f"n{r // 2}", "H100", 700.0, 5.0, {"node": 300.0 + r}) for r in range(4)]
     ranks = [facts(rank, 4, settings={"NCCL_IB_HCA": "mlx5"}) for rank in range(4)]
     good, sums = gpu_speed.check_gpu_speed(speeds, ranks)
@@ -234,7 +234,7 @@ def test_gpu_allreduce_over_tcp_is_noted(network, level) -> None:
     assert (sums.level, "plugin" in sums.fix) == (level, network == "TCP")
 
 
-def test_nodes() -> None:
+def test_uneven_split_and_unused_nodes_are_reported() -> None:
     uneven = only(diagnose([facts(rank, 3) for rank in range(3)]), "nodes")
     assert "between 1 and 2" in uneven.text
     twins = [facts(0, 2), facts(1, 2, boot_id="another")]
@@ -250,7 +250,7 @@ def test_nodes() -> None:
     )
 
 
-def test_a_large_job_needs_more_open_files() -> None:
+def test_a_low_open_file_limit_gets_a_warning_only_in_a_large_job() -> None:
     def levels(size: int) -> list[str]:
         ranks = [facts(rank, open_files=1024) for rank in range(size)]
         return [finding.level for finding in check_resource_limits(ranks)]
@@ -258,7 +258,7 @@ def test_a_large_job_needs_more_open_files() -> None:
     assert (levels(400), levels(1024)) == (["ok"], ["warning"])
 
 
-def test_node_local_limits_and_folders() -> None:
+def test_low_memlock_a_long_tmpdir_and_small_shared_memory_are_reported() -> None:
     rdma = pair(fabric=["infiniband/mlx5_0"], memlock_bytes=8 << 20)
     assert "rank 1: at most 8 MiB of locked memory" in only(diagnose(rdma), "limits").text
     assert "--rlimits CORE,CPU,MEMLOCK" in only(diagnose(rdma), "limits").fix
@@ -277,7 +277,7 @@ def test_unknown_facts_are_reported() -> None:
     assert result.text == "cores is unknown (rank 1): OSError: gone"
 
 
-def test_containers() -> None:
+def test_container_mpi_namespace_and_user_package_problems_are_reported() -> None:
     box = ContainerInfo(kind="apptainer", image="/img/a.sif", labels={"org.hpctrain.mpi": "mpich"})
     assert "made for mpich" in only(diagnose([facts(0, container=box)]), "container").text
     outside = only(diagnose(pair(container=box)), "container")
@@ -295,7 +295,7 @@ def test_containers() -> None:
     assert "PYTHONNOUSERSITE" in only(diagnose([leak]), "user_packages").fix
 
 
-def test_switches_are_reported_under_slurm_only() -> None:
+def test_a_switch_address_inherited_from_another_node_is_reported() -> None:
     def ranks(address: str) -> list[Facts]:
         return [
             facts(
@@ -330,14 +330,18 @@ def fake_scheduler(monkeypatch: Any, stdout: str | None) -> None:
     [("35:10\n", 2110), ("1-02:00:00\n", 93600), ("9:05\n", 545), ("UNLIMITED\n", None),
      ("", None), (None, None), ("odd\n", None)],
 )  # fmt: skip
-def test_time_left_by_squeue(answer: str | None, left: float | None, monkeypatch: Any) -> None:
+def test_the_time_left_is_read_from_squeue(
+    answer: str | None, left: float | None, monkeypatch: Any
+) -> None:
     fake_scheduler(monkeypatch, answer)
     result = job_allocation.detect_job_allocation(SLURM)
     assert result is not None
     assert (result.seconds_left, result.nodes) == (left, 2)
 
 
-def test_time_left_by_the_environment_and_by_qstat(tmp_path: Any, monkeypatch: Any) -> None:
+def test_the_time_left_is_read_from_the_environment_or_qstat(
+    tmp_path: Any, monkeypatch: Any
+) -> None:
     monkeypatch.setattr(job_allocation.time, "time", lambda: 1000.0)
     result = job_allocation.detect_job_allocation({**SLURM, "SLURM_JOB_END_TIME": "1300"})
     assert result is not None
@@ -363,7 +367,7 @@ def test_time_left_by_the_environment_and_by_qstat(tmp_path: Any, monkeypatch: A
     assert job_allocation.detect_job_allocation({}) is None
 
 
-def test_file_system_types() -> None:
+def test_the_file_system_type_comes_from_the_longest_matching_mount() -> None:
     mounts = "/dev/a / ext4 rw 0 0\nsrv /my\\040disk nfs4 rw 0 0\nt /my\\040disk/tmp tmpfs rw 0 0\n"
     assert find_filesystem_type(Path("/home/x"), mounts) == "ext4"
     assert find_filesystem_type(Path("/my disk/x"), mounts) == "nfs4"
@@ -384,7 +388,9 @@ def test_file_system_types() -> None:
         ({"big_s": 2.0}, "warning", "4 MiB 2 s"),
     ],
 )
-def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
+def test_run_folder_problems_are_reported_with_a_fix(
+    changes: dict[str, Any], level: str, expected: str
+) -> None:
     defaults: dict[str, Any] = {
         "folder": "/scratch", "problem": "", "type": "lustre", "free_bytes": 1 << 40,
         "small_s": 0.001, "big_s": 0.02, "blind": (), "n_nodes": 2,
@@ -402,7 +408,7 @@ def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
     assert bool(result.fix) == (level != "ok")
 
 
-def test_clocks() -> None:
+def test_clock_skew_between_nodes_is_reported() -> None:
     near = only(
         list(clock_skew.check_clock_skew([clock_skew.ClockOffset("n1", 1e-4, 1e-4)])), "clocks"
     )
@@ -427,7 +433,7 @@ def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> lis
     ]
 
 
-def test_bandwidth() -> None:
+def test_allreduce_bandwidth_and_an_unused_fabric_are_reported() -> None:
     ranks = [facts(0, 4)]
     good = only(
         list(network_bandwidth.check_allreduce_bandwidth(timed("node", 0.001), ranks)),
@@ -461,7 +467,7 @@ def test_bandwidth() -> None:
     )
 
 
-def test_transport() -> None:
+def test_the_mpi_transport_and_its_settings_are_reported() -> None:
     ranks = [facts(0, 4, settings={"OMPI_MCA_pml": "ob1"})]
     measured = [*timed("node", 0.001), *timed("cross", 0.06, interface_shares={"eth0": 1.02})]
     findings = list(network_bandwidth.report_mpi_transport(measured, ranks))
@@ -472,7 +478,7 @@ def test_transport() -> None:
     assert findings[1].text == "all-reduce: ring"
 
 
-def test_report_as_text_and_as_json() -> None:
+def test_the_report_renders_as_text_and_as_json() -> None:
     ranks = (facts(0),)
     long = Finding("a_check", "fault", "words " * 30, "do this", {"n": 1})
     report = DiagnosticsReport(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))

@@ -37,7 +37,7 @@ MPI_INFO = {
 
 @pytest.mark.slow
 def test_single_process_doctor_survives_a_crash_of_mpi(tmp_path: Path) -> None:
-    """MPI is loaded by a child, never started; here the library ends that child."""
+    """A child process loads MPI without initializing it. Here the library aborts that child."""
     hidden = tmp_path / "modules" / "mpi4py"
     hidden.mkdir(parents=True)
     (hidden / "__init__.py").write_text("import os\nos.abort()\n")
@@ -57,13 +57,13 @@ def test_single_process_doctor_survives_a_crash_of_mpi(tmp_path: Path) -> None:
     assert list(folder.iterdir()) == []
 
 
-def test_wrong_options() -> None:
+def test_invalid_options_exit_with_code_2() -> None:
     assert run_command_line(["doctor", "--limit", "soon"]) == 2
     assert run_command_line(["topology", "--groups", "rack"]) == 2
 
 
 @pytest.mark.cold
-def test_topology_alone_loads_no_mpi() -> None:
+def test_topology_without_a_launcher_loads_no_mpi() -> None:
     code = (
         "import sys\n"
         "from hpctrain.cli.main import run_command_line\n"
@@ -78,7 +78,7 @@ def test_topology_alone_loads_no_mpi() -> None:
     assert "1 rank on 1 node, 1 group" in done.stdout
 
 
-def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_probe_is_recorded_as_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError("no such device")
 
@@ -93,8 +93,8 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_one_report_for_all_ranks(tmp_path: Path) -> None:
-    """Two nodes of two threads each; ranks 0 and 1 start with other facts than they end with."""
+def test_the_findings_of_all_ranks_form_one_report(tmp_path: Path) -> None:
+    """There are two nodes with two thread ranks each."""
 
     def body(comm: Communicator) -> tuple[DiagnosticsReport | None, int]:
         local = facts(comm.rank, comm.size, mpi=None)
@@ -118,7 +118,7 @@ def test_one_report_for_all_ranks(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_other_nodes_do_not_see(
+def test_a_folder_that_other_nodes_cannot_see_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(storage_checks, "_wait_until_file_visible", lambda path: False)

@@ -82,7 +82,7 @@ def test_doctor_fails_if_a_required_package_is_old_or_broken(
     assert reason in fault["text"]
 
 
-def test_horovod_is_built_with_the_packages_of_a_module(
+def test_the_horovod_build_sees_the_packages_on_pythonpath(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", "module")

@@ -69,7 +69,7 @@ def test_invalid_addresses_give_unknown_switches_with_a_reason(
     assert reason in result.reason
 
 
-def test_the_ranks_of_a_node_must_agree() -> None:
+def test_ranks_of_one_node_with_different_switches_are_reported() -> None:
     addresses = [at("n1", "s0.s1.n1"), at("n1", "s0.s2.n1")]
     assert (
         "share a node" in resolve_switch_paths(addresses, Topology.from_node_labels([0, 0])).reason
@@ -97,7 +97,7 @@ def levels(
     return HardwareHierarchy(topology, switches, tuple(domains or [None] * topology.size))
 
 
-def test_groups() -> None:
+def test_ranks_are_grouped_by_the_named_level_and_bad_levels_are_refused() -> None:
     result = levels(Topology.from_node_labels([0, 1, 0, 1, 2]))
     assert result.group_ranks("node") == (0, 1, 0, 1, 2)
     assert result.group_ranks("world") == (0,) * 5
@@ -121,7 +121,7 @@ def drawn(hierarchy: HardwareHierarchy, rule: str = "node", **options: bool) -> 
     return [line.rstrip() for line in stream.read().splitlines()]
 
 
-def test_a_drawing_with_two_levels_of_switches() -> None:
+def test_two_levels_of_switches_are_drawn_as_a_tree() -> None:
     topology = Topology.from_node_labels([0, 0, 1, 1, 2, 2], ["n1", "n1", "n2", "n2", "n10", "n10"])
     switches = NetworkSwitchPaths((("s0", "s1"),) * 4 + (("s0", "s2"),) * 2, "")
     assert drawn(levels(topology, switches), "switch") == [
@@ -135,7 +135,7 @@ def test_a_drawing_with_two_levels_of_switches() -> None:
     ]
 
 
-def test_groups_inside_a_node() -> None:
+def test_groups_inside_a_node_are_drawn() -> None:
     lines = drawn(levels(Topology.from_node_labels([0] * 4, ["vm"] * 4)), "size:3")
     assert lines == [
         "4 ranks on 1 node, 2 groups",
@@ -163,7 +163,7 @@ def test_a_thousand_ranks_fit_on_a_screen() -> None:
     assert len(drawn(result, full=True)) == 251
 
 
-def test_topology_report_as_json() -> None:
+def test_the_json_report_has_the_switches_or_why_they_are_unknown() -> None:
     topology = Topology.from_node_labels([0, 1, 0], ["a", "b", "a"])
     addresses = [at("a", "s0.s1.a"), at("b", "s0.s2.b"), at("a", "s0.s1.a")]
     result = levels(topology, resolve_switch_paths(addresses, topology), [0, None, 1])

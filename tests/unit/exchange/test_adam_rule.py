@@ -105,7 +105,7 @@ def follow_the_formulas(density, algorithm="gather", clip=1.0, passes=1):
 
 @SPARSE_AND_DENSE
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
-def test_a_script_follows_the_formulas(density, algorithm):
+def test_topk_with_adam_matches_the_reference_formulas(density, algorithm):
     found = train(density=density, algorithm=algorithm)
     torch.testing.assert_close(found, follow_the_formulas(density, algorithm))
     assert not torch.allclose(found, train(density=density, algorithm=algorithm, rule="plain"))
@@ -124,7 +124,7 @@ def test_numba_and_the_gpu_give_the_results_of_numpy(algorithm, monkeypatch):
 
 
 @SPARSE_AND_DENSE
-def test_the_overdue_share_is_that_of_the_clipped_gradient_in_a_closure(density):
+def test_clipping_inside_a_closure_matches_the_reference_formulas(density):
     def clipped_step(weight, optimizer, scaler, rank, step):
         def closure():
             (weight * gradient(rank, step)).sum().backward()
@@ -161,7 +161,7 @@ def test_a_model_in_bfloat16_follows_the_rule():
     assert errors.mean() < 0.5 * plain_errors.mean()
 
 
-def test_accumulated_passes_are_all_paid_and_decay_the_residual_once():
+def test_accumulated_passes_all_count_and_decay_the_residual_once():
     def two_passes(weight, optimizer, scaler, rank, step):
         (weight * gradient(rank, step)).sum().backward()
         plain_step(weight, optimizer, scaler, rank, step)
@@ -302,6 +302,6 @@ def test_a_shard_and_its_parts_select_the_largest_weighted_elements(kernel, seed
         ("sgd", [], "update"),
     ],
 )
-def test_only_adamw_gets_the_gradient_by_default(optimizer, keys, gives):
+def test_topk_gives_gradients_by_default_only_with_adamw(optimizer, keys, gives):
     keys = [f'optimizer={{kind="{optimizer}"}}', "exchange.kind=topk", *keys]
     assert load_config(None, keys).run.exchange.gives == gives

@@ -39,7 +39,9 @@ PER_RANK = 1000
         (1e6, None, True, (25, 25, 16)),
     ],
 )
-def test_the_sizes_on_which_resumed_runs_rely(parameters, ranks, on_gpu, expected_mib):
+def test_default_bucket_sizes_keep_the_values_that_resumed_runs_rely_on(
+    parameters, ranks, on_gpu, expected_mib
+):
     gradient = torch.empty(int(parameters), device="meta")
     sizing = BucketSizing(ranks, on_gpu)
     for method, mib in zip(("dense", "quantized", "topk"), expected_mib, strict=True):
@@ -50,7 +52,7 @@ def test_the_sizes_on_which_resumed_runs_rely(parameters, ranks, on_gpu, expecte
 @pytest.mark.parametrize(
     ("parameters", "expected_mib"), [(1e6, [2, 1, 1]), (6.3e6, [3, 3, 3]), (124e6, [8, 8, 16])]
 )
-def test_the_sizes_of_a_run_that_release_0_4_began(parameters, expected_mib):
+def test_a_run_of_release_0_4_resumes_with_its_bucket_sizes(parameters, expected_mib):
     saved = State({}, {"bucket_ranks": 4, "buckets_on_gpu": False})
     sizing = BucketSizing(64, on_gpu=True).resumed_from(saved)
     gradient = torch.empty(int(parameters), device="meta")
@@ -61,7 +63,7 @@ def test_the_sizes_of_a_run_that_release_0_4_began(parameters, expected_mib):
     assert sizing.add_to(State()).counters == saved.counters
 
 
-def test_unequal_replicas_share_one_sizing():
+def test_buckets_are_sized_for_the_largest_of_unequal_replicas():
     assert BucketSizing.for_replicas([0, 1, 1, 1], torch.empty(1)).ranks == 3
 
 
@@ -186,6 +188,6 @@ def test_a_run_of_an_earlier_release_keeps_its_buckets(
     assert set(limits) == {mib * MIB}
 
 
-def test_the_default_that_earlier_releases_saved_is_no_changed_setting():
+def test_the_bucket_default_of_earlier_releases_does_not_count_as_a_change():
     saved = make_config({"kind": "topk", "bucket_mib": 16.0})
     assert not diff_configs(saved.run, make_config({"kind": "topk"}).run)

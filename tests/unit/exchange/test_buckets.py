@@ -55,7 +55,7 @@ def test_parts_of_large_buckets_cover_them_in_equal_pieces(sizes, itemsize, buck
         assert max(lengths) - min(lengths) <= 1
 
 
-def test_parts_are_named():
+def test_the_parts_of_a_split_bucket_are_numbered_in_their_names():
     (unsplit,) = make_buckets(["weight"], [10], 4, 20)
     assert [part.name for part in split_large_buckets([unsplit], 4, 20)] == [
         "weight, part 1 of 2",

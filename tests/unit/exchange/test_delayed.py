@@ -82,7 +82,7 @@ def test_an_attached_loop_waits_for_the_first_sum():
     assert first[0] == [False, False, True, True]
 
 
-def test_a_scaler_is_refused():
+def test_a_grad_scaler_is_refused():
     def rank_program(comm):
         model = nn.Linear(3, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -92,7 +92,7 @@ def test_a_scaler_is_refused():
     run_threads(1, rank_program)
 
 
-def test_the_sums_of_another_delay_are_refused():
+def test_a_state_saved_with_another_delay_is_refused():
     def rank_program(comm):
         with pytest.raises(ConfigError, match="exchange.delay = 2; this run has 1"):
             ExchangeRig(comm, row(1)).exchange.load_state(

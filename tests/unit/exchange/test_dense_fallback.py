@@ -24,7 +24,7 @@ def simulate_modes(seconds, steps):
 
 @pytest.mark.parametrize("faster", [False, True])
 @pytest.mark.parametrize("late", [*range(2, 8), *range(405, 411)])
-def test_a_late_rank_in_a_step_of_a_trial_changes_no_choice(faster, late):
+def test_one_slow_trial_step_does_not_change_the_chosen_mode(faster, late):
     def seconds(step, dense):
         return (1.0 if dense == faster else 3.0) + 100.0 * (step == late)
 

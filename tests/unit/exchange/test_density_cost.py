@@ -40,7 +40,7 @@ def decrease(g, step):
     return (g @ g - (g - step) @ (g - step)) / (g @ g)
 
 
-def test_top_is_the_decrease_of_a_step_along_the_best_subset():
+def test_the_topk_gain_is_the_loss_decrease_along_the_best_subset():
     g = np.random.default_rng(1).normal(size=8)
     for count, actual in enumerate(curve("top", np.abs(g)), start=1):
         subsets = itertools.combinations(range(8), count)
@@ -49,7 +49,7 @@ def test_top_is_the_decrease_of_a_step_along_the_best_subset():
 
 
 @pytest.mark.slow
-def test_sign_is_the_decrease_of_the_best_step_along_the_signs():
+def test_the_sign_gain_is_the_loss_decrease_of_the_best_step_along_the_signs():
     g = np.random.default_rng(2).normal(size=40)
     order = np.argsort(-np.abs(g))
     for count, actual in enumerate(curve("sign", np.abs(g)), start=1):
@@ -71,7 +71,7 @@ def water_filling(g, count):
     return np.minimum(1.0, high * g)
 
 
-def test_stochastic_matches_probabilities_from_bisection():
+def test_the_stochastic_gain_matches_probabilities_found_by_bisection():
     g = np.sort(heavy_tailed(60, seed=3))[::-1].astype(np.float64)
     counts = np.array([0.3, 1.0, 2.5, 7.0, 20.0, 59.0, 60.0])
     for count, actual in zip(
@@ -82,7 +82,7 @@ def test_stochastic_matches_probabilities_from_bisection():
         assert actual == pytest.approx((g @ g) / (g * g / chances).sum())
 
 
-def test_no_other_probabilities_of_the_same_sum_are_better():
+def test_the_sampling_probabilities_are_optimal_for_their_expected_count():
     rng = np.random.default_rng(4)
     g = np.sort(heavy_tailed(30, seed=5))[::-1].astype(np.float64)
     best = guaranteed_loss_decrease("stochastic", g, np.array([6.0]))[0]
@@ -93,7 +93,7 @@ def test_no_other_probabilities_of_the_same_sum_are_better():
             assert (g @ g) / (g * g / chances).sum() <= best
 
 
-def test_stochastic_is_linear_until_a_chance_reaches_one_and_below_top():
+def test_the_stochastic_gain_is_linear_until_saturation_and_at_most_that_of_topk():
     g = heavy_tailed(2000)
     linear = np.arange(1.0, 2001) * (g @ g.astype(np.float64)) / g.sum(dtype=np.float64) ** 2
     omega = curve("stochastic", g)
@@ -103,20 +103,20 @@ def test_stochastic_is_linear_until_a_chance_reaches_one_and_below_top():
     assert omega[-1] == pytest.approx(1.0)
 
 
-def test_top_is_concave_and_at_least_its_share():
+def test_the_topk_gain_is_concave_and_at_least_the_density():
     alpha = curve("top", heavy_tailed(2000))
     assert np.all(np.diff(alpha, n=2) <= 1e-12)
     assert np.all(alpha >= np.arange(1, 2001) / 2000 - 1e-12)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_sign_is_best_where_the_next_is_half_the_mean(seed):
+def test_the_sign_gain_peaks_where_the_next_magnitude_is_half_the_mean(seed):
     g = np.sort(heavy_tailed(5000, seed))[::-1]
     peak = int(np.argmax(curve("sign", g)))
     assert g[peak + 1] / g[: peak + 1].mean() == pytest.approx(0.5, abs=0.02)
 
 
-def test_sign_may_have_two_maxima_and_the_higher_one_is_found():
+def test_the_higher_of_two_maxima_of_the_sign_gain_is_found():
     for n_ones, best in ((50, 1), (1000, 1001)):
         g = np.array([10.0] + [1.0] * n_ones)
         beta = curve("sign", g)
@@ -133,7 +133,7 @@ def test_sign_may_have_two_maxima_and_the_higher_one_is_found():
         StepTimeCostModel(2e-4, 1e-8, compute_s=1e-3),
     ],
 )
-def test_best_count_is_the_best_of_all_counts(compressor, cost):
+def test_the_best_count_matches_a_brute_force_search(compressor, cost):
     g = heavy_tailed(700)
     counts = np.arange(1.0, 701)
     bits = payload_bits(compressor, counts, 700)
@@ -153,7 +153,7 @@ def test_without_a_fixed_cost_one_entry_is_best_and_the_count_grows_with_it():
     assert actual[-1] == 2000
 
 
-def test_packets_are_filled():
+def test_the_packet_cost_model_chooses_counts_that_fill_whole_packets():
     g = heavy_tailed(20_000)
     in_packet = 4096 // (15 + 32)
     assert best_topk_count(g, 20_000, "top", PacketCostModel(4608.0, 0.0, 4096)) == in_packet
@@ -164,7 +164,7 @@ def test_packets_are_filled():
         assert count == packets * 4096 // 47
 
 
-def test_payloads():
+def test_payload_bits_match_known_values_for_each_compressor():
     counts = np.array([1.0, 100.0])
     assert payload_bits("top", counts, 300).tolist() == [41.0, 4100.0]
     assert payload_bits("stochastic", counts, 1 << 20).tolist() == [52.0, 5200.0]
@@ -175,7 +175,7 @@ def test_payloads():
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize("c0", [1e5, 1e7])
-def test_a_sample_serves_nearly_as_well_as_all(compressor, c0):
+def test_a_count_chosen_from_a_sample_is_within_10_percent_of_the_best_gain(compressor, c0):
     n = 1_000_000
     g = heavy_tailed(n)
     cost = BitsCostModel(1.0, c0)
@@ -195,7 +195,7 @@ def test_a_sample_of_a_large_vector_fills_packets_too():
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
-def test_edge_cases(compressor):
+def test_the_best_count_is_valid_for_empty_zero_and_non_finite_gradients(compressor):
     cost = BitsCostModel(1.0, 1e9)
     none = np.zeros(0, np.float32)
     assert best_topk_count(none, 0, compressor, cost) == 0
@@ -213,12 +213,12 @@ def test_edge_cases(compressor):
         assert best_topk_count(sparse, 50, compressor, cost, lowest=2) == 2
 
 
-def test_of_ties_the_smallest_count_wins():
+def test_the_smallest_count_wins_a_tie():
     assert best_topk_count(np.ones(64), 64, "top", BitsCostModel(1.0, 0.0)) == 1
     assert best_topk_count(np.array([1.0, 0, 0, 0]), 4, "top", PacketCostModel(1.0, 0.0, 4096)) == 1
 
 
-def test_tuned_density_stays_between_its_densities():
+def test_the_tuned_density_stays_within_its_bounds():
     g = heavy_tailed(10_000)
     dear = DensityTuner(BitsCostModel(1.0, 1e12), lowest=0.001, highest=0.05)
     cheap = DensityTuner(BitsCostModel(1.0, 0.0), lowest=0.001, highest=0.05)
@@ -231,7 +231,7 @@ def test_tuned_density_stays_between_its_densities():
     )
 
 
-def test_tuned_table_names_the_cost():
+def test_the_tuning_settings_select_the_cost_model_and_refuse_reversed_bounds():
     seconds = StepTimeCostModel(1e-4, 1e-8)
     assert Tuned().build_cost_model(seconds) is seconds
     assert Tuned(cost="bits").build_cost_model(seconds) == BitsCostModel(1.0, 512.0)
@@ -249,7 +249,7 @@ def test_a_slower_network_sends_less():
     assert actual == sorted(set(actual))
 
 
-def test_warmup_halves_twice_per_stage():
+def test_warmup_divides_the_density_by_four_at_each_stage():
     warmup = DensityWarmup(target=0.001, steps=8, volume=lambda density: 1.5 * density)
     actual = [warmup.density_at_step(step) for step in range(10)]
     assert actual == [0.25] * 2 + [0.0625] * 2 + [0.015625] * 2 + [0.00390625] * 2 + [0.001] * 2
@@ -261,7 +261,7 @@ def test_warmup_runs_dense_where_sparse_would_send_more():
     assert actual == [1.0] * 4 + [0.015625] * 2 + [0.01]
 
 
-def test_warmup_without_steps_or_stages():
+def test_warmup_is_skipped_without_steps_and_refused_at_a_high_target_density():
     assert DensityWarmup(0.25, 0, lambda density: density).density_at_step(0) == 0.25
     with pytest.raises(ValidationError, match="warmup_steps = 5 starts at 25%"):
         Topk(density=0.25, warmup_steps=5)

@@ -31,7 +31,7 @@ def densities(config, steps, ranks=3, dense_steps=()):
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "exclusive", "owner"])
 @pytest.mark.parametrize(("density", "highest"), [(0.01, 1.0), (1.0, 0.1), (1.0, 1.0)])
-def test_every_density_is_tuned(algorithm, density, highest):
+def test_tuning_lowers_any_initial_density_after_the_first_step(algorithm, density, highest):
     tune = Tuned(cost="bits", highest=highest)
     config = Topk(density=density, dense_below=0, algorithm=algorithm, tune=tune)
     first, *others = densities(config, 4)

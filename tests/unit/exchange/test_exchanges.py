@@ -48,13 +48,17 @@ ALL = exchanges.ROWS + exchanges.VARIANTS
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts([FIRST], ALL, 2, [*LAYOUTS, EIGHT])
 )
-def test_conservation(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_applied_updates_and_residuals_conserve_the_gradient(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(OTHERS, ALL))
-def test_contract(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_each_exchange_passes_the_contract_check(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     if check is exchanges.state_continues_bitwise and exchanges.depends_on_timing(row.config):
         pytest.skip("this exchange decides by measured times, so two runs may differ")
     if check is exchanges.sums_that_overflow_are_refused and (len(node_of) == 1 or not row.sums):
@@ -64,20 +68,24 @@ def test_contract(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(topk.CHECKS, topk.ROWS))
-def test_topk(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_topk_passes_its_contract_check(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", topk.ROWS[1::4], ids=str)
 @pytest.mark.parametrize("node_of", [[0], [0, 1, 0]], ids=lambda node_of: f"{len(node_of)}")
-def test_optimisers_of_torch(row: ExchangeCase, node_of: list[int]) -> None:
+def test_topk_works_with_torch_optimizers(row: ExchangeCase, node_of: list[int]) -> None:
     run(exchanges.works_with_torch_optimizers, row, node_of)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", [row for row in topk.ROWS if row.config.xi_every], ids=str)
-def test_one_value_that_is_not_finite_while_xi_is_measured(row: ExchangeCase) -> None:
+def test_a_non_finite_step_changes_nothing_while_the_topk_error_is_measured(
+    row: ExchangeCase,
+) -> None:
     run(exchanges.non_finite_step_changes_nothing, row, [0, 1, 2])
 
 
@@ -97,7 +105,9 @@ def test_updates_plus_residual_follow_sgd(
     ("check", "row", "node_of"),
     rotate_layouts([topk.updates_plus_residual_follow_adamw], topk.ADAMW),
 )
-def test_adamw(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_updates_plus_residual_follow_adamw(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     run(check, row, node_of)
 
 
@@ -108,7 +118,9 @@ TEXTBOOK = [topk.gather_is_the_textbook_algorithm]
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts(TEXTBOOK, topk.TEXTBOOK, 4, [*LAYOUTS, EIGHT])
 )
-def test_textbook(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_topk_allgather_matches_the_reference_algorithm(
+    check: Check, row: ExchangeCase, node_of: list[int]
+) -> None:
     run(check, row, node_of)
 
 
@@ -116,13 +128,13 @@ def test_textbook(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts([topk.exactly_k_elements_are_sent], topk.EXACT, 2)
 )
-def test_exactly_k(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
+def test_exactly_k_elements_are_sent(check: Check, row: ExchangeCase, node_of: list[int]) -> None:
     run(check, row, node_of)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", topk.AUTO, ids=str)
-def test_a_dense_step_between_sparse_ones(row: ExchangeCase) -> None:
+def test_a_dense_step_between_sparse_ones_sends_the_residual(row: ExchangeCase) -> None:
     run(topk.a_dense_step_sends_the_residual, row, [0, 1, 1, 2])
 
 

@@ -35,7 +35,9 @@ class OwnStep(torch.optim.AdamW):
     ],
     ids=["adamw", "adam", "sgd", "relative", "subclass", "plain", "one node"],
 )
-def test_a_script_is_warned_once(make_optimizer, rule, node_of, count, capsys):
+def test_a_script_warns_once_if_topk_cannot_reach_the_momentum(
+    make_optimizer, rule, node_of, count, capsys
+):
     def program(comm):
         model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 9))
         optimizer = make_optimizer(model.parameters(), lr=0.1)
@@ -59,7 +61,9 @@ def test_a_script_is_warned_once(make_optimizer, rule, node_of, count, capsys):
         ("adamw", "update", 0),
     ],
 )
-def test_a_configured_run_is_warned_once(optimizer, gives, count, tmp_path, capfd):
+def test_a_configured_run_warns_once_if_topk_cannot_reach_the_momentum(
+    optimizer, gives, count, tmp_path, capfd
+):
     keys = [f'exchange={{kind="topk", dense_below=0, gives="{gives}"}}', "train.steps=1"]
     keys += [f'optimizer={{kind="{optimizer}"}}', 'model={kind="mlp", widths=[4]}']
     loaded = load_config(None, keys)

@@ -61,7 +61,7 @@ def textbook(size, steps, q_start):
 
 
 @pytest.mark.parametrize("size", SIZES[1:])
-def test_equals_the_textbook(size):
+def test_outputs_and_residuals_match_the_reference_algorithm(size):
     def start(comm):
         placed = ExchangeRig(comm, row(), SHAPES).exchange.state().tensors
         assert (placed["q"].placement, placed["q"].resize) == ("replicated", "keep")
@@ -77,7 +77,7 @@ def test_equals_the_textbook(size):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_the_first_steps_are_plain_sums(size):
+def test_steps_before_the_start_step_are_not_compressed(size):
     def rank_program(comm):
         rig = ExchangeRig(comm, row(start_step=3), SHAPES)
         for step in range(4):
@@ -114,7 +114,7 @@ def test_a_low_rank_gradient_is_sent_without_loss():
     run_threads(2, rank_program)
 
 
-def test_zero_gradients_leave_the_next_step_sound():
+def test_compression_still_works_after_zero_gradients():
     def rank_program(comm):
         rig = ExchangeRig(comm, row(), SHAPES)
         for _ in range(2):
@@ -129,7 +129,7 @@ def test_zero_gradients_leave_the_next_step_sound():
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_bytes_are_those_of_the_formula(size):
+def test_the_bytes_sent_match_the_formula(size):
     first = 4 * (2 + DENSE + sum(2 * rows for rows, _ in FACTORED))
     second = 4 * sum(2 * columns for _, columns in FACTORED)
 
@@ -142,7 +142,7 @@ def test_bytes_are_those_of_the_formula(size):
     assert run_threads(size, rank_program) == [stated] * size
 
 
-def test_the_state_of_another_rank_is_refused():
+def test_a_state_with_another_matrix_rank_is_refused():
     def rank_program(comm):
         state = ExchangeRig(comm, row(), SHAPES).exchange.state()
         other = ExchangeRig(comm, row(matrix_rank=1), SHAPES).exchange

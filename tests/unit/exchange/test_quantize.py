@@ -41,7 +41,7 @@ def quantised(x, coding, draws):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES[1:])
 @pytest.mark.parametrize("coding", CODINGS)
-def test_equals_the_textbook(size, coding):
+def test_outputs_and_residuals_match_the_reference_algorithm(size, coding):
     steps = 4
     results = run_threads(size, lambda comm: train(comm, row(coding), steps, SHAPES))
     padded = -(-N_COARSE // CHUNK) * CHUNK
@@ -72,7 +72,7 @@ def test_residuals_stay_bounded(coding):
 
 
 @pytest.mark.parametrize("coding", CODINGS)
-def test_without_feedback_every_step_stands_alone(coding):
+def test_no_residual_is_carried_over_without_error_feedback(coding):
     def rank_program(comm):
         rig = ExchangeRig(comm, row(coding, feedback=False), SHAPES)
         output = []
@@ -119,7 +119,7 @@ def test_gradients_made_of_levels_are_sent_without_loss(coding):
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("coding", CODINGS)
-def test_bytes_are_those_of_the_formula(size, coding):
+def test_the_bytes_sent_match_the_formula(size, coding):
     chunks = -(-N_COARSE // CHUNK)
     message = chunks * (4 + CHUNK * coding[1] // 8)
     assert Quantizer(N_COARSE, *coding, CHUNK).message_bytes == message

@@ -95,7 +95,7 @@ def test_mild_clipping_and_a_loss_scale_leave_the_residual_alone():
     assert torch.equal(loop(INT4, unclipped, [1] * 4, scale=1024.0)[1], reference)
 
 
-def test_a_sample_of_a_long_sparse_gradient_shows_the_factor():
+def test_the_sampled_norm_of_a_long_sparse_gradient_recovers_the_clipping_factor():
     gradient = torch.zeros(1_000_000)
     gradient[-100_000::100] = 1e30  # whose square overflows float32
     assert float(

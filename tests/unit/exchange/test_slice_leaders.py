@@ -80,7 +80,7 @@ def run_attempt(comm, row, folder, attempt, events):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(DRAWS))
-def test_applied_plus_held_is_what_came_in(seed, tmp_path):
+def test_applied_updates_plus_residuals_equal_the_sum_of_the_gradients(seed, tmp_path):
     draw = random.Random(seed)
     keys = {
         "algorithm": draw.choice(["auto", "gather", "owner"]),
@@ -138,7 +138,7 @@ def test_a_resume_is_bitwise_identical_or_says_that_it_is_not(groups, is_same, t
 
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 @pytest.mark.parametrize(("nodes", "per_group"), [(4, 2), (8, 4), (7, 3)])
-def test_the_bytes_between_groups_follow_only_their_number(
+def test_traffic_between_groups_depends_only_on_the_number_of_groups(
     nodes, per_group, algorithm, monkeypatch
 ):
     crossing = []
@@ -200,7 +200,7 @@ def test_auto_prefers_the_switches(leaves, groups):
     assert hierarchy.group_ranks("auto") == groups
 
 
-def test_auto_defines_no_replicas():
+def test_auto_groups_are_refused_as_the_scope_of_replicas():
     with pytest.raises(ConfigError, match="only route"):
         load_config(EXAMPLES_DIR / "full.toml", ["exchange.scope=group", 'sync=[{kind="leader"}]'])
     with pytest.raises(UsageError, match="only route"):

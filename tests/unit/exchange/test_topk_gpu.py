@@ -118,7 +118,7 @@ def test_slice_leaders_give_the_results_of_the_cpu(keys, node_of, monkeypatch):
 @pytest.mark.parametrize(
     "node_of", [[0, 0, 1, 1, 1, 2, 2], [0, 1, 2, 3, 4]], ids=["gather", "owner"]
 )
-def test_slice_leaders_weigh_for_adam_as_on_the_cpu(node_of, monkeypatch):
+def test_slice_leaders_with_adam_match_the_cpu(node_of, monkeypatch):
     config = Topk(**TINY, gives="gradient")
     arguments = {"config": config, "optimizer": AdamW(), "groups": "nodes:2"}
     assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, **arguments)
@@ -147,7 +147,9 @@ def test_the_dense_steps_of_auto_stay_on_the_gpu(collective, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("threaded", [False, True])
-def test_a_custom_loop_with_a_discarded_pass_and_a_rank_without_a_loss(threaded, monkeypatch):
+def test_a_discarded_pass_and_a_rank_without_a_loss_give_the_results_of_the_cpu(
+    threaded, monkeypatch
+):
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0 if threaded else 1 << 18)
 
     def program(comm, device):

@@ -54,7 +54,7 @@ def test_the_most_bits_without_a_slowdown_are_chosen(seconds, chosen):
     assert set(history[65:]) == {chosen}
 
 
-def test_a_format_twice_as_slow_is_tried_twice_and_rarely_again():
+def test_a_much_slower_format_is_rarely_retried():
     history, _ = simulate_bits({16: 9.0, 4: 1.0, 2: 1.0}, 1600)
     assert history.count(16) == 7  # five to settle
     history, _ = simulate_bits({16: 9.0, 4: 1.0, 2: 1.0}, 1700)
@@ -62,14 +62,14 @@ def test_a_format_twice_as_slow_is_tried_twice_and_rarely_again():
 
 
 @pytest.mark.parametrize("long", [*range(5, 12), *range(610, 618)])
-def test_an_evaluation_in_a_step_of_a_trial_changes_nothing(long):
+def test_one_slow_trial_step_does_not_change_the_chosen_format(long):
     seconds = {16: 3.0, 4: 1.0, 2: 2.0}
     plain, _ = simulate_bits(seconds, 1300)
     assert 16 in plain[610:618]  # the second trial
     assert simulate_bits(seconds, 1300, extra_s=lambda step: 100.0 * (step == long)) == (plain, 4)
 
 
-def test_a_difference_of_a_sixth_is_detected_in_equal_noise():
+def test_a_format_that_is_a_sixth_faster_is_chosen_despite_timing_noise():
     def chosen(seed):
         noise = np.random.default_rng(seed).exponential(0.17, 70)
         return simulate_bits({16: 1.17, 4: 1.0, 2: 9.0}, 70, extra_s=noise.__getitem__)[1]

@@ -88,7 +88,7 @@ def printed_argv(capsys) -> list[str]:
 # Words
 
 
-def test_exec_command_line():
+def test_the_exec_command_has_the_gpu_flag_binds_and_extra_flags():
     assert apptainer_exec_argv(
         "x.sif", binds=["/a", "/b:/c:ro"], flags=["--no-home"], gpu="--nv"
     ) == [
@@ -126,7 +126,7 @@ def test_sharens_support_is_detected_by_version(tools, version, expected):
 @pytest.mark.parametrize(
     ("device", "expected"), [("nvidiactl", "--nv"), ("kfd", "--rocm"), ("sda", None)]
 )
-def test_devices_choose_the_gpu_flag(tmp_path, device, expected):
+def test_the_gpu_flag_is_chosen_from_the_device_files(tmp_path, device, expected):
     (tmp_path / device).touch()
     assert detect_apptainer_gpu_flag(tmp_path) == expected
 
@@ -155,7 +155,7 @@ def test_labels_are_read(tools, image):
     assert check_image_mpi_matches(image, "openmpi") is None
 
 
-def test_the_other_family_is_refused(tools, image):
+def test_an_image_of_another_mpi_family_is_refused(tools, image):
     apptainer(tools, {LABEL_MPI: "mpich"})
     with pytest.raises(BackendError, match="N jobs of one rank") as caught:
         check_image_mpi_matches(image, "openmpi")
@@ -177,7 +177,7 @@ def test_unreadable_image_is_reported(tools, image):
         read_image_labels(image)
 
 
-def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, monkeypatch):
+def test_a_hanging_apptainer_or_mpirun_gives_an_error_with_the_remedy(tools, image, monkeypatch):
     monkeypatch.setattr(images, "_TIMEOUT_S", 0.2)
     write_program(tools, "apptainer", "exec sleep 5")
     with pytest.raises(BackendError, match="has not answered .*: load the site's module"):
@@ -200,7 +200,7 @@ def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, m
         ("something else", None),
     ],
 )
-def test_families_of_launchers(tools, output, expected):
+def test_the_mpi_family_is_detected_from_the_launchers_version(tools, output, expected):
     assert detect_mpi_family(str(write_echo_program(tools, "mpirun", output))) == expected
 
 
@@ -213,7 +213,7 @@ def test_srun_has_no_mpi_family_and_a_missing_launcher_is_reported():
 # Folders
 
 
-def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
+def test_folders_used_by_a_run_are_bind_mounted(tmp_path, monkeypatch):
     monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
     for name in ("home/me/project", "data/digits", "configs", "local", "scratch"):
         (tmp_path / name).mkdir(parents=True)
@@ -281,14 +281,14 @@ def test_run_execs_the_launcher(tools, image):
     assert "PRTE_MCA_prte_tmpdir_base=/" in done.stderr, "else somebody may take its folder's name"
 
 
-def test_run_refuses_the_wrong_family(tools, image):
+def test_run_refuses_a_launcher_of_another_mpi_family(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     write_echo_program(tools, "mpiexec", HYDRA)
     with pytest.raises(BackendError, match="instead of one job of N ranks"):
         app(["run", str(image), "--launcher", "mpiexec -n 2"], standalone_mode=False)
 
 
-def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys):
+def test_run_uses_the_launcher_binds_and_variables_of_the_site(tools, image, capsys):
     write_fake_runtime(tools, {LABEL_MPI: "mpich"}, "singularity", "singularity-ce version 4.2.1")
     Path("cluster.toml").write_text(
         'scheduler = "slurm"\nlauncher = "srun"\nmpi = "mpich"\nsrun_mpi = "pmi2"\n'
@@ -313,7 +313,7 @@ def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys)
         ("mpich", "pmi2 pmix pspmix", []),
     ],
 )
-def test_without_mpirun_the_site_s_srun_starts_the_ranks(
+def test_srun_starts_the_ranks_if_there_is_no_mpirun(
     holds, plugins, way, tools, image, capsys, monkeypatch
 ):
     monkeypatch.setenv("PATH", str(tools))
@@ -328,7 +328,7 @@ def test_without_mpirun_the_site_s_srun_starts_the_ranks(
         app(["run", str(image), "--ranks", "4"], standalone_mode=False)
 
 
-def test_mpirun_passes_the_site_s_variables_on(tools, image, capsys):
+def test_mpirun_forwards_the_variables_of_the_site(tools, image, capsys):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     Path("cluster.toml").write_text('scheduler = "pbs"\nenvironment = {UCX_TLS = "all"}\n')
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
@@ -353,7 +353,7 @@ def test_run_without_ranks_needs_no_launcher(tools, image, capsys):
         (["--launcher", "mpirun 'x"], "No closing quotation"),
     ],
 )
-def test_run_refuses(tools, image, argv, message):
+def test_run_refuses_invalid_options(tools, image, argv, message):
     with pytest.raises(UsageError, match=message):
         app(["run", str(image), *argv], standalone_mode=False)
 
@@ -390,7 +390,7 @@ def test_build_prints_the_exact_command(tools, capsys):
         (["new.sif", "--source", "."], "no checkout of hpctrain"),
     ],
 )
-def test_build_refuses(tools, argv, message):
+def test_build_refuses_invalid_options(tools, argv, message):
     apptainer(tools, {})
     Path("there.sif").touch()
     with pytest.raises(UsageError, match=message):
@@ -468,7 +468,7 @@ def test_build_arguments_are_quoted_as_csv(given, passed):
         ("a site's wrapper", True),
     ],
 )
-def test_an_old_builder_is_refused(tools, monkeypatch, version, builds):
+def test_build_refuses_an_outdated_container_runtime(tools, monkeypatch, version, builds):
     started = []
     monkeypatch.setattr(os, "execvpe", lambda *command: started.append(command))
     write_echo_program(tools, "apptainer", version)
@@ -477,6 +477,6 @@ def test_an_old_builder_is_refused(tools, monkeypatch, version, builds):
     assert bool(started) is builds
 
 
-def test_build_command_line():
+def test_the_build_command_has_the_build_arguments_and_flags():
     argv = apptainer_build_argv("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
     assert argv == ["apptainer", "build", "--build-arg", "a=b c", "--fakeroot", "x.sif", "x.def"]

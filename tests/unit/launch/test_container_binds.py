@@ -59,7 +59,7 @@ def data(tmp_path):
     return folder
 
 
-def test_downloads_outside_the_home_folder_are_bound(tmp_path, home):
+def test_model_caches_outside_the_home_folder_are_bound(tmp_path, home):
     for name in ("home/.cache", "linked", "models"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "home/.cache/torch").symlink_to(tmp_path / "linked")
@@ -85,7 +85,7 @@ def test_downloads_outside_the_home_folder_are_bound(tmp_path, home):
         "train.py --config=nested.toml",
     ],
 )
-def test_the_existing_folder_of_each_path_is_bound(home, data, arguments):
+def test_the_nearest_existing_folder_of_each_path_argument_is_bound(home, data, arguments):
     (home / "link.h5").symlink_to(data / "a.h5")
     (home / "nested.toml").write_text(f'[data]\nargs = {{ parts = [{{ root = "{data}" }}] }}')
     argv = [word.replace("DATA", str(data)) for word in arguments.split()]
@@ -100,7 +100,7 @@ def test_strings_that_name_no_folder_bind_nothing(home):
     assert find_binds(argv, {}, home) == ([], [])
 
 
-def test_a_changed_home_is_bound(home, data):
+def test_an_overridden_home_folder_is_bound(home, data):
     assert find_binds([str(data)], {"HOME": str(data)}, home) == ([str(data)], [])
 
 
@@ -114,7 +114,7 @@ def test_a_system_folder_is_left_out_with_a_warning(home, path):
 
 
 @pytest.mark.parametrize("path", ["/usr/workspace", "/opt/runs", "/var/scratch", "/library"])
-def test_a_site_s_folder_beside_the_system_s_is_bound(home, monkeypatch, path):
+def test_a_site_folder_next_to_system_folders_is_bound(home, monkeypatch, path):
     with monkeypatch.context() as patch:
         patch.setattr("os.path.isdir", lambda _: True)
         assert find_binds([path], {}, home) == ([path], [])

@@ -77,7 +77,7 @@ def frozen_text(code: Path) -> str:
 @pytest.mark.parametrize(
     "command", ["pkg/train.py", "-u ./pkg/../pkg/train.py", "-m pkg.train", "link.py", "pkg"]
 )
-def test_a_script_sees_no_difference_even_if_it_was_deleted(command):
+def test_a_frozen_script_behaves_the_same_after_its_source_is_edited_or_deleted(command):
     script = """import inspect, sys
 def f(): pass
 print(__name__, __file__, __package__, __spec__ is None, type(__loader__), sys.argv, sys.path)
@@ -97,7 +97,7 @@ sys.exit(3)
     assert python(code, *argv, exit_code=3) == expected
 
 
-def test_modules_are_imported_as_they_were():
+def test_modules_are_imported_in_their_frozen_version():
     script = """import importlib.util, os, pathlib, pkgutil, sys
 import edited, deleted, renamed.part, space.part, linked, plugins, colorsys
 print([module.name for module in pkgutil.iter_modules(plugins.__path__)])
@@ -204,7 +204,7 @@ def test_only_the_project_is_copied_into_one_private_file(monkeypatch):
 
 
 @pytest.mark.parametrize("limit", ["MAX_FILES", "MAX_FOLDERS", "MAX_ENTRIES", "MAX_TOTAL_BYTES"])
-def test_a_search_that_ends_early_says_so_and_has_the_script(limit, monkeypatch, capsys):
+def test_a_truncated_source_search_warns_and_still_includes_the_script(limit, monkeypatch, capsys):
     monkeypatch.setattr(source_search, limit, 2)
     write(dict.fromkeys(["a/__init__.py", "z/train.py", "z/sub/b.py"], "1"))
     code = freeze_code(JOB, ["z/train.py"])
@@ -249,7 +249,7 @@ def test_an_unusable_archive_is_an_error(problem, monkeypatch):
         pytest.param([(7, 1, 0, 0), (8, 1, 0, 2), (7, 2, 1, 0)], id="by hand while it runs"),
     ],
 )
-def test_only_a_person_gets_the_present_code(starts, monkeypatch, capsys):
+def test_only_a_manual_resubmission_picks_up_edited_code(starts, monkeypatch, capsys):
     write({"a.py": "0"})
     submitted = freeze_code(JOB)
     record_submission(submitted, "7")
@@ -271,14 +271,14 @@ def test_array_tasks_share_the_archive_and_do_not_replace_a_missing_one(monkeypa
     assert not submitted.exists()
 
 
-def test_the_script_of_a_dry_run_freezes_when_it_starts():
+def test_a_job_script_from_a_dry_run_freezes_the_code_when_it_starts():
     assert run_command_line(["submit", "--scheduler=pbs", "--dry-run", "--", "a.py"]) == 0
     assert not os.listdir()
     write({"a.py": "old"})
     assert frozen_text(select_code(JOB / "code-001.zip", CHAIN, 1)) == "old"
 
 
-def test_every_submit_freezes_and_passes_on_no_frozen_code(project, monkeypatch):
+def test_each_submit_makes_its_own_archive_and_does_not_inherit_one(project, monkeypatch):
     write({"bin/sbatch": '#!/bin/sh\necho "7$HPCTRAIN_CODE"'})
     Path("bin/sbatch").chmod(0o700)
     monkeypatch.setenv("PATH", str(project / "bin"))
@@ -374,7 +374,7 @@ def test_the_copied_configuration_of_a_configured_run_may_change():
 
 
 @pytest.mark.slow
-def test_a_neighboring_checkout_is_named_but_libraries_are_not():
+def test_an_unfrozen_neighboring_checkout_is_reported_but_libraries_are_not():
     script = """import pathlib, sys
 sys.path += ["../checkout", "../target", "../site-packages", "../generated"]
 import lab.part, spaced.part, wheel_a, wheel_b, transformers_modules

@@ -16,7 +16,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("kind", FILES)
-def test_advice_names_the_missing_packages_themselves(kind):
+def test_install_advice_names_the_missing_packages_rather_than_hpctrain(kind):
     result = [
         f"{file.relative_to(ROOT)}:{number}"
         for pattern in FILES[kind]

@@ -79,7 +79,7 @@ def test_the_launcher_fits_the_library_unless_it_is_given(library, options, expe
 
 
 @pytest.mark.parametrize(("key", "mpi"), [('queue = "a"', "mpich"), ('modules = ["a"]', "openmpi")])
-def test_detection_fills_only_a_profile_that_leaves_the_mpi_open(key, mpi, build):
+def test_the_detected_mpi_is_used_only_if_the_profile_sets_none(key, mpi, build):
     Path("mine.toml").write_text(f'scheduler = "slurm"\n{key}')
     assert build(MPICH, site="mine.toml")[0].mpi == mpi
 
@@ -103,7 +103,7 @@ def test_an_unfit_launcher_is_refused_if_the_ranks_need_mpi(options, build):
     assert "cannot start Intel" in build(INTEL, ddp=True, **options)[1].warnings[-1]
 
 
-def test_a_containers_mpi_counts(build, fakes):
+def test_the_mpi_of_a_container_overrides_the_hosts(build, fakes):
     Path("a.sif").touch()
     fakes.add("apptainer", """#!/bin/bash\necho '{"org.hpctrain.mpi": "mpich"}'""")
     assert build(OPEN_MPI, container="a.sif")[0].srun_mpi == "pmi2"
@@ -117,7 +117,7 @@ def test_submit_in_python_detects_the_mpi(build, fakes):
     assert "srun --mpi=pmi2" in job.script.read_text()
 
 
-def test_an_image_gets_the_hosts_family_by_default(build, capfd):
+def test_an_image_is_built_for_the_hosts_mpi_family_by_default(build, capfd):
     build(INTEL)
     assert run_command_line(["container", "build", "a.sif", "--dry-run"]) == 0
     assert "hpctrain-mpich.def" in capfd.readouterr().err
@@ -151,7 +151,7 @@ def test_the_advice_for_a_mismatch_omits_the_compiler_flags():
         check_launcher_matches_mpi(launch, 1, MPICH)
 
 
-def test_ranks_under_pals_learn_their_number_from_the_job(fakes, tmp_path):
+def test_ranks_under_pals_get_the_world_size_from_the_job_script(fakes, tmp_path):
     Path("nodes").write_text("n1\nn2\n")
     fakes.plan(0)
     script = render_job_script(ONCE, load_site_profile("pals-pbs"))

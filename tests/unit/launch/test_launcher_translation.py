@@ -61,7 +61,7 @@ def test_the_script_starts_once_per_gpu_with_its_own_arguments(command, program,
     assert f"--ranks-per-node 4 --ddp -- {program}" in capsys.readouterr().err
 
 
-def test_counts_and_variables_are_carried_over():
+def test_torchruns_node_counts_restarts_and_variables_become_job_options():
     command = "env A=b torchrun --nnodes 3:4 --nproc-per-node 2 --max-restarts 5 a.py"
     job = build(command, gpus_per_node="0", env=["A=a", "B=c"])
     assert (job.nodes, job.min_nodes, job.ranks_per_node, job.max_failures) == (4, 3, 2, 5)
@@ -86,7 +86,7 @@ def test_a_launcher_with_a_path_keeps_its_interpreter():
         ("deepspeed --num_gpus 4", "deepspeed"),
     ],
 )
-def test_a_refusal_names_the_command_to_use(launcher, reason):
+def test_an_untranslatable_launcher_is_refused_with_the_command_to_use(launcher, reason):
     with pytest.raises(UsageError, match=f"{reason}.* --ddp -- a.py --lr 1"):
         build(f"{launcher} a.py --lr 1", nodes=2)
 
@@ -95,18 +95,18 @@ def test_a_refusal_names_the_command_to_use(launcher, reason):
     "launcher",
     ["torchrun --nproc-per-node 4", "torchrun --nproc=gpu", "accelerate launch", "deepspeed"],
 )
-def test_one_rank_per_node_keeps_a_launcher_of_several_processes(launcher, capsys):
+def test_with_one_rank_per_node_a_multiprocess_launcher_stays_in_the_command(launcher, capsys):
     job = build(f"{launcher} a.py", ranks_per_node=1)
     assert (shlex.join(job.user_argv), job.ddp) == (f"{launcher} a.py", False)
     assert "stays in the command" in capsys.readouterr().err
 
 
-def test_one_rank_per_node_translates_a_launcher_of_one_process():
+def test_with_one_rank_per_node_a_single_process_launcher_is_removed():
     assert build("torchrun --nproc-per-node 1 a.py", ranks_per_node=1).user_argv == ("a.py",)
 
 
 @pytest.mark.parametrize("text", [YAML, JSON], ids=["yaml", "json"])
-def test_accelerates_default_file_applies_below_its_options(text):
+def test_accelerate_options_override_its_default_config_file(text):
     Path("accelerate/default_config.yaml").write_text(text)
     job = build("accelerate launch --mixed_precision=fp16 a.py")
     assert job.nodes == 2
@@ -114,7 +114,7 @@ def test_accelerates_default_file_applies_below_its_options(text):
     assert job.environment["ACCELERATE_DYNAMO_BACKEND"] == "INDUCTOR"
 
 
-def test_multi_gpu_overrides_a_file_from_a_machine_without_gpus():
+def test_the_multi_gpu_flag_overrides_use_cpu_in_the_accelerate_config():
     Path("accelerate/default_config.yaml").write_text("use_cpu: true")
     assert "ACCELERATE_USE_CPU" not in build("accelerate launch --multi_gpu a.py").environment
 
@@ -145,7 +145,7 @@ def test_a_single_rank_may_run_an_mpi_launcher(capsys):
     assert "stays in the command" in capsys.readouterr().err
 
 
-def test_a_file_that_shards_the_model_is_refused():
+def test_an_accelerate_config_with_fsdp_is_refused():
     Path("sharded").write_text(YAML.replace("MULTI_GPU", "FSDP"))
     with pytest.raises(UsageError, match="FSDP` in sharded"):
         build("accelerate launch --config_file sharded a.py")

@@ -24,7 +24,7 @@ JOBS = Path(__file__).resolve().parents[3] / "jobs"
         ("kill", 1, 137, False),
     ],
 )
-def test_only_an_early_stop_is_continued(scheduler, ending, start, code, continued, tmp_path):
+def test_only_an_early_stop_queues_another_job(scheduler, ending, start, code, continued, tmp_path):
     fakes = FakePrograms(tmp_path / "fakes")
     for command in ("scontrol", "qsub", "qstat"):
         fakes.add(command)

@@ -41,13 +41,13 @@ def warnings(program):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(80), *RARE_SEEDS])
-def test_a_kill_at_any_write_costs_at_most_the_save_that_it_cuts(seed):
+def test_a_kill_at_any_write_loses_at_most_the_checkpoint_being_written(seed):
     Draw(seed).check()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(40), 268, 374, 433, 655, 1000, 3877])
-def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
+def test_logs_touches_pauses_and_empty_files_lose_no_further_checkpoint(seed):
     DisturbedDraw(seed).check()
 
 
@@ -70,7 +70,7 @@ def test_logs_touches_pauses_and_empty_files_cost_no_further_save(seed):
         ("*/model.pth", "step-10/model.pth step-9/model.pth", 0, True),
     ],
 )
-def test_names_order_what_was_there_before_the_run(pattern, names, newest, is_numbered):
+def test_preexisting_checkpoints_are_ordered_by_name(pattern, names, newest, is_numbered):
     program = SavingProgram(pattern)
     program.write(names)
     assert program.start() == names.split()[newest]
@@ -78,7 +78,7 @@ def test_names_order_what_was_there_before_the_run(pattern, names, newest, is_nu
     assert (progress.has_advanced, progress.is_numbered) == (False, is_numbered)
 
 
-def test_a_copied_folder_is_ordered_by_its_names():
+def test_copied_checkpoints_are_ordered_by_name_and_not_by_mtime():
     program = SavingProgram()
     program.write("out/model_2.pt out/model_10.pt out/model_0.pt")
     assert program.start() == "out/model_10.pt"
@@ -107,7 +107,9 @@ def test_a_copied_folder_is_ordered_by_its_names():
         ("m*", "m_1.pt", "m_2.pt m.onnx", "m_2.pt"),
     ],
 )
-def test_the_last_save_is_the_newest_whatever_the_clock_says(pattern, first, second, newest, code):
+def test_the_last_written_checkpoint_is_the_newest_despite_clock_skew(
+    pattern, first, second, newest, code
+):
     program = start(pattern)
     program.write(first)
     program.restart(code)
@@ -117,7 +119,7 @@ def test_the_last_save_is_the_newest_whatever_the_clock_says(pattern, first, sec
     assert not program.list_moved()
 
 
-def test_an_export_a_result_and_a_renamed_old_save_are_not_the_newest():
+def test_exports_results_and_renamed_old_checkpoints_are_not_resumed_from():
     program = start()
     program.write("out/step_1.pt out/step_2.pt", pause_s=10)
     program.write("out/weights.pt", make_zip(size=600))
@@ -127,7 +129,7 @@ def test_an_export_a_result_and_a_renamed_old_save_are_not_the_newest():
     assert "the later out/weights.pt is passed over" in warnings(program)
 
 
-def test_another_experiment_neither_replaces_the_runs_saves_nor_hides_its_progress():
+def test_checkpoints_of_another_experiment_affect_neither_resume_nor_progress():
     program = SavingProgram()
     program.write("out/a_epoch-40.pt")
     program.start()
@@ -153,7 +155,9 @@ def test_another_experiment_neither_replaces_the_runs_saves_nor_hides_its_progre
         ("a/5.pt", "b/1.pt b/2.pt", True, False),
     ],
 )
-def test_names_tell_progress_from_starting_over(first, second, has_advanced, is_proven):
+def test_checkpoint_names_distinguish_progress_from_starting_over(
+    first, second, has_advanced, is_proven
+):
     program = start("**/*.pt")
     program.write(first)
     program.end(75)
@@ -168,7 +172,7 @@ def test_names_tell_progress_from_starting_over(first, second, has_advanced, is_
 
 @pytest.mark.parametrize("length", [0, 2, 20, -1])
 @pytest.mark.parametrize("suffix", ["pt", "safetensors"])
-def test_a_cut_file_is_no_progress_and_is_moved(suffix, length):
+def test_a_truncated_checkpoint_is_no_progress_and_is_moved_aside(suffix, length):
     content = make_zip() if suffix == "pt" else SAFETENSORS
     program = start()
     program.write(f"out/1.{suffix}", content)
@@ -183,7 +187,7 @@ def test_a_cut_file_is_no_progress_and_is_moved(suffix, length):
 
 @pytest.mark.parametrize("torn", [0, 1])
 @pytest.mark.parametrize(("part", "pause_s"), [("rank", 0.1), ("rank", 10), ("part", 0.1)])
-def test_the_files_of_one_step_are_moved_together(torn, part, pause_s):
+def test_all_files_of_an_incomplete_checkpoint_are_moved_aside_together(torn, part, pause_s):
     program = start()
     program.write(f"out/step3-{part}0.pt out/step3-{part}1.pt")
     for rank in (0, 1):
@@ -200,7 +204,7 @@ def test_numbered_weights_do_not_replace_the_full_checkpoint(name):
     assert program.restart() == "out/epoch_1.pt"
 
 
-def test_a_program_that_alternates_between_slots_advances():
+def test_alternating_between_two_checkpoint_files_counts_as_progress():
     program = start()
     for slots in ("010", "10", "101"):
         program.write(" ".join(f"out/ckpt_{slot}.pt" for slot in slots), pause_s=10)
@@ -209,7 +213,7 @@ def test_a_program_that_alternates_between_slots_advances():
         assert program.start() == f"out/ckpt_{slots[-1]}.pt"
 
 
-def test_a_run_starts_over_only_if_the_cut_save_was_its_first():
+def test_a_run_starts_over_only_if_the_truncated_checkpoint_was_its_first():
     program = start()
     program.write("out/1/model.pt", CUT)
     assert program.restart() == ""
@@ -221,7 +225,7 @@ def test_a_run_starts_over_only_if_the_cut_save_was_its_first():
         program.restart()
 
 
-def test_an_attempt_moves_at_most_one_save():
+def test_an_attempt_moves_at_most_one_checkpoint_aside():
     program = start()
     program.write("out/1.pt")
     program.write("out/2.pt out/3.pt", CUT)
@@ -229,7 +233,7 @@ def test_an_attempt_moves_at_most_one_save():
     assert sorted(os.listdir("out")) == ["1.pt", "2.pt"]
 
 
-def test_the_only_checkpoint_and_those_of_others_stay():
+def test_broken_checkpoints_that_this_run_did_not_write_are_not_moved():
     program = SavingProgram()
     program.write("out/1.pt out/2.pt", b"")
     with pytest.raises(DataError, match="no checkpoint is whole"):
@@ -251,7 +255,7 @@ def test_the_only_checkpoint_and_those_of_others_stay():
         (2, ".metadata", 1, 2),
     ],
 )
-def test_only_a_folder_that_may_be_cut_needs_its_predecessors_files(
+def test_missing_files_disqualify_a_checkpoint_only_if_it_may_have_been_interrupted(
     ranks, extra, pause_s, expected
 ):
     program = start()
@@ -262,13 +266,13 @@ def test_only_a_folder_that_may_be_cut_needs_its_predecessors_files(
     assert program.restart() == f"out/step-{expected}"
 
 
-def test_hashed_names_and_occasional_results_are_not_missed():
+def test_hashed_names_and_optional_results_do_not_make_a_checkpoint_incomplete():
     program = start()
     program.write("out/1/9069ca78e7 out/2/5ba93c9db0 out/2/eval_results.json out/3/c4ea21bb36")
     assert program.restart() == "out/3"
 
 
-def test_a_link_to_the_latest_save_survives_a_kill_in_the_next():
+def test_a_latest_symlink_survives_a_kill_during_the_next_checkpoint():
     program = start()
     program.write("out/1/model.pt out/1/state.pt out/2/model.pt")
     os.symlink("1", "out/LATEST")
@@ -276,7 +280,7 @@ def test_a_link_to_the_latest_save_survives_a_kill_in_the_next():
     assert sorted(os.listdir("out")) == ["1", "LATEST"]
 
 
-def test_a_suspect_returns_if_its_predecessor_fails():
+def test_a_checkpoint_moved_aside_is_restored_if_the_previous_one_fails():
     program = start()
     program.write("out/1/model.pt out/1/state.json out/2/model.pt")
     assert program.restart() == "out/1"
@@ -285,7 +289,7 @@ def test_a_suspect_returns_if_its_predecessor_fails():
     assert not program.list_moved()
 
 
-def test_a_suspect_that_is_saved_again_is_the_runs_checkpoint():
+def test_a_checkpoint_that_was_moved_aside_and_written_again_is_used():
     program = start()
     program.write("out/1/model.pt out/1/state.json out/2/model.pt")
     program.restart()
@@ -295,7 +299,7 @@ def test_a_suspect_that_is_saved_again_is_the_runs_checkpoint():
 
 
 @pytest.mark.parametrize(("word", "n_moved"), [("{checkpoint}", 0), ("latest", 1)])
-def test_a_save_that_hung_is_given_up_once_the_program_has_failed_on_it(word, n_moved):
+def test_a_stalled_checkpoint_is_abandoned_after_the_program_fails_on_it(word, n_moved):
     program = start("out/*", word)
     program.write("out/1/rank0.pt out/1/rank1.pt out/2/rank0.pt")
     program.wait()
@@ -304,7 +308,7 @@ def test_a_save_that_hung_is_given_up_once_the_program_has_failed_on_it(word, n_
     assert len(program.list_moved()) == n_moved
 
 
-def test_a_cut_temporary_file_does_not_tear_its_folder():
+def test_a_truncated_temporary_file_does_not_invalidate_its_checkpoint():
     program = start("out")
     program.write("out/model.pt", pause_s=10)
     program.write("out/model.pt.tmp", CUT)
@@ -319,7 +323,7 @@ def test_a_half_overwritten_folder_is_used_with_a_warning():
     assert "only 1 of its 2 large files" in warnings(program)
 
 
-def test_a_folder_that_awaits_its_checkpoint_is_none():
+def test_a_folder_without_weights_yet_is_not_a_checkpoint():
     Path("out").mkdir()
     start("out")
     program = start()
@@ -350,7 +354,7 @@ def test_only_a_new_submission_starts_over_after_the_checkpoints_have_vanished(o
         ("out/*", "out/1/train.log out/events.out.tfevents.1", True),
     ],
 )
-def test_any_write_but_a_logs_delays_the_stop_signal_by_five_seconds(pattern, file, is_quiet):
+def test_any_write_except_to_a_log_delays_the_stop_signal_by_five_seconds(pattern, file, is_quiet):
     program = start(pattern)
     program.skew_s = -3600
     program.write("out/1/model.pt", pause_s=10)
@@ -362,7 +366,7 @@ def test_any_write_but_a_logs_delays_the_stop_signal_by_five_seconds(pattern, fi
 
 
 @pytest.mark.parametrize(("pattern", "calls_per_old_save"), [("out/*", 1), ("out/*/*.pt", 2)])
-def test_a_poll_reads_no_old_save_again(pattern, calls_per_old_save):
+def test_polling_does_not_reread_old_checkpoints(pattern, calls_per_old_save):
     alone = count_poll_calls(pattern, n_saves=1, n_files=20)
     shutil.rmtree("runs")
     shutil.rmtree("out")
@@ -370,7 +374,7 @@ def test_a_poll_reads_no_old_save_again(pattern, calls_per_old_save):
 
 
 @pytest.mark.parametrize(("text", "error"), [('{"format": 3}', NewerFormatError), ("{", DataError)])
-def test_an_unreadable_record_is_named(text, error):
+def test_an_unreadable_saves_json_is_named_in_the_error(text, error):
     program = start()
     program.write("runs/train/saves.json", text.encode())
     with pytest.raises(error, match="saves.json"):
@@ -379,7 +383,7 @@ def test_an_unreadable_record_is_named(text, error):
 
 @pytest.mark.parametrize("log", ["out/loss.txt", "out/step_1/loss.txt"])
 @pytest.mark.parametrize("pattern", ["out", "out/*", "out/step_*", "out/*/model.pt"])
-def test_a_small_growing_file_neither_delays_the_signal_nor_hides_a_cut_save(pattern, log):
+def test_a_growing_log_neither_delays_the_signal_nor_hides_a_truncated_checkpoint(pattern, log):
     program = start(pattern)
     program.write("out/step_1/model.pt")
     program.watcher.is_quiet()  # at the first look, all that is beside the save may be new
@@ -394,7 +398,7 @@ def test_a_small_growing_file_neither_delays_the_signal_nor_hides_a_cut_save(pat
     assert program.watcher.has_cut_file()
 
 
-def test_a_small_file_that_begins_each_save_is_no_log():
+def test_a_small_file_that_starts_each_checkpoint_is_not_mistaken_for_a_log():
     program = start("out")
     for _ in range(3):
         program.append("out/history.json")
@@ -405,7 +409,7 @@ def test_a_small_file_that_begins_each_save_is_no_log():
 @pytest.mark.parametrize(
     ("lead_s", "total_s", "wait_s"), [(300, 14400, 150), (100, 600, 50), (36, 80, 10), (10, 60, 5)]
 )
-def test_the_wait_for_quiet_comes_ahead_of_the_lead(lead_s, total_s, wait_s):
+def test_waiting_for_writes_to_end_does_not_shorten_the_signal_lead(lead_s, total_s, wait_s):
     save_s = stop_times.choose_save_s(lead_s, total_s)
     stop_s = total_s - walltime_safety_margin_s(save_s, 0, total_s)
     end_s = total_s - stop_times.get_requeue_s(lead_s)
@@ -413,7 +417,7 @@ def test_the_wait_for_quiet_comes_ahead_of_the_lead(lead_s, total_s, wait_s):
     assert (signal_s - stop_s, end_s - signal_s) == (wait_s, lead_s)
 
 
-def test_an_attempt_that_is_too_short_for_the_lead_trains_and_waits_for_a_save():
+def test_an_attempt_shorter_than_the_signal_lead_trains_and_awaits_a_checkpoint():
     assert walltime_safety_margin_s(stop_times.choose_save_s(300, 300), 0, 300) == 150
     assert stop_times.choose_quiet_end_s(300, now_s=150, end_s=270) == 270
 
@@ -432,7 +436,9 @@ def test_an_attempt_that_is_too_short_for_the_lead_trains_and_waits_for_a_save()
         ("2/w.pt 2/DONE", "last/w.pt", 2, "last"),
     ],
 )
-def test_no_pause_makes_up_for_a_marker_or_a_large_file(earlier, last, ranks, expected, code):
+def test_a_checkpoint_without_its_marker_or_a_large_file_stays_incomplete_after_a_pause(
+    earlier, last, ranks, expected, code
+):
     program = start()
     for name in earlier.split():
         program.write(f"out/{name}", None if name.endswith((".pt", ".distcp")) else b"")
@@ -443,7 +449,7 @@ def test_no_pause_makes_up_for_a_marker_or_a_large_file(earlier, last, ranks, ex
     assert bool(program.list_moved()) != last.startswith(expected)
 
 
-def test_a_save_without_its_marker_returns_for_good_if_its_predecessor_fails():
+def test_a_checkpoint_without_its_marker_is_used_if_the_previous_one_fails():
     program = start()
     program.write("out/1/model.pt out/1/DONE out/2/model.pt", pause_s=10)
     assert [program.restart(code) for code in (137, 1, 137)] == ["out/1", "out/2", "out/2"]
@@ -451,7 +457,7 @@ def test_a_save_without_its_marker_returns_for_good_if_its_predecessor_fails():
 
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("names", ["step_500.pt step_3000.pt", "b.pt a.pt", "1.pt last.pt"])
-def test_a_touched_save_keeps_its_place_and_is_no_progress(names, is_own):
+def test_touching_a_checkpoint_changes_neither_order_nor_progress(names, is_own):
     program = start("*.pt") if is_own else SavingProgram("*.pt")
     program.write(names, pause_s=10)
     older, newest = names.split()
@@ -462,7 +468,7 @@ def test_a_touched_save_keeps_its_place_and_is_no_progress(names, is_own):
     assert not program.measure().has_advanced
 
 
-def test_saves_that_are_touched_before_any_poll_are_ordered_by_their_counters():
+def test_checkpoints_touched_before_any_poll_are_ordered_by_step_number():
     program = start()
     program.poll_s = 60
     program.write("out/step_500.pt out/step_3000.pt")
@@ -470,21 +476,21 @@ def test_saves_that_are_touched_before_any_poll_are_ordered_by_their_counters():
     assert program.restart() == "out/step_3000.pt"
 
 
-def test_a_save_that_is_written_again_unchanged_keeps_its_place():
+def test_an_old_checkpoint_rewritten_unchanged_does_not_become_the_newest():
     program = start()
     program.write("out/1.pt out/2.pt", pause_s=10)
     program.write("out/1.pt", Path("out/1.pt").read_bytes())
     assert program.restart() == "out/2.pt"
 
 
-def test_a_change_between_the_sampled_blocks_is_a_new_save():
+def test_a_change_outside_the_checksummed_blocks_counts_as_a_new_checkpoint():
     program = start()
     program.write("out/a.pkl out/b.pkl", bytes(1_000_000), pause_s=10)
     program.write("out/a.pkl", bytes(99_999) + b"1" + bytes(900_000))
     assert program.restart() == "out/a.pkl"
 
 
-def test_a_save_in_a_record_of_format_1_keeps_its_place():
+def test_a_record_of_format_1_keeps_the_order_of_its_checkpoints():
     program = start()
     program.write("out/b.pt out/a.pt", pause_s=10)
     program.end()
@@ -499,7 +505,7 @@ def test_a_save_in_a_record_of_format_1_keeps_its_place():
 
 
 @pytest.mark.parametrize(("steps", "marker"), [("123", ""), ("123", "DONE"), ("3", "DONE")])
-def test_a_file_that_is_always_empty_tears_no_save(steps, marker):
+def test_a_file_that_is_always_empty_does_not_invalidate_a_checkpoint(steps, marker):
     program = start()
     for step in steps:
         program.write(f"out/{step}/model.pt")
@@ -509,7 +515,7 @@ def test_a_file_that_is_always_empty_tears_no_save(steps, marker):
     assert program.restart() == "out/3"
 
 
-def test_a_file_that_a_full_disk_leaves_empty_tears_every_save():
+def test_checkpoints_with_a_file_left_empty_by_a_full_disk_are_skipped():
     program = start()
     for step in range(1, 7):
         program.write(f"out/{step}/model.pt")
@@ -517,7 +523,7 @@ def test_a_file_that_a_full_disk_leaves_empty_tears_every_save():
     assert program.restart() == "out/1"
 
 
-def test_an_old_marker_does_not_excuse_an_emptied_file():
+def test_an_emptied_file_is_refused_despite_an_old_done_marker():
     program = start("out")
     program.write("out/model.pt out/optimizer.pt out/DONE", pause_s=10)
     program.write("out/model.pt", b"", pause_s=10)

@@ -89,7 +89,7 @@ def wait_for(parents):
     return [parent.wait(30) for parent in parents]
 
 
-def test_a_strange_name_arrives_as_one_argument_after_a_kill(run_job):
+def test_a_checkpoint_name_with_shell_characters_is_passed_as_one_argument(run_job):
     name = """a 'b' "c" $(touch bad) step 0.pt"""
     Path("name").write_text(name)
     code, log = run_job('(($#)) || { echo >"$(<name)"; kill -9 $$; }; printf "%s\\n" "$@" >got')
@@ -108,7 +108,7 @@ def test_a_program_that_starts_over_ends_within_three_attempts(run_job):
     assert "if the program starts over each time, correct --resume-args" in log
 
 
-def test_rewrites_count_toward_the_limit(run_job):
+def test_attempts_that_only_overwrite_a_checkpoint_count_toward_max_attempts(run_job):
     for restarts in range(2):
         _, log = run_job("echo >a.pt; exit 75", restarts, max_attempts=2, counts_all_attempts=False)
         assert "ended with 75" in log
@@ -116,7 +116,7 @@ def test_rewrites_count_toward_the_limit(run_job):
     assert "all 2 attempts used" in log
 
 
-def test_a_stop_holds_if_the_program_requeues_itself(run_job):
+def test_a_manual_stop_holds_even_if_the_program_requeues_itself(run_job):
     assert "warning: --checkpoints *.pt has matched nothing" in run_job("exit 75")[1]
     (RUN / "STOP").touch()
     assert "requeued, but ended by hpctrain stop" in run_job("touch ran", 1)[1]
@@ -136,7 +136,7 @@ def test_a_stop_reaches_all_ranks_and_waits_for_the_one_that_saves(start_ranks):
     assert wait_for(parents) == [75] * 3
 
 
-def test_a_save_on_the_signal_is_whole_if_the_program_exits_with_0(start_ranks):
+def test_a_checkpoint_written_on_the_signal_is_complete_if_the_program_exits_with_0(start_ranks):
     parents = start_ranks(f"trap 'echo >1.pt; exit 0' TERM; {IDLE}")
     parents[0].terminate()
     assert wait_for(parents) == [75]
@@ -169,14 +169,14 @@ def test_a_vanished_checkpoint_ends_the_job(run_job):
     assert "vanished" in log
 
 
-def test_a_preemption_is_not_repeated_and_cannot_be_ignored(start_ranks):
+def test_a_preemption_sends_one_sigterm_and_ends_a_program_that_ignores_it(start_ranks):
     parents = start_ranks(f"trap 'echo TERM >>got' TERM; {IDLE}", options=["--signal-lead=1"])
     os.killpg(parents[0].pid, signal.SIGTERM)
     assert wait_for(parents) == [75]
     assert Path("got").read_text() == "TERM\n"
 
 
-def test_a_killed_parent_leaves_no_program(start_ranks):
+def test_killing_a_parent_process_leaves_no_program_running(start_ranks):
     parents = start_ranks(IDLE, IDLE)
     parents[0].kill()
     assert wait_for(parents) == [-9, 71]
@@ -184,13 +184,13 @@ def test_a_killed_parent_leaves_no_program(start_ranks):
     until(lambda: not any(map(get_process_start_ticks, pids)), "the programs' end")
 
 
-def test_the_program_finds_no_handler_for_its_stop_signal(start_ranks):
+def test_the_program_starts_with_the_default_handler_for_its_stop_signal(start_ranks):
     check = "import signal; assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL"
     program = f"touch ready0; exec {sys.executable} -c '{check}'"
     assert wait_for(start_ranks(program, options=["--stop-signal=USR1"])) == [0]
 
 
-def test_a_tracked_script_is_refused(monkeypatch):
+def test_the_checkpoints_option_is_refused_for_a_script_that_calls_track(monkeypatch):
     monkeypatch.setenv("HPCTRAIN_STOP_SIGNAL", "TERM")
     with pytest.raises(UsageError, match="leave out --checkpoints"):
         open_and_lock_run_folder("run", RUN, "auto", None).__enter__()

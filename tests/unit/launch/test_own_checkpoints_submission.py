@@ -28,14 +28,14 @@ def build(command="train.py", **options):
     return build_job_from_request(request)[1]
 
 
-def test_it_says_when_the_job_ends(capsys):
+def test_submit_explains_when_the_job_will_end(capsys):
     assert not build().warnings
     said = capsys.readouterr().err
     assert "200 attempts in total" in said
     assert "exit code 0 without the stop signal means that the training is complete" in said
 
 
-def test_it_says_whose_checkpoint_is_resumed_or_that_none_is_left(capsys):
+def test_submit_says_which_checkpoint_is_resumed_or_that_none_is_left(capsys):
     program = SavingProgram()
     program.start()
     program.write("out/6.pt")
@@ -50,7 +50,7 @@ def test_it_says_whose_checkpoint_is_resumed_or_that_none_is_left(capsys):
     assert "starts over" in build().warnings[0]
 
 
-def test_it_says_what_becomes_of_saves_that_were_made_between_two_jobs():
+def test_submit_warns_of_checkpoints_written_between_two_jobs():
     program = SavingProgram()
     program.start()
     program.write("out/6.pt")
@@ -110,7 +110,7 @@ def test_the_quotes_of_an_override_survive_submit_and_run(text, word):
     assert parse_own_checkpoints("*", shlex.join(submitted), "").resume_args == (word,)
 
 
-def test_a_container_sees_the_patterns_folder(tmp_path, monkeypatch):
+def test_the_folder_of_the_checkpoint_pattern_is_bound_into_the_container(tmp_path, monkeypatch):
     SavingProgram().write("scratch/1.pt")
     Path("project").mkdir()
     monkeypatch.chdir("project")
@@ -136,7 +136,7 @@ def test_wrong_options_are_refused(options):
         ("a.py", "path=${ckpt}"),
     ],
 )
-def test_a_programs_own_braces_get_a_warning(command, resume_args, capsys):
+def test_braces_that_are_not_the_placeholder_get_a_warning(command, resume_args, capsys):
     build(command, resume_args=resume_args)
     assert "fills in the braces itself" in capsys.readouterr().err
 

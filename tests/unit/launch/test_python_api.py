@@ -131,7 +131,7 @@ def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
         assert name in {member.name for member in fields(BatchJob)}
 
 
-def test_user_script_under_pbs(fakes):
+def test_a_user_script_is_submitted_to_pbs_and_its_state_is_reported(fakes):
     job = hpctrain.submit(command=["python", "train.py"], scheduler="pbs", mem="8G")
     assert (job.id, job.name) == ("5.s", "train")
     assert "mem=8gb" in job.script.read_text()
@@ -154,7 +154,7 @@ def test_user_script_under_pbs(fakes):
         ({"config": None, "command": "python a.py"}, r"a list of words: \['python', 'a.py'\]"),
     ],
 )
-def test_a_mistake_submits_nothing(options, message, fakes):
+def test_an_invalid_option_raises_an_error_and_submits_nothing(options, message, fakes):
     with pytest.raises(UsageError, match=message):
         hpctrain.submit(**{"config": RUN, "scheduler": "slurm"} | options)
     assert fakes.recorded_argv("sbatch") == []

@@ -51,7 +51,7 @@ class Job:
         return self.last.action
 
 
-def test_an_exception_is_permanent_when_it_comes_back_at_the_same_step():
+def test_an_exception_that_recurs_at_the_same_step_ends_the_job():
     job = Job()
     assert job.fail(BUG) == "restart"
     assert job.fail(saved=30) == "restart", "another fault comes in between"
@@ -81,14 +81,14 @@ def test_an_error_is_retried_until_it_recurs_without_progress(report):
     assert "recurred" in job.last.reason
 
 
-def test_a_divergence_costs_one_more_attempt_wherever_the_checkpoints_fall():
+def test_a_divergence_is_retried_once_regardless_of_checkpoint_timing():
     job = Job()
     assert job.fail(NAN, saved=30) == "restart"
     assert job.fail(replace(NAN, step=44), saved=34) == "exit"
     assert "inf or NaN recurred" in job.last.reason
 
 
-def test_a_model_that_never_fits_ends_the_job_and_an_occupied_gpu_does_not_count():
+def test_repeated_out_of_memory_ends_the_job_unless_the_node_was_unhealthy():
     job, early = Job(nodes=3, min_nodes=3), replace(MEMORY, step=None)
     assert job.fail(early, healthy=["n1", "n3", "n4"]) == "restart"
     assert "n2" not in job.active
@@ -112,7 +112,9 @@ def test_an_exception_at_the_start_is_retried_only_in_a_run_that_has_trained():
         (False, {"has_open_end": True, "interruption": "preempted"}, 25),
     ],
 )
-def test_which_stops_with_progress_count_toward_the_limit(counts_all, facts, n_requeues):
+def test_stops_with_progress_count_only_with_an_explicit_limit_or_an_open_end(
+    counts_all, facts, n_requeues
+):
     job = Job(counts_all_attempts=counts_all)
     actions = [job.fail(saved=step, **STOP, **facts) for step in range(1, 26)]
     assert actions == ["requeue"] * n_requeues + ["exit"] * (25 - n_requeues)
@@ -129,7 +131,7 @@ def test_which_stops_with_progress_count_toward_the_limit(counts_all, facts, n_r
         (137, {}, False),
     ],
 )
-def test_which_attempts_the_time_limit_has_ended(code, facts, expected):
+def test_a_time_limit_is_distinguished_from_other_endings(code, facts, expected):
     assert has_hit_time_limit(Attempt(1, code, NODES, NODES, 3600, **facts), code) == expected
 
 
@@ -181,7 +183,7 @@ def test_the_second_unexplained_loss_without_progress_tries_other_nodes():
         FailureReport("exit", 0, "n1"),
     ],
 )
-def test_what_is_known_to_be_permanent_is_never_retried(report):
+def test_a_known_permanent_error_is_never_retried(report):
     assert Job().fail(report, launcher_code=1, has_trained=True) == "exit"
 
 
@@ -201,11 +203,11 @@ def test_an_exception_at_the_start_is_retried_if_one_node_fails_the_probe():
     assert Job().fail(early, healthy=[]) == "exit", "as with a torch that was built without CUDA"
 
 
-def test_a_wrappers_earlier_program_does_not_make_a_crash_permanent():
+def test_a_crash_is_retried_even_if_an_earlier_program_of_the_wrapper_exited_cleanly():
     assert Job().fail(FailureReport("exit", 0, "n1"), launcher_code=139) == "restart"
 
 
-def test_pauses_grow_and_the_defaults_outlast_a_minute():
+def test_the_pause_between_retries_doubles_up_to_ten_minutes():
     job = Job(max_failures=6)
     assert [job.fail(DISK) for _ in range(7)] == ["restart"] * 6 + ["exit"]
     assert job.pauses == [0, 60, 120, 240, 480, 600]
@@ -219,7 +221,7 @@ def test_a_program_that_cannot_be_read_after_an_io_error_is_retried(code):
     assert Job().fail(launcher_code=code) == "exit"
 
 
-def test_the_option_switches_off_only_the_retries_of_exceptions():
+def test_retry_errors_off_disables_only_the_retries_of_exceptions():
     assert {Job(retry_errors=False).fail(report) for report in (BUG, GPU, DISK, NAN, MEMORY)} == {
         "exit"
     }
@@ -243,13 +245,13 @@ def test_a_node_that_fails_twice_is_left_out(min_nodes, action, nodes):
     assert ("n2" in next_job) == (min_nodes == 4), "if it gets the same nodes"
 
 
-def test_a_node_that_could_not_be_avoided_does_not_cost_the_allocation_again():
+def test_a_bad_node_that_was_allocated_again_causes_no_second_requeue():
     job = Job()
     job.history = History(node_failures={"n2": 2})
     assert job.fail() == "restart"
 
 
-def test_gpu_errors_on_most_nodes_blame_none():
+def test_gpu_errors_on_most_nodes_blame_no_node():
     job = Job()
     job.fail(*(replace(GPU, host=node) for node in NODES[:3]))
     assert job.history.node_failures == {}

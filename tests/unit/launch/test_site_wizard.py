@@ -44,7 +44,7 @@ def fake_commands(login: FakePrograms, responses: dict[str, str]) -> None:
         (login.folder / f"{name}-says").write_text(text)
 
 
-def test_slurm_with_open_mpi(login, capsys, monkeypatch):
+def test_site_new_writes_a_profile_for_slurm_with_open_mpi(login, capsys, monkeypatch):
     fake_commands(login, COMMAND_OUTPUTS)
     monkeypatch.setenv("LOADEDMODULES", "gcc/12:openmpi/4.1")
     monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
@@ -80,7 +80,7 @@ def test_slurm_with_open_mpi(login, capsys, monkeypatch):
         ("something else", "pmix", ("srun", "openmpi", "pmix")),
     ],
 )
-def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
+def test_the_chosen_launcher_matches_the_mpi_library(mpirun, plugins, expected, login):
     fake_commands(login, COMMAND_OUTPUTS | {"mpirun": mpirun, "srun": plugins})
     text = autodetect_site_profile("mine", {})
     result = {
@@ -96,7 +96,7 @@ def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
 @pytest.mark.parametrize(
     "environment", [{"CRAY_MPICH_VERSION": "8.1"}, {"LOADEDMODULES": "gcc/12:cray-mpich/8.1"}]
 )
-def test_cray_has_no_launcher_but_srun(environment, login):
+def test_a_cray_without_mpirun_gets_srun(environment, login):
     fake_commands(login, COMMAND_OUTPUTS | {"srun": "cray_shasta none pmi2 pmix"})
     (login.bin / "mpirun").unlink()
     text = autodetect_site_profile("mine", environment)
@@ -104,7 +104,7 @@ def test_cray_has_no_launcher_but_srun(environment, login):
     assert "load the MPI module" not in text
 
 
-def test_unparsed_scheduler_output_is_passed_on(login):
+def test_unparsed_scheduler_output_is_kept_as_comments(login):
     rows = "cpu|1:00|4|128|N/A|(null)\ncpu|1:00|4|128|5\n\x1b[31mred\n"
     fake_commands(
         login, COMMAND_OUTPUTS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"}
@@ -117,7 +117,7 @@ def test_unparsed_scheduler_output_is_passed_on(login):
     assert load_site_profile(str(login.folder / "mine.toml")).scheduler == "slurm"
 
 
-def test_pbs_and_neither(login):
+def test_pbs_is_detected_and_a_missing_scheduler_is_an_error(login):
     with pytest.raises(BackendError, match="login node"):
         autodetect_site_profile("mine", {})
     fake_commands(login, {"qstat": "Queue  Memory\nworkq  --\n", "mpiexec": "PALS version 1.2\n"})
@@ -184,9 +184,7 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
     assert "ranks: 6, cores: 8\n" in Path("runs/wide.job/slurm-41.log").read_text()
 
 
-def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
-    login, tmp_path, monkeypatch, capsys
-):
+def test_a_failed_trial_job_asks_to_correct_the_profile(login, tmp_path, monkeypatch, capsys):
     fake_commands(login, COMMAND_OUTPUTS | {"squeue": ""})
     login.add("sbatch", SBATCH)
     login.add("srun", SRUN.replace('echo "ranks', 'exit 69\necho "ranks'))
@@ -214,7 +212,7 @@ def test_profile_sets_the_gpu_type_if_the_cluster_has_only_one(login):
     assert "# GPUs by their kinds: --gpus-per-node a100:4 or v100:2\n" in text
 
 
-def test_of_several_clusters_without_a_first_one_must_be_chosen(login):
+def test_several_clusters_without_a_default_require_a_choice(login):
     fake_commands(login, COMMAND_OUTPUTS | {"sacctmgr": "cm4\ninter\n"})
     (login.folder / "sinfo-code").write_text("1")
     with pytest.raises(BackendError, match="SLURM_CLUSTERS=cm4 hpctrain site new cm4"):

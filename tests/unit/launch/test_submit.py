@@ -57,7 +57,7 @@ def files() -> list[str]:
     return sorted(str(path) for path in Path().rglob("*") if path.is_file())
 
 
-def test_the_script_is_kept_and_submitted(submit, fakes):
+def test_the_job_script_is_saved_and_submitted(submit, fakes):
     code, out, err = submit(CONFIG, *SLURM, "--nodes", "4", "--time", "4h")
     assert (code, err) == (0, "")
     assert fakes.recorded_argv("sbatch") == ["--parsable", "runs/digits.job/job-001.sh"]
@@ -68,7 +68,7 @@ def test_the_script_is_kept_and_submitted(submit, fakes):
     assert "#SBATCH --time=04:00:00\n" in text
 
 
-def test_a_job_for_more_nodes_than_there_are_is_named_at_once(submit, fakes):
+def test_requesting_more_nodes_than_the_partition_has_gives_a_warning(submit, fakes):
     response = 'case "$*" in *%D*) echo 9 all ;; *--jobs=41*) echo "41 41 PENDING, x, {}" ;; esac'
     fakes.add("squeue", "#!/bin/bash\n" + response.format("PartitionConfig"))
     fakes.add("sinfo", "#!/bin/bash\necho 2")
@@ -124,12 +124,12 @@ def test_the_job_runs_the_hpctrain_that_wrote_it(submit, fakes):
         ("1-12:30", "1-12:30:00"), ("1-12:30:15", "1-12:30:15"), (" 0:90:00 ", "01:30:00"),
     ],
 )  # fmt: skip
-def test_time_limits_as_slurm_and_pbs_write_them(time_limit, written, submit):
+def test_slurm_and_pbs_time_formats_are_accepted(time_limit, written, submit):
     assert submit(CONFIG, *SLURM, "--time", time_limit)[0] == 0
     assert f"#SBATCH --time={written}\n" in Path("runs/digits.job/job-001.sh").read_text()
 
 
-def test_an_edited_script_stays_as_it_is(submit):
+def test_an_edited_job_script_is_not_overwritten(submit):
     argv = (CONFIG, *SLURM, "--no-freeze")  # frozen code makes every script a new one
     submit(*argv)
     first = Path("runs/digits.job/job-001.sh")
@@ -143,8 +143,8 @@ def test_an_edited_script_stays_as_it_is(submit):
     assert first.read_text() == edited
 
 
-def test_a_job_trains_what_was_submitted(submit, fakes):
-    """Its file, and those that this one is based on, may change while it waits."""
+def test_a_job_trains_the_configuration_as_it_was_at_submission(submit, fakes):
+    """The file and its base files may change while the job is queued."""
     Path("my.toml").write_text('base = "common.toml"\n[train]\nsteps = 3\n')
     for lr in (0.1, 0.003):
         Path("common.toml").write_text(f'base = "{CONFIG}"\n[lr]\nbase = {lr}\n')
@@ -194,7 +194,7 @@ def test_the_run_folder_names_the_job(submit):
         (("--", "python", "-u", "src/fit.py", "-m", "x"), "fit"),
     ],
 )
-def test_every_job_has_a_name(argv, name, submit):
+def test_the_job_is_named_after_its_config_module_or_script(argv, name, submit):
     Path("01.toml").write_text(f'base = "{CONFIG}"')
     assert submit(*SLURM, *argv)[0] == 0
     assert Path(f"runs/{name}.job/job-001.sh").exists()
@@ -273,7 +273,9 @@ def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
 
 
 @pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
-def test_mismatches_are_reported_before_queueing(submit, monkeypatch, dry_run):
+def test_settings_that_do_not_match_the_resources_are_reported_before_queueing(
+    submit, monkeypatch, dry_run
+):
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     full = (str(ROOT / "configs" / "full.toml"), *SLURM, *dry_run)
     code, _, err = submit(*full, "--nodes=4", "--ranks-per-node=2", "--seeds=1-3")
@@ -298,7 +300,7 @@ def test_sbatch_errors_are_passed_on(submit, fakes):
     assert "runs/digits.job/job-001.sh" in err
 
 
-def test_a_slow_sbatch_may_have_submitted_all_the_same(submit, fakes, monkeypatch):
+def test_an_sbatch_timeout_warns_that_the_job_may_be_queued(submit, fakes, monkeypatch):
     limit_s = "hpctrain.runs.schedulers.commands._SUBMIT_TIMEOUT_S"
     assert pkgutil.resolve_name(limit_s) > 120, "sbatch itself tries again for so long"
     monkeypatch.setattr(limit_s, 0.2)
@@ -308,7 +310,7 @@ def test_a_slow_sbatch_may_have_submitted_all_the_same(submit, fakes, monkeypatc
     assert "Look into the queue before you try again" in err
 
 
-def test_a_scheduler_that_is_not_here_is_named(submit, monkeypatch, tmp_path):
+def test_a_missing_qsub_is_reported(submit, monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path / "nothing"))
     code, _, err = submit(CONFIG, "--scheduler", "pbs")
     assert code == 69
@@ -346,7 +348,7 @@ def test_a_scheduler_that_is_not_here_is_named(submit, monkeypatch, tmp_path):
         ((*SLURM, "--nodes", "0"), 2, "--nodes"),
     ],
 )
-def test_a_mistake_submits_nothing(argv, code, message, submit, fakes):
+def test_an_invalid_option_gives_an_error_and_submits_nothing(argv, code, message, submit, fakes):
     exit_code, _, err = submit(CONFIG, *argv)
     assert (exit_code, message in err) == (code, True), err
     assert files() == []
@@ -380,7 +382,7 @@ def test_container_binds_the_paths_of_profile_and_grid(submit, tmp_path, monkeyp
     assert {'"${TMPDIR:-/tmp}"', str(a), str(b), str(c)} <= set(re.findall(r"--bind ([^ )]+)", out))
 
 
-def test_profile_setup_provides_hpctrain(submit, tmp_path, monkeypatch):
+def test_a_profiles_setup_replaces_the_default_path_export(submit, tmp_path, monkeypatch):
     monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path / "sites"))
     (tmp_path / "sites").mkdir()
     (tmp_path / "sites" / "mine.toml").write_text(
@@ -413,7 +415,7 @@ def test_profiles_are_looked_for_in_three_places(tmp_path):
 
 
 @pytest.mark.parametrize("name", sorted(find_site_profile_files({})))
-def test_the_shipped_profiles_are_good(name):
+def test_the_shipped_profiles_load_and_cite_their_source(name):
     assert isinstance(load_site_profile(name, {}), Site)
     notes = re.findall(r"^# (.+)", find_site_profile_files({})[name].read_text(), re.MULTILINE)
     (source,) = re.findall(r"Source: .+?20\d\d-\d\d-\d\d", " ".join(notes))
@@ -429,13 +431,13 @@ def test_gpu_profiles_load_the_rccl_network_plugin():
     assert "$EBROOTAWSMINOFIMINRCCL/lib:" in lumi.container_setup[-1]
 
 
-def test_at_juelich_ranks_find_each_other_by_parastation(submit):
+def test_the_juelich_profile_uses_pspmix_and_gres(submit):
     _, out, _ = submit(CONFIG, "--site", "juelich", "--gpus-per-node", "4", "--dry-run")
     assert "launch=(srun --mpi=pspmix " in out
     assert "#SBATCH --gres=gpu:4\n" in out
 
 
-def test_no_array_at_polaris_is_wider_than_its_queue_takes(submit):
+def test_arrays_at_polaris_are_throttled_to_ten_tasks(submit):
     _, out, _ = submit(CONFIG, "--site", "polaris", "--seeds", "1-20", "--dry-run")
     assert "#PBS -J 0-19%10\n" in out
 
@@ -444,8 +446,8 @@ CRAYS = ("archer2", "frontier", "lumi-g", "pals-pbs", "polaris", "slingshot-slur
 
 
 @pytest.mark.parametrize("name", CRAYS)
-def test_a_container_on_a_cray_finds_the_host_s_mpi(name, submit):
-    """Else each rank is a run of its own: Cray's launchers start no other MPICH."""
+def test_a_container_on_a_cray_gets_the_mpi_of_the_host(name, submit):
+    """Cray's launchers start no other MPICH, so each rank would otherwise run alone."""
     _, without, _ = submit(CONFIG, "--site", name, "--dry-run")
     _, inside, _ = submit(CONFIG, "--site", name, "--container", "/x.sif", "--dry-run")
     setup = load_site_profile(name, {}).container_setup
@@ -479,7 +481,7 @@ def test_a_mistake_in_a_profile_names_file_and_key(text, message, tmp_path):
         load_site_profile(str(tmp_path / "none.toml"))
 
 
-def test_a_profile_as_people_save_it(tmp_path):
+def test_a_profile_may_have_a_bom_and_crlf_but_no_no_break_space_in_its_syntax(tmp_path):
     title = "Universität X, any cluster 👩‍🔬"
     path = tmp_path / "MINE.TOML"
     path.write_text(f'title = "{title}"\r\nscheduler = "slurm"\r\n', "utf-8-sig")

@@ -52,7 +52,7 @@ def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptSandbox:
     return ScriptSandbox(tmp_path, monkeypatch)
 
 
-def test_the_latest_training_of_a_script_decides(runs):
+def test_the_last_training_of_a_script_decides_whether_the_job_is_requeued(runs):
     runs.prepare_status("complete", "complete", 0)
     runs.prepare_status("stopped", "stopped", 75)
     runs.plan("later:")
@@ -74,7 +74,7 @@ def without_sleeps(script: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
 def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
-    """PALS and srun with pmi2 hide it, Open MPI's mpirun may crash after the ranks have left."""
+    """PALS and srun with pmi2 hide the code, and Open MPI's mpirun may crash at the end."""
     runs.prepare_status("stopped", "stopped", 75)
     runs.plan(*[f"says:stopped:{launcher}"] * 4)
     for start in range(4):
@@ -89,7 +89,7 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
 @pytest.mark.slow
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
 def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits):
-    """Nor does the time limit cut the job off before it has asked for the next one."""
+    """The kill comes early enough for the job to requeue itself before its time limit."""
     runs.prepare_status("stopped", "stopped", 75)
     runs.add("sleep", '#!/bin/bash\necho "$*" >>"$FAKE/slept"\nexec /bin/sleep 0.05\n')
     write_status = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
@@ -129,7 +129,7 @@ def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
     ],
 )
 def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs):
-    """Also where a surviving rank took the death of another one for an error of its own."""
+    """This holds even if a surviving rank reports the loss as an error of its own."""
     runs.prepare_status("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
     script = render_job_script(JOB, Site(scheduler="slurm", **site))
@@ -138,7 +138,7 @@ def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs
     assert (last_code, runs.n_launches, runs.recorded_argv("scontrol")) == (0, 2, [])
 
 
-def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
+def test_the_status_of_an_earlier_attempt_or_another_job_is_ignored(runs):
     runs.prepare_status("mine", "stopped", 75)
     runs.prepare_status("other", "complete", 0, job="8")
     runs.plan("says:mine:75", "kill", "says:other:139")
@@ -149,7 +149,7 @@ def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
 
 
 def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
-    """It says "running", and the launcher 0."""
+    """The status still says "running", and the launcher exits with 0."""
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     RunFolder(runs.folder).update_status(10, 320, 1.0)
     runs.plan("says:status.json:0")
@@ -162,8 +162,7 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     ("lives", "job", "again"), [(True, "8", 0), (False, "8", 1), (True, "7", 1)]
 )
 def test_duplicate_job_is_not_requeued(lives, job, again, runs):
-    """Its start failed, or the launcher hid that it was refused: it would train when the first job
-    has ended, also where a person ended that."""
+    """Otherwise it would train after the first job ends, even after a manual stop."""
     pace = FolderLockTimeouts(heartbeat_s=0.1 if lives else 1000.0)
     claim = acquire_folder_lock(
         runs.work_dir / "runs" / "run", print, timing=pace, environment={"SLURM_JOB_ID": job}
@@ -213,7 +212,7 @@ def test_jobs_of_the_same_name_count_failures_separately(runs):
     assert read_history(other) == History(attempt=2, failures=2)
 
 
-def test_a_requeued_job_gives_its_run_a_step_of_another_number(runs):
+def test_a_requeued_job_trains_in_a_different_slurm_step_number(runs):
     """SLURM 22.05: a node that crashed keeps the PMIx socket of step 0, and refuses the next."""
     runs.plan(0)
     runs.run_script(SLURM_RESTART_COUNT=2)

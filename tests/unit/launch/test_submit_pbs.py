@@ -214,7 +214,7 @@ def test_the_remote_shell_of_mpirun_runs_with_sigterm_blocked(
         assert fakes.environment()[name] == f"env --block-signal=TERM {expected}"
 
 
-def test_a_job_that_cannot_run_for_now_waits(pbs, submit):
+def test_a_job_that_cannot_run_yet_stays_queued_with_a_warning(pbs, submit):
     """PBS says "never" also while nodes are down."""
     code, err = submit("--nodes", "3")
     assert code == 0
@@ -230,7 +230,7 @@ def test_qsub_errors_are_passed_on(pbs, submit):
     assert pbs.jobs() == []
 
 
-def test_a_comment_that_cannot_be_read_is_no_error(fakes, monkeypatch):
+def test_an_unreadable_qstat_comment_is_ignored(fakes, monkeypatch):
     monkeypatch.setenv("PATH", f"{fakes.bin}:{system_path()}")
     monkeypatch.setenv("FAKE", str(fakes.folder))
     monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
@@ -243,14 +243,14 @@ def test_a_comment_that_cannot_be_read_is_no_error(fakes, monkeypatch):
 # What the server itself does, as it was measured on a real one.
 
 
-def test_usr1_kills_the_login_shell_and_with_it_the_job(pbs):
+def test_fake_pbs_kills_the_job_on_sigusr1(pbs):
     script = "trap 'echo asked' USR1\nqsig -s SIGUSR1 $PBS_JOBID\nsleep 20 & wait; sleep 20\n"
     assert command("qsub", "-j", "oe", text=script) == (0, "0.pbslab\n")
     pbs.drain()
     assert statuses(pbs) == [266]
 
 
-def test_the_environment_of_a_job(pbs):
+def test_fake_pbs_gives_a_job_a_clean_environment_and_a_node_file(pbs):
     script = (
         "#PBS -l select=2:ncpus=2:mpiprocs=2\n#PBS -l place=scatter\n#PBS -j oe\n#PBS -o out\n"
         "pwd; cat $PBS_NODEFILE; echo $PBS_O_WORKDIR $NCPUS ${SEEN-none}\n"
@@ -265,7 +265,7 @@ def test_the_environment_of_a_job(pbs):
     assert Path("out").read_text() == f"{home}\nn1\nn1\nn2\nn2\n{cwd} 2 none\n"
 
 
-def test_dependencies_after_75_and_after_0(pbs):
+def test_fake_pbs_runs_afternotok_jobs_after_exit_75_but_not_after_0(pbs):
     command("qsub", text="exit 75\n")
     command("qsub", text="exit 0\n")
     assert command("qsub", "-W", "depend=afternotok:0.pbslab", text="exit 3\n")[0] == 0
@@ -276,7 +276,7 @@ def test_dependencies_after_75_and_after_0(pbs):
 
 
 @pytest.mark.slow
-def test_a_walltime_ends_a_job_and_a_user_cannot_rerun_one(pbs):
+def test_fake_pbs_enforces_walltime_and_refuses_qrerun(pbs):
     command("qsub", "-l", "walltime=00:00:01", text="sleep 20\n")
     command("qsub", text="qrerun $PBS_JOBID; exit $?\n")
     pbs.drain()
@@ -313,13 +313,13 @@ def test_a_walltime_ends_a_job_and_a_user_cannot_rerun_one(pbs):
         ("-j oe # a remark", 2),
     ],
 )
-def test_directives_a_server_refuses(line, code, pbs):
+def test_fake_pbs_refuses_invalid_directives(line, code, pbs):
     exit_code, output = command("qsub", text=f"#!/bin/bash\n#PBS {line}\ntrue\n")
     assert (exit_code, output.startswith("qsub:")) == (code, True)
     assert pbs.jobs() == []
 
 
-def test_the_script_may_run_on_another_node(tmp_path):
+def test_fake_pbs_can_run_the_script_on_another_node(tmp_path):
     agent = tmp_path / "agent"
     agent.write_text(f'#!/bin/sh\necho "$1" >{tmp_path}/node; shift; exec bash -c "$*"\n')
     agent.chmod(0o755)
@@ -343,7 +343,9 @@ def test_timeouts_do_not_end_the_chain(pbs, fakes, submit):
     assert (statuses(pbs), fakes.n_launches) == ([71, 0], 3), "the second retry is a new job"
 
 
-def test_ranks_find_the_downloads_of_the_submitting_shell(pbs, fakes, submit, monkeypatch):
+def test_ranks_inherit_the_model_cache_paths_of_the_submitting_shell(
+    pbs, fakes, submit, monkeypatch
+):
     monkeypatch.setenv("HF_HOME", "/scratch/my models")
     monkeypatch.setenv("TORCH_HOME", "/scratch/torch")
     fakes.plan(0)

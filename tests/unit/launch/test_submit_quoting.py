@@ -60,7 +60,7 @@ def test_a_quoted_text_is_one_line_and_one_word(text):
     site=st.sampled_from(sorted(SITES)), array=st.booleans(),
 )  # fmt: skip
 @example("a=$(touch canary)", ":", "-x", "\n", "'", "slurm", False)
-def test_any_text_arrives_as_it_is_and_runs_nothing(
+def test_arbitrary_text_reaches_the_program_unchanged_and_is_never_executed(
     place, setting, path, config, image, value, site, array
 ):
     fakes, folder = place
@@ -115,7 +115,7 @@ def directives(script: str) -> list[str]:
 
 @pytest.mark.parametrize("text", [text for text in NASTY if text != "é"])
 @pytest.mark.parametrize("key", ["name", "queue", "account"])
-def test_directive_values_are_refused_with_what_is_allowed(key, text):
+def test_unsafe_directive_values_are_refused_with_the_allowed_characters(key, text):
     with pytest.raises(UsageError, match=rf"^--{key} .*letter"):
         replace(JOB, **{key: f"a{text}" if text[:1] != "-" else text})
 
@@ -140,6 +140,6 @@ def test_a_directive_is_one_line_that_starts_with_a_dash(text):
         ({"seeds": (1,), "overrides": ("seed=2",)}, "one of the two"),
     ],
 )
-def test_a_job_that_cannot_be_is_refused(changes, message):
+def test_invalid_job_settings_are_refused(changes, message):
     with pytest.raises(UsageError, match=message):
         replace(JOB, **changes)

@@ -36,19 +36,19 @@ def fakes(tmp_path: Path) -> FakePrograms:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_examples_are_what_submit_prints(name):
+def test_the_example_scripts_match_the_output_of_submit(name):
     hint = "if the change is meant: python tests/support/golden_jobs.py"
     assert (folder(name) / name).read_text() == rendered(COMMANDS[name]), hint
 
 
-def test_there_are_no_other_examples():
+def test_every_stored_job_script_is_a_known_example():
     by_hand = {"minimal-slurm.sh", "minimal-pbs.sh"}
     assert {path.name for path in (ROOT / "jobs").glob("*.sh")} == {*SHOWN, *by_hand}
     assert {path.name for path in (ROOT / "tests/golden/jobs").iterdir()} == {*COMMANDS} - {*SHOWN}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_examples_are_good_bash(name):
+def test_the_example_scripts_are_valid_bash(name):
     checks = [["bash", "-n"]] + ([["shellcheck"]] if shutil.which("shellcheck") else [])
     for check in checks:
         done = subprocess.run(
@@ -84,14 +84,14 @@ def limit(fakes: FakePrograms) -> str:
     return value
 
 
-def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
+def test_an_inherited_seconds_variable_does_not_shorten_the_walltime(fakes, tmp_path):
     fakes.plan(0)
     fakes.run(render_job_script(JOB, SLURM), tmp_path, SECONDS=3000)
     assert limit(fakes)
 
 
 def test_extended_job_restarts_after_its_original_time_limit(fakes, tmp_path):
-    """Its own limit has passed; where SLURM says nothing of the new one, it still signals."""
+    """No walltime is passed, since SLURM still signals before the new limit."""
     fakes.plan("kill", 0)
     script = render_job_script(replace(JOB, spare=1), SLURM)
     fakes.run(script.replace("SECONDS=0 ", "SECONDS=3700 "), tmp_path)
@@ -104,7 +104,7 @@ def test_no_walltime_is_passed_if_slurm_sets_the_end_time(fakes, tmp_path):
     assert fakes.arguments()[-1] == "--resume=auto"
 
 
-def test_after_75_the_job_is_requeued(fakes, tmp_path):
+def test_exit_code_75_requeues_the_job(fakes, tmp_path):
     fakes.plan(75)
     code, output = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert code == 75
@@ -127,7 +127,7 @@ def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
     assert "all 5 attempts used" in output
 
 
-def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
+def test_exit_code_75_submits_the_next_job_of_a_chain(fakes, tmp_path):
     fakes.plan(75)
     code, _ = fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
     assert code == 75
@@ -138,7 +138,7 @@ def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
 
 
 @pytest.mark.parametrize("code", [2, 65, 69, 70, 73, 78, 126, 127])
-def test_what_would_fail_again_is_not_tried_again(code, fakes, tmp_path):
+def test_a_permanent_exit_code_is_not_requeued(code, fakes, tmp_path):
     fakes.plan(code)
     assert fakes.run(render_job_script(JOB, SLURM), tmp_path)[0] == code
     assert fakes.recorded_argv("scontrol") == []
@@ -215,7 +215,7 @@ done
 """
 
 
-def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
+def test_the_task_whose_id_equals_the_array_id_acts_only_on_itself(fakes, tmp_path):
     fakes.add("squeue", OF_AN_ARRAY)
     fakes.plan("kill", "wait")
     ids = {"SLURM_JOB_ID": 5, "SLURM_ARRAY_JOB_ID": 5, "SLURM_ARRAY_TASK_ID": 2}
@@ -228,7 +228,7 @@ def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
     assert fakes.recorded_argv("scontrol")[-2:] == ["requeue", "5_2"], output
 
 
-def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes, tmp_path):
+def test_another_node_requeues_the_job_if_the_batch_node_is_lost(fakes, tmp_path):
     fakes.add(
         "srun",
         LAUNCHER.replace("    hpctrain)", '    bash) exec timeout 20 "$@" ;;\n    hpctrain)'),
@@ -269,7 +269,7 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
         replace(JOB, nodes=3, min_nodes=4)
 
 
-def test_what_only_slurm_has_is_refused_elsewhere():
+def test_options_that_the_scheduler_or_launcher_cannot_support_are_refused():
     for site, change in (
         (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
         (SLURM, {"spare": 1, "after_stop": "exit"}),
@@ -308,8 +308,8 @@ def test_gpu_type_can_be_requested():
             parse_gpu_type_and_count(wrong)
 
 
-def test_an_array_can_be_kept_from_filling_the_queue():
-    """Polaris never starts one of more than 10 that wait in `prod` at a time."""
+def test_at_once_throttles_a_job_array():
+    """Polaris never starts an array with more than 10 tasks waiting in `prod`."""
     job = replace(CHAIN, seeds=tuple(range(20)), at_once=10)
     assert "#SBATCH --array=0-19%10\n" in render_job_script(job, SLURM)
     assert "#PBS -J 0-19%10\n" in render_job_script(job, Site(scheduler="pbs"))
@@ -335,7 +335,7 @@ def test_manual_stop_is_not_requeued(fakes, tmp_path):
     )
 
 
-def test_after_stop_exit_does_nothing(fakes, tmp_path):
+def test_after_stop_exit_neither_requeues_nor_resubmits(fakes, tmp_path):
     fakes.plan(75)
     script = render_job_script(replace(JOB, after_stop="exit"), SLURM)
     assert fakes.run(script, tmp_path)[0] == 75
@@ -368,7 +368,7 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
 def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
     launcher, mpi, container, fakes, tmp_path
 ):
-    """Apptainer's processes before the ranks, and Intel MPI's mpirun, do not survive the signal."""
+    """The signal kills Apptainer's wrapper processes and Intel MPI's mpirun."""
     site = Site(scheduler="slurm", launcher=launcher, mpi=mpi)
     script = render_job_script(replace(JOB, container=container), site)
     assert "#SBATCH --signal=B:USR1@300\n" in script
@@ -400,7 +400,7 @@ def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
 
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
 def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_path):
-    """SIGTERM says both: the time is over, and somebody ended the job."""
+    """SIGTERM can mean either the time limit or a cancellation."""
     fakes.plan("wait")
     (fakes.folder / "squeue-says").write_text("TimeLimit\n")
     fakes.add("qsub")
@@ -457,7 +457,7 @@ def test_one_seed_needs_no_array(fakes, tmp_path):
     assert fakes.arguments()[2:4] == ["--set=seed=3", "--out=runs/run-seed-3"]
 
 
-def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, tmp_path):
+def test_setup_may_use_unset_variables_and_a_missing_program_is_reported(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"setup": ['export SEEN="set-up$NOT_SET_ANYWHERE"']})
     assert fakes.run(render_job_script(JOB, site), tmp_path)[0] == 0
@@ -467,7 +467,7 @@ def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, 
     assert (code, output) == (69, "job 7: no no-such-program on PATH after the setup\n")
 
 
-def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
+def test_mpirun_places_ranks_and_forwards_the_environment(fakes, tmp_path):
     fakes.plan(0)
     setup = ['export UCX_TLS="rc,$((1 + 1))"']
     site = Site(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
@@ -523,14 +523,14 @@ def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path)
     assert (process.returncode, left(fakes, tmp_path)) == (75, []), output
 
 
-def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
+def test_mpiruns_session_directories_are_removed_after_a_failure(fakes, tmp_path):
     fakes.plan("kill", 78)
     assert fakes.run(render_job_script(JOB, Site(scheduler="slurm")), tmp_path)[0] == 78
     assert left(fakes, tmp_path) == []
 
 
 @pytest.mark.parametrize("by", ["variable", "flag", "file"])
-def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, tmp_path):
+def test_a_sites_own_mpirun_session_directory_is_kept(by, fakes, tmp_path):
     fakes.plan(0)
     (tmp_path / ".prte").mkdir()
     text = "prte_tmpdir_base = /local\n" if by == "file" else "# prte_tmpdir_base = /local\n"
@@ -585,7 +585,7 @@ def test_ddp_option_is_passed_to_hpctrain_run(scheduler, container, fakes, tmp_p
     assert actual[actual.index("--") + 1 :] == [*argv]
 
 
-def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
+def test_the_launcher_starts_hpctrain_inside_the_container(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"binds": ["/data:/data:ro"], "container_flags": ["--no-home"]})
     job = replace(JOB, container="my image.sif", gpus_per_node=2, binds=("/scratch",))
@@ -698,12 +698,12 @@ def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
 @pytest.mark.parametrize(
     ("limit_s", "lead"), [(60, 10), (120, 20), (600, 100), (1800, 300), (86400, 300)]
 )
-def test_the_signal_comes_early_enough_and_never_takes_most_of_the_time(limit_s, lead):
+def test_the_default_signal_lead_scales_with_the_time_limit(limit_s, lead):
     assert replace(JOB, limit_s=limit_s).signal_before_limit_s == lead
     assert replace(JOB, limit_s=limit_s, signal_lead_s=7).signal_before_limit_s == 7
 
 
-def test_a_day_and_more_are_written_as_each_scheduler_reads_them():
+def test_time_limits_above_a_day_use_each_schedulers_format():
     job = replace(CHAIN, limit_s=90061)
     assert "#SBATCH --time=1-01:01:01\n" in render_job_script(job, SLURM)
     assert "#PBS -l walltime=25:01:01\n" in render_job_script(job, Site(scheduler="pbs"))

@@ -62,11 +62,11 @@ def render(tmp_path, profile="", **options):
         ({"after_stop": "exit"}, "yes"),
     ],
 )
-def test_only_an_explicit_limit_counts_all_attempts(options, expected, tmp_path):
+def test_only_an_explicit_max_attempts_counts_every_attempt(options, expected, tmp_path):
     assert f"\ncount_all={expected} " in render(tmp_path, **options)
 
 
-def test_output_is_watched_only_on_request(tmp_path):
+def test_the_output_watchdog_runs_only_with_the_stall_option(tmp_path):
     for stall, seconds, is_watched in ((None, 1800, False), ("off", 0, False), ("30m", 1800, True)):
         script = render(tmp_path, stall=stall)
         assert f"export HPCTRAIN_STALL={seconds} " in script
@@ -83,19 +83,21 @@ def test_output_is_watched_only_on_request(tmp_path):
         ("from rich.progress import track\ntrack(batches)  # import hpctrain", True),
     ],
 )
-def test_a_tracked_script_may_prepare_in_silence(source, is_watched, tmp_path, monkeypatch):
+def test_a_script_that_calls_track_gets_no_output_watchdog(
+    source, is_watched, tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(source)
     (tmp_path / "loop.py").write_text("import train\nfrom hpctrain import track\ntrack(model)")
     assert ("end_silent_program" in render(tmp_path, stall="15s")) == is_watched
 
 
-def test_a_site_can_do_without_requeueing(tmp_path):
+def test_a_site_profile_can_turn_requeueing_off(tmp_path):
     assert "-requeue" not in render(tmp_path, site="juelich")
     assert "#SBATCH --requeue" in render(tmp_path, site="juelich", after_stop="requeue")
 
 
-def test_a_chain_survives_its_batch_node_without_a_requeue(fakes, tmp_path):
+def test_a_chain_submits_the_next_job_if_its_batch_node_is_lost(fakes, tmp_path):
     runs_monitor = '    bash) exec timeout 20 "$@" ;;\n    hpctrain)'
     fakes.add("srun", LAUNCHER.replace("    hpctrain)", runs_monitor))
     fakes.add("sbatch")
@@ -112,7 +114,9 @@ def test_a_chain_survives_its_batch_node_without_a_requeue(fakes, tmp_path):
 @pytest.mark.parametrize(
     ("answers", "can_write", "requeues"), [("nnn", True, 2), ("nnynn", True, 5), ("nnn", False, 2)]
 )
-def test_only_unanswered_attempts_in_a_row_end_a_run(answers, can_write, requeues, fakes, tmp_path):
+def test_only_consecutive_attempts_without_a_restart_decision_end_a_run(
+    answers, can_write, requeues, fakes, tmp_path
+):
     script = render_job_script(replace(JOB, max_attempts=3, counts_all_attempts=False), SLURM)
     if not can_write:
         (tmp_path / "runs/run.job").rmdir()
@@ -138,20 +142,22 @@ def test_only_unanswered_attempts_in_a_row_end_a_run(answers, can_write, requeue
         (WRITE_STATUS, "Exited with exit code 75", "90"),
     ],
 )
-def test_a_failure_or_a_stop_starts_the_countdown(start, ending, grace_s, fakes):
+def test_a_failed_or_stopped_rank_starts_the_grace_period_of_the_others(
+    start, ending, grace_s, fakes
+):
     srun = f"{start}\necho 'srun: error: n2: tasks 2-3: {ending}' >&2\nexec /bin/sleep 60"
     assert run_with_log(fakes, PROGRAM, srun)[0] == 143
     assert set((fakes.folder / "slept").read_text().split()) - {"3"} == set(grace_s.split())
 
 
 @pytest.mark.parametrize("ending", ["Killed", "Exited with exit code 70"])
-def test_the_ranks_learn_of_a_kill(ending, fakes, tmp_path):
+def test_a_killed_rank_is_reported_to_the_other_ranks(ending, fakes, tmp_path):
     report = f"echo 'srun: error: n2: task 1: {ending}' >&2"
     run_with_log(fakes, PROGRAM, f'mkdir "$HPCTRAIN_REPORTS"\n{report}\nexec /bin/sleep 60')
     assert any(tmp_path.glob("runs/run.job/*/killed")) == (ending == "Killed")
 
 
-def test_neither_a_success_nor_an_earlier_failure_starts_the_countdown(fakes, tmp_path):
+def test_neither_a_success_nor_an_earlier_failure_starts_the_grace_period(fakes, tmp_path):
     (tmp_path / "slurm-7.log").write_text("srun: error: n2: task 1: Killed\n")
     code, log = run_with_log(fakes, PROGRAM, AWAIT_POLLS)
     assert code == 0

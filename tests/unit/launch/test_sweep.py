@@ -115,7 +115,7 @@ def test_sweep_gives_mpirun_a_private_session_directory(tmp_path):
 
 
 def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
-    """The second time, starts fail before they write a status."""
+    """In the second sweep, the runs fail before they write a status."""
     (tmp_path / "fake.py").write_text(FAKE)
     plan = tmp_path / "plan"
     plan.write_text('{"a-seed-1": 75}')

@@ -66,7 +66,7 @@ def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_
     assert not list((tmp_path / "runs").iterdir())
 
 
-def test_two_starts_at_a_time_do_not_mix(start):
+def test_concurrent_launches_get_separate_rendezvous_ports(start):
     """For example, the launches of two jobs that share a node."""
     started = {(n, job): start(n, 2, job) for n in (1, 0) for job in ("job.1", "job.2")}
     ports = {key: rank.result(timeout=30)["MASTER_PORT"] for key, rank in started.items()}
@@ -92,7 +92,7 @@ def test_stale_rendezvous_file_does_not_block(start, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
+def test_a_rendezvous_timeout_names_the_missing_rank(start, monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed_env, "WARN_AFTER_S", 0.0)
     monkeypatch.setattr(torch_distributed_env, "_STARTUP_TIMEOUT_S", 1.5)
     first, last = start(0), start(2)
@@ -137,7 +137,7 @@ def test_unresolvable_node_is_reached_by_its_address():
         result.close()
 
 
-def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
+def test_an_unwritable_rendezvous_folder_gives_an_error_with_the_remedy(start, tmp_path):
     (tmp_path / "runs").write_text("")
     with pytest.raises(WriteError, match=r"runs/.*give --out"):
         start(0).result(timeout=30)
@@ -196,7 +196,7 @@ def test_plain_ddp_script_starts_under_mpirun(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-def test_under_torchrun_the_option_is_refused(monkeypatch, capsys):
+def test_the_ddp_option_is_refused_under_torchrun(monkeypatch, capsys):
     monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
     monkeypatch.setenv(RUN_ID, "none")
     assert detect_torch_launcher() == "torchrun"
@@ -226,7 +226,7 @@ def test_more_ranks_start_than_the_soft_limit_on_open_files_allows(tmp_path):
     assert done.stdout == "40 400\n", done.stderr
 
 
-def test_a_hard_limit_on_open_files_that_is_too_low_is_named(start, monkeypatch):
+def test_too_low_a_hard_limit_on_open_files_is_reported(start, monkeypatch):
     monkeypatch.setattr(torch_distributed_env, "raise_open_file_limit", lambda: 1024)
     with pytest.raises(BackendError, match="1281 open files for 1024 ranks, .* is 1024. Ask"):
         start(0, size=1024).result(timeout=60)

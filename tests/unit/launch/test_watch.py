@@ -79,7 +79,7 @@ def test_resume_hint_for_a_user_script_is_its_command(run):
     )
 
 
-def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
+def test_watching_an_array_task_ignores_its_sibling_tasks(run):
     folder = run(state="complete", exit_code=0, job_id="5")
     scheduler(folder, "squeue", "echo '6 5_0 RUNNING, start N/A, None'")
     assert job_monitor.render_live_status_screen(folder)[1] is False
@@ -95,7 +95,7 @@ def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
         ("", False),
     ],
 )
-def test_a_run_that_was_killed_elsewhere_ends_with_its_job(response, goes_on, run):
+def test_watching_a_killed_run_ends_when_its_job_leaves_the_queue(response, goes_on, run):
     folder = run(job_id="77")
     scheduler(folder, "squeue", response)
     text, result = job_monitor.render_live_status_screen(folder)
@@ -110,7 +110,7 @@ def test_scheduler_error_does_not_end_the_watch(run):
     assert "queue" not in text
 
 
-def test_a_job_that_has_not_begun_is_known_by_its_name(run, monkeypatch):
+def test_a_pending_job_is_found_by_its_name(run, monkeypatch):
     folder = run(state="stopped", exit_code=75, job_id="77")
     monkeypatch.chdir(folder)
     (folder / "runs/fit.job").mkdir(parents=True)
@@ -139,7 +139,7 @@ def test_a_job_that_has_not_begun_is_known_by_its_name(run, monkeypatch):
     )
 
 
-def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
+def test_commands_report_the_pending_job_of_a_run_that_has_not_started(run, monkeypatch):
     folder = run()
     monkeypatch.chdir(folder)
     (folder / "runs/fit.job").mkdir(parents=True)
@@ -168,8 +168,8 @@ case "$*" in *PENDING*) echo "CLUSTER: wide"; echo "78|$PWD|runs/fit.job/job-001
 
 
 @pytest.mark.parametrize("state", [None, "stopped", "running"])
-def test_stop_takes_the_job_that_waits_for_the_run_out_of_the_queue(state, run, monkeypatch):
-    """Killed with its node, a run says "running" while its job waits to start again."""
+def test_stop_cancels_the_pending_job_of_a_run(state, run, monkeypatch):
+    """After its node fails, a run still says "running" while its job is queued again."""
     folder = run(state=state or "x", job_id="78")
     monkeypatch.chdir(folder)
     Path("runs/fit.job").mkdir(parents=True)
@@ -235,11 +235,11 @@ def test_stop_cancels_under_pbs_too(run, monkeypatch):
         ("--nodes=1\n--job-name=x-M", ""),
     ],
 )
-def test_the_cluster_that_directives_name(directives, cluster):
+def test_the_cluster_name_is_parsed_from_sbatch_directives(directives, cluster):
     assert SlurmScheduler().parse_cluster_name(directives) == cluster
 
 
-def test_a_code_that_is_no_signal(run):
+def test_exit_code_1_is_attributed_to_the_program(run):
     text, _ = job_monitor.render_live_status_screen(run(state="failed", exit_code=1))
     assert "exit code   1: the program's own; see the log" in text
 
@@ -258,20 +258,20 @@ def test_job_that_can_never_start_is_reported(run):
     assert "start N/A, PartitionConfig" in job_monitor.render_live_status_screen(folder)[0]
 
 
-def test_sparkline():
+def test_a_sparkline_scales_values_and_needs_at_least_two():
     assert job_monitor.format_sparkline([1.0], 5) == ""
     assert job_monitor.format_sparkline([2.0, 2.0], 5) == "▁▁"
     assert job_monitor.format_sparkline([0.0, 7.0, 3.0], 5) == "▁█▄"
 
 
-def test_the_command_ends_with_the_run(run):
+def test_watch_exits_when_the_run_has_ended(run):
     done = CliRunner().invoke(app, ["watch", str(run(state="failed", exit_code=137))])
     assert done.exit_code == 0, done.output
     assert done.output.count("exit code   137: killed by signal 9") == 1
 
 
 @pytest.mark.slow
-def test_fields_of_other_types_are_named_or_left_out(run):
+def test_fields_of_the_wrong_type_are_reported_or_skipped(run):
     """People edit these files, and later releases write them."""
     folder = run()
     status, record = folder / "status.json", folder / "metrics.jsonl"
@@ -301,7 +301,7 @@ CLEARS = "\x1b[2J\x1b]0;owned\x07\x9b2J\u202etxt.exe\x7f\r"
 def test_run_files_cannot_inject_terminal_escape_sequences(
     run, capsys, monkeypatch, tmp_path_factory
 ):
-    """Another person's run folder could clear the screen, set its title or turn text around."""
+    """Another user's run folder could clear the screen, set its title or reverse text."""
     folder = run(state=f"stopped{CLEARS}", host=CLEARS, job_id=f"7{CLEARS}", exit_code=75)
     scheduler(folder, "squeue", "printf '7 7 PENDING, start \\033[2J, x\\n'")
     record = folder / "metrics.jsonl"
@@ -325,7 +325,7 @@ def test_run_files_cannot_inject_terminal_escape_sequences(
             assert shown.endswith(" red\n\tfine\n")
 
 
-def test_commands_print_by_the_one_function_that_shows_control_characters():
+def test_commands_print_only_through_the_function_that_escapes_control_characters():
     files = Path(console_output.__file__).parent.glob("*.py")
     result = {path.name: re.findall(r"^\s*print\((.*)", path.read_text(), re.M) for path in files}
     allowed = {"console_output.py": 1, "watch_run.py": 1}  # the latter clears the screen

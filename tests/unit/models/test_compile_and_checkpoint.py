@@ -59,7 +59,7 @@ def test_layers_are_found_at_any_depth(model, expected):
     assert [type(layer) for layer in iter_model_blocks(model)] == expected
 
 
-def test_a_model_that_is_a_list_of_operations_is_recomputed():
+def test_activation_checkpointing_works_on_a_flat_list_of_layers():
     model = Chain([nn.Linear(8, 8) for _ in range(12)])
     saved = []
     for recompute in (False, True):
@@ -75,7 +75,7 @@ def test_a_model_that_is_a_list_of_operations_is_recomputed():
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
-def test_recomputed_layers_leave_the_same_statistics(momentum):
+def test_activation_checkpointing_changes_neither_buffers_nor_gradients(momentum):
     result = []
     for recompute in (False, True):
         torch.manual_seed(0)
@@ -96,7 +96,7 @@ def test_recomputed_layers_leave_the_same_statistics(momentum):
 @pytest.mark.parametrize("make", [Block, lambda: nn.Sequential(Block(), nn.ReLU())])
 @pytest.mark.skipif(not hasattr(torch.compiler, "set_stance"), reason="needs torch 2.6 or later")
 def test_layers_are_compiled_for_fixed_shapes(make, monkeypatch):
-    """Equal layers share their code, torch's containers too; an eager pass compiles nothing."""
+    """Identical layers share their compiled code, and an eager pass compiles nothing."""
     variable, compile_it = [], torch.compile
 
     def backend(graph, inputs):

@@ -241,7 +241,7 @@ def test_a_frozen_teacher_stays_in_eval_mode(root_mode):
     assert not any(part.training for part in pair[1].modules())
 
 
-def test_modes_that_the_user_has_set_are_kept():
+def test_train_and_eval_modes_set_by_the_user_are_kept():
     checked = CustomModel(kind=f"{__name__}:chosen_modes").build(
         Spec("language", (8,), "int64", 12)
     )
@@ -265,7 +265,9 @@ def test_modes_that_the_user_has_set_are_kept():
         (fixed_statistics, True, 0),
     ],
 )
-def test_a_run_keeps_and_reports_the_modes_that_it_began_with(model, is_old, updates, capfd):
+def test_a_resumed_run_keeps_and_reports_its_layers_train_and_eval_modes(
+    model, is_old, updates, capfd
+):
     if is_old:
         begin_as_release_0_6(model, PHOTOS)
     train(model, PHOTOS, steps=2)
@@ -278,7 +280,7 @@ def test_a_run_keeps_and_reports_the_modes_that_it_began_with(model, is_old, upd
 
 
 @pytest.mark.parametrize("model", [lora, wrapped_gpt, chosen_modes])
-def test_the_pretrained_model_of_a_function_is_checked(model):
+def test_a_pretrained_model_from_a_user_function_is_checked_against_the_data(model):
     with pytest.raises(ConfigError, match='write tokenizer = "gpt"'):
         train(model, CHARACTERS)
     with pytest.raises(ConfigError, match="set data.context = 8 or less"):
@@ -359,7 +361,7 @@ def test_trained_parameters_outside_the_adapter_get_a_warning(model, monkeypatch
     assert all("lack 2 trained" in text and "ln_f.weight" in text for text in warnings)
 
 
-def test_an_adapters_run_leaves_a_foreign_config_alone():
+def test_a_lora_run_does_not_overwrite_an_unrelated_config_json():
     train(lora, TEXT, steps=1)
     Path("run/config.json").write_text("{}")
     assert train(lora, TEXT).complete
@@ -383,7 +385,7 @@ def test_a_model_keeps_its_own_class_names_unless_they_are_wrong(own, expected, 
     assert model.config.id2label == dict(enumerate(expected.split()))
 
 
-def test_the_pipeline_has_the_classes_and_the_preprocessing_of_the_run():
+def test_a_transformers_pipeline_has_the_classes_and_preprocessing_of_the_run():
     import transformers
 
     train(resnet, PHOTOS | {"mean": [0.1, 0.5, 0.9], "std": [0.2, 0.3, 0.4]})
@@ -400,7 +402,7 @@ def test_the_pipeline_has_the_classes_and_the_preprocessing_of_the_run():
         assert scores == pytest.approx({"cat": cat, "dog": dog}, abs=1e-5)
 
 
-def test_a_head_of_the_wrong_size_gets_the_arguments_for_a_new_one():
+def test_a_head_of_the_wrong_size_is_refused_with_the_arguments_to_replace_it():
     with pytest.raises(ConfigError, match="num_labels = 2 and ignore_mismatched_sizes = true"):
         train(old_head, PHOTOS)
 
@@ -427,7 +429,7 @@ def eval_on_the_root(spec):
     ("model", "n_fixed"),
     [(eval_on_a_part, 1), (copied_body, 3), (eval_taken_back, 0), (eval_on_the_root, 1)],
 )
-def test_only_the_users_own_eval_on_a_part_counts(model, n_fixed, capsys):
+def test_eval_mode_is_kept_only_if_the_user_set_it_on_a_submodule(model, n_fixed, capsys):
     original = nn.Module.train
     module = CustomModel(kind=f"{__name__}:{model.__name__}").build(SPEC)
     assert nn.Module.train is original
@@ -437,7 +439,7 @@ def test_only_the_users_own_eval_on_a_part_counts(model, n_fixed, capsys):
     assert ("is undone" in capsys.readouterr().err) == (model is eval_on_the_root)
 
 
-def test_a_run_of_release_0_7_goes_on_training_the_statistics():
+def test_a_run_of_release_0_7_keeps_updating_batchnorm_statistics():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("hpctrain.models.training_modes.count_eval_calls", lambda module: 0)
         train(fixed_statistics, PHOTOS, steps=1)
@@ -470,7 +472,7 @@ def other(spec):
         ("llama", {"rope_scaling": {"rope_type": "dynamic", "factor": 2.0}}),
     ],
 )
-def test_computed_positions_allow_a_longer_window(family, keys, capsys):
+def test_computed_position_encodings_allow_a_longer_context(family, keys, capsys):
     save_other(family, **keys)
     model = CustomModel(kind=f"{__name__}:other").build(Spec("language", (12,), "int64", 12))
     assert model(torch.arange(12)[None]).logits.shape == (1, 12, 16)
@@ -478,14 +480,14 @@ def test_computed_positions_allow_a_longer_window(family, keys, capsys):
 
 
 @pytest.mark.parametrize("family", ["opt", "gptj"])
-def test_a_table_of_positions_limits_the_window(family):
+def test_learned_position_embeddings_limit_the_context(family):
     save_other(family)
     with pytest.raises(ConfigError, match="takes at most 8"):
         train(other, TEXT | {"context": 9})
 
 
 @pytest.mark.parametrize(("tokens", "size"), [("byte", 258), ("char", 16)])
-def test_only_a_model_of_subwords_is_refused_on_bytes_or_characters(tokens, size, monkeypatch):
+def test_only_a_subword_model_is_refused_for_byte_or_character_tokens(tokens, size, monkeypatch):
     warnings = []
     monkeypatch.setattr("hpctrain.models.pretrained.warn_user", warnings.append)
     data = CHARACTERS | {"tokens": tokens}
@@ -497,7 +499,7 @@ def test_only_a_model_of_subwords_is_refused_on_bytes_or_characters(tokens, size
         train(other, data, out="subwords")
 
 
-def test_a_bidirectional_model_is_refused_only_for_next_tokens(capsys):
+def test_a_bidirectional_model_is_refused_only_for_next_token_prediction(capsys):
     save_other("bert", initializer_range=0.2)
     check_causality(other(SPEC), ArrayFiles(inputs="noisy.npy", targets="clean.npy"), SPEC)
     assert "if your targets are not the next tokens" in capsys.readouterr().err

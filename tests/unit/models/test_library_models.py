@@ -77,7 +77,7 @@ def test_a_missing_argument_of_a_library_class_is_named(missing):
         CustomModel(kind="torch.nn:Conv2d", args=args).build(SPEC)
 
 
-def test_a_layer_class_in_a_state_counts_as_code():
+def test_a_layer_class_in_saved_state_is_taken_from_the_running_script():
     text, tensors = serialize({"layer": nn.Linear, "width": 4}, "state", objects=True)
     restored = deserialize(text, tensors, {"layer": nn.Linear, "width": 0})
     assert restored == {"layer": nn.Linear, "width": 4}

@@ -38,7 +38,7 @@ class Constant(nn.Module):
         return self.outputs + self.zero.to(self.outputs.dtype)
 
 
-def test_softmax_classification():
+def test_classification_uses_softmax_cross_entropy():
     spec = Spec("classification", (2,), "float32", 5)
     outputs, targets = torch.randn(7, 5, dtype=torch.float64), torch.randint(5, (7,))
     loss_B, correct_B = per_sample_loss(Constant(outputs), spec, torch.ones(7, 2), targets)
@@ -46,7 +46,7 @@ def test_softmax_classification():
     assert correct_B.tolist() == (outputs.argmax(1) == targets).double().tolist()
 
 
-def test_binary_classification_equals_two_logits():
+def test_one_logit_gives_the_same_binary_loss_as_two():
     spec = Spec("classification", (2,), "float32", 2)
     logit, targets = torch.randn(9, 1, dtype=torch.float64), torch.randint(2, (9,))
     single = per_sample_loss(Constant(logit), spec, torch.ones(9, 2), targets)
@@ -56,7 +56,7 @@ def test_binary_classification_equals_two_logits():
     assert 0 < single[1].sum() < 9
 
 
-def test_language_is_the_mean_over_the_window():
+def test_the_language_loss_is_the_mean_over_the_tokens():
     spec = Spec("language", (6,), "int64", 11)
     outputs, targets = torch.randn(3, 6, 11, dtype=torch.float64), torch.randint(11, (3, 6))
     loss_B, correct_B = per_sample_loss(Constant(outputs), spec, targets, targets)
@@ -67,7 +67,7 @@ def test_language_is_the_mean_over_the_window():
 
 
 @pytest.mark.parametrize("n_outputs", [1, 4])
-def test_regression_is_half_the_squared_distance(n_outputs):
+def test_the_regression_loss_is_half_the_squared_distance(n_outputs):
     spec = Spec("regression", (2,), "float32", n_outputs)
     outputs, targets = torch.randn(5, n_outputs, dtype=torch.float64), torch.randn(5, n_outputs)
     loss_B, correct_B = per_sample_loss(Constant(outputs), spec, torch.ones(5, 2), targets)
@@ -80,7 +80,7 @@ def test_regression_is_half_the_squared_distance(n_outputs):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_dtype_is_the_parameters_even_when_outputs_are_half(dtype):
+def test_the_loss_has_the_parameter_dtype_even_for_bfloat16_outputs(dtype):
     spec = Spec("classification", (2,), "float32", 3)
     module = Constant(torch.randn(4, 3, dtype=torch.bfloat16), dtype)
     losses = per_sample_loss(module, spec, torch.ones(4, 2), torch.zeros(4, dtype=torch.long))
@@ -150,7 +150,7 @@ class Clock(nn.Linear):
         return self(batch["x"])[:, 0] + (batch["time"] - batch["time"][0])
 
 
-def test_time_stamps_in_a_dictionary_keep_their_digits():
+def test_float64_timestamps_in_a_dictionary_keep_their_precision():
     seconds = 1.7e9 + torch.arange(3, dtype=torch.float64)
     batch = NestedBatch({"x": torch.zeros(3, 1, dtype=torch.float16), "time": seconds}, 3)
     model, spec = Clock(1, 1, bias=False), Spec("own", (), "float32", 0)
@@ -166,7 +166,7 @@ class Slope(nn.Linear):
         return (slope - targets).square()[:, 0]
 
 
-def test_a_loss_that_differentiates_can_be_evaluated():
+def test_a_loss_that_calls_autograd_works_in_validation():
     model, spec = Slope(1, 1), Spec("regression", (1,), "float32", 1)
     loss_B, _ = validation_loss(model, spec, torch.ones(3, 1), torch.zeros(3, 1))
     torch.testing.assert_close(loss_B, model.weight.detach()[0].square().expand(3))
@@ -192,7 +192,7 @@ class Written(TorchDispatchMode):
 
 @pytest.mark.parametrize("counts", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
+def test_the_token_loss_is_the_same_on_gpu_and_cpu(dtype, counts, monkeypatch):
     spec = replace(Spec("language", (6,), "int64", 50), ignore_index=3 if counts else None)
     source, targets = 4 * torch.randn(4, 6, 50), torch.randint(50, (4, 6))
     targets[0, 0] = 3
@@ -209,7 +209,7 @@ def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
     torch.testing.assert_close(*results)
 
 
-def test_on_a_gpu_the_loss_of_tokens_writes_less():
+def test_low_memory_cross_entropy_writes_fewer_logit_sized_tensors():
     logits, written = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True), []
     for loss in (language_model_loss, LowMemoryCrossEntropy.apply):
         with Written(logits.numel()) as counts:
@@ -221,8 +221,8 @@ def test_on_a_gpu_the_loss_of_tokens_writes_less():
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
 @pytest.mark.parametrize("counts", [False, True])
-def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):
-    """Between reading and writing it keeps nothing of that size: what is fused has no memory."""
+def test_the_only_large_tensor_of_a_compiled_loss_is_the_logits_gradient(counts):
+    """Fused intermediate results take no memory, so only the graphs' outputs are counted."""
     written = []
 
     def compiler(graph, inputs):

@@ -59,14 +59,16 @@ def inputs_for(spec, n, seed=1):
 
 
 @pytest.mark.parametrize(("config", "spec", "output_shape", "n_params"), BUILDS)
-def test_size_and_output_shape(config, spec, output_shape, n_params):
+def test_models_have_the_expected_parameter_count_and_output_shape(
+    config, spec, output_shape, n_params
+):
     module = build(config, spec)
     assert sum(p.numel() for p in module.parameters()) == n_params
     assert module(inputs_for(spec, 3)).shape == (3, *output_shape)
 
 
 @pytest.mark.parametrize(("config", "spec"), [row[:2] for row in BUILDS])
-def test_the_seed_alone_decides_and_float64_starts_from_the_same_point(config, spec):
+def test_initial_weights_depend_only_on_the_seed_and_float64_agrees(config, spec):
     first, again, other = build(config, spec), build(config, spec), build(config, spec, seed=5)
     pairs = list(zip(first.parameters(), again.parameters(), strict=True))
     assert all(torch.equal(a, b) for a, b in pairs)
@@ -80,8 +82,8 @@ def test_the_seed_alone_decides_and_float64_starts_from_the_same_point(config, s
 
 
 @pytest.mark.parametrize(("config", "spec"), [row[:2] for row in BUILDS if "dropout" not in row[0]])
-def test_a_sample_does_not_see_its_neighbours(config, spec):
-    """Except under batch normalisation: else results would depend on the number of ranks."""
+def test_a_samples_output_does_not_depend_on_the_rest_of_its_batch(config, spec):
+    """Otherwise results would depend on the number of ranks. Batch norm is the exception."""
     module = build(config, spec).double()
     for p in module.parameters():
         nn.init.normal_(p, std=0.3)
@@ -108,7 +110,7 @@ def test_gpt_is_causal():
         module(x[:, [*range(16), 0]])
 
 
-def test_gpt_attention_is_the_textbook_one():
+def test_a_gpt_layer_matches_a_reference_attention_implementation():
     module = build(SMALL_GPT, TEXT).double()
     layer = module.layers[0]
     x = torch.randn(2, 16, 32, dtype=torch.float64)
@@ -244,7 +246,7 @@ def test_a_custom_model_is_built(tmp_path, monkeypatch):
             build({"kind": kind, "args": args}, VECTOR5)
 
 
-def test_an_error_of_a_users_module_is_shown_as_it_is(tmp_path, monkeypatch):
+def test_an_exception_while_importing_a_users_module_propagates_unchanged(tmp_path, monkeypatch):
     (tmp_path / "old_module_for_test.py").write_text("import numpy\nnumpy.no_such_type\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(AttributeError, match="no_such_type"):
@@ -255,11 +257,11 @@ def test_an_error_of_a_users_module_is_shown_as_it_is(tmp_path, monkeypatch):
     ("table", "spec", "count"),
     [(SMALL_GPT, TEXT, 2), ({"kind": "cnn"}, DIGITS, 1), ({"kind": "resnet20"}, CIFAR, 9)],
 )
-def test_the_layers_of_a_model(table, spec, count):
+def test_built_in_models_have_the_expected_number_of_blocks(table, spec, count):
     assert len(list(iter_model_blocks(MODELS.validate_python(table).build(spec)))) == count
 
 
-def test_activation_checkpointing_saves_less_and_gives_the_same_gradient():
+def test_activation_checkpointing_stores_less_and_gives_the_same_gradient():
     tokens = torch.randint(65, (4, 16), generator=torch.Generator().manual_seed(0))
     result = []
     for recompute in (False, True):
@@ -281,7 +283,7 @@ def test_activation_checkpointing_saves_less_and_gives_the_same_gradient():
 
 
 def test_on_a_gpu_the_vocabulary_is_padded(monkeypatch):
-    """65 tokens make a product of 128 columns, with the same result and gradient."""
+    """The 65 tokens are padded to 128 columns, with the same logits and gradient."""
     result = []
     tokens = inputs_for(TEXT, 3)
     for device in ("cpu", "cuda"):

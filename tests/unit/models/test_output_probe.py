@@ -20,7 +20,7 @@ LOOKUPS = {
 
 @pytest.mark.parametrize("offset", [0, -1])
 @pytest.mark.parametrize("lookup", LOOKUPS)
-def test_an_invalid_index_never_reaches_the_weights(lookup, offset, monkeypatch):
+def test_the_probe_never_indexes_an_embedding_out_of_range(lookup, offset, monkeypatch):
     class Months(nn.Embedding):
         def forward(self, x):
             return LOOKUPS[lookup](self.weight, x[:, 0].long().add_(offset))
@@ -41,7 +41,7 @@ def test_an_invalid_index_never_reaches_the_weights(lookup, offset, monkeypatch)
     assert probe is None if offset else probe.measure_deviation(module) < 1e-5
 
 
-def test_the_check_changes_no_output(monkeypatch):
+def test_the_index_check_does_not_change_the_models_output(monkeypatch):
     class Shifted(nn.Sequential):
         def forward(self, tokens):
             return super().forward(tokens.add_(torch.arange(tokens.shape[1])))

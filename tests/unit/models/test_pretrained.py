@@ -113,7 +113,7 @@ def test_the_model_of_a_custom_function_loads_too(tiny):
     assert held_out_loss("run") == pytest.approx(loss, rel=1e-6)
 
 
-def test_a_resumed_run_and_recomputed_layers_give_the_same_bits(tiny):
+def test_resuming_with_activation_checkpointing_gives_identical_weights(tiny):
     constant = "lr.schedule=constant"
     train(tiny, constant)
     train(tiny, constant, "train.steps=2", "train.recompute=true", out="other")
@@ -127,7 +127,7 @@ def build(folder, spec=SPEC, kind=CAUSAL):
     return CustomModel(kind=kind, args={"pretrained_model_name_or_path": str(folder)}).build(spec)
 
 
-def test_dropout_is_on(tiny):
+def test_a_pretrained_model_is_built_in_training_mode(tiny):
     assert all(module.training for module in build(tiny).modules())
 
 
@@ -165,7 +165,7 @@ def test_a_folder_without_a_tokenizer_is_refused(tiny):
 
 
 @pytest.mark.parametrize("separator", ["\n", " "])
-def test_pieces_of_a_text_cut_neither_words_nor_characters(tiny, monkeypatch, separator):
+def test_chunked_tokenization_splits_neither_words_nor_characters(tiny, monkeypatch, separator):
     monkeypatch.setattr(tokenizer, "_CHUNK_BYTES", 16)
     Path("a.txt").write_text(f"the queen éé{separator}" * 20, encoding="utf-8-sig")
     sets = load_data(Text(train="a.txt", test="a.txt", tokenizer=str(tiny), context=4))
@@ -192,12 +192,12 @@ def test_a_pretrained_model_without_its_tokenizer_is_refused_by_check():
         load_config("gpt2.toml")
 
 
-def test_a_class_that_is_taken_for_a_module_gets_the_right_spelling():
+def test_a_class_written_as_a_module_gets_the_correct_spelling_suggested():
     with pytest.raises(ConfigError, match=f'write "{CAUSAL}"'):
         import_user_function("model", "transformers.AutoModelForCausalLM:from_pretrained")
 
 
-def test_the_method_itself_can_stand_in_a_dictionary():
+def test_from_pretrained_can_be_given_as_a_python_object():
     import transformers
 
     method = transformers.AutoModelForCausalLM.from_pretrained

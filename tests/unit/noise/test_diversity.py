@@ -31,7 +31,7 @@ def over_rows(g_ND: torch.Tensor, population: int) -> GradientDiversity:
     )  # fmt: skip
 
 
-def test_known_answers():
+def test_equal_orthogonal_and_canceling_gradients_give_their_known_diversity():
     equal = gradient_diversity_of_matrix(torch.ones(10, 4))
     assert (equal.delta_s, equal.b_s, equal.s2) == pytest.approx((0.1, 1.0, 0.0))
     orthogonal = gradient_diversity_of_matrix(torch.eye(8))
@@ -46,7 +46,7 @@ def test_known_answers():
 
 
 @given(st.integers(2, 40), st.integers(1, 6), st.integers(0, 1000))
-def test_the_identity(n, d, seed):
+def test_the_batch_size_bound_equals_one_plus_the_noise_scale(n, d, seed):
     """B_S = n Delta_S = E|g|² / |E g|² = 1 + s2 / mu2."""
     g = gradients(n, d, seed)
     result = gradient_diversity_of_matrix(g)
@@ -60,7 +60,7 @@ def test_the_identity(n, d, seed):
     assert result.resolved
 
 
-def test_inflation_of_a_sum_of_gradients():
+def test_the_squared_norm_of_a_batch_sum_follows_the_diversity_formula():
     """E|sum of B gradients|² = B M2 (1 + (B - 1) / B_S), drawn with replacement."""
     g = gradients(50, 3, 0)
     batch, draws = 8, 200_000
@@ -75,7 +75,7 @@ def test_inflation_of_a_sum_of_gradients():
     assert measured == pytest.approx(predicted, rel=0.01)
 
 
-def test_layers_add_up():
+def test_the_moments_of_the_layers_add_up_to_those_of_the_model():
     g = gradients(20, 7, 1)
     squares = torch.stack([g[:, :3].square().sum(), g[:, 3:].square().sum()])
     result = from_sums(20, 20, ["a", "b"], [3, 4], squares, g.sum(0))
@@ -90,8 +90,8 @@ def test_layers_add_up():
         from_sums(20, 20, ["a", "b"], [3, 5], squares, g.sum(0))
 
 
-def test_a_sub_sample_is_unbiased():
-    """The uncorrected m Delta of the same samples is capped near m."""
+def test_moments_estimated_from_a_subsample_are_unbiased():
+    """Without the correction, the estimate from m samples cannot be much larger than m."""
     n, m = 400, 32
     g = gradients(n, 50, 2, mean=0.15)
     truth = gradient_diversity_of_matrix(g)
@@ -116,7 +116,7 @@ def test_a_small_sub_sample_is_marked_unresolved():
     assert result.mu2 == pytest.approx(mean_sq - result.noise)
 
 
-def test_noise_of_every_sample_moves_b_s_towards_n():
+def test_per_sample_noise_raises_the_batch_size_bound_toward_the_dataset_size():
     """(sum|g|² + n V) / (|sum g|² + n V), Yin et al.'s mechanisms that induce diversity."""
     n, d = 500, 2000
     g = gradients(n, d, 5, mean=1.0)
@@ -133,7 +133,7 @@ def test_noise_of_every_sample_moves_b_s_towards_n():
     assert last > 0.9 * n
 
 
-def test_effective_rank():
+def test_the_effective_rank_matches_known_values():
     for count in (1, 3, 6):
         g = torch.zeros(6, 8)
         g[:, :count] = torch.eye(6)[:, :count].roll(1, 0) + 0.0
@@ -148,8 +148,7 @@ def test_effective_rank():
 
 
 @pytest.mark.parametrize(("copies", "predicted"), [(1, 668), (2, 501), (4, 334), (8, 201)])
-def test_replication(copies, predicted):
-    """B_S(replicated) = B_S(distinct), and its closed form."""
+def test_replicating_samples_does_not_change_the_batch_size_bound(copies, predicted):
     n, d, ratio = 2000, 2000, 1000.0
     assert replicated_b_s(ratio, n, copies) == pytest.approx(predicted, abs=1)
     generator = torch.Generator().manual_seed(7)

@@ -39,7 +39,7 @@ def one_epoch(
     return estimator
 
 
-def test_exact_where_the_parameters_stand_still():
+def test_the_estimate_is_exact_for_constant_parameters():
     g = torch.randn(30, 5, dtype=torch.float64) + 0.3
     estimator = EpochDiversity(5)
     for part in g.split(8):  # the last one is shorter
@@ -47,7 +47,7 @@ def test_exact_where_the_parameters_stand_still():
     assert estimator.b_s() == pytest.approx(gradient_diversity_of_matrix(g).b_s, rel=1e-12)
 
 
-def test_the_denominator_telescopes():
+def test_the_summed_gradient_equals_the_scaled_parameter_change_of_the_epoch():
     problem = NoisyLogistic(1024, 20)
     start = torch.zeros(20, dtype=torch.float64)
     w_D, batch, lr = start.clone(), 128, 0.5
@@ -71,7 +71,7 @@ def test_the_bias_grows_with_the_learning_rate():
     assert ratios[2.0] > 5 * ratios[0.02]
 
 
-def test_state_and_reset():
+def test_the_estimator_is_restored_from_its_state_and_cleared_by_reset():
     estimator = EpochDiversity(3)
     assert math.isnan(estimator.b_s())
     estimator.add(5.0, 2, torch.tensor([1.0, 0.0, 2.0]))

@@ -100,8 +100,8 @@ def measure_step(
 
 
 @pytest.mark.parametrize("cuts", [[0, 10, 20], [0, 3, 30], [0, 8, 9, 30], [0, 10, 10, 14, 30]])
-def test_ranks_are_groups(cuts):
-    """Unequal shares, one of them empty."""
+def test_noise_is_measured_from_the_gradients_of_the_ranks(cuts):
+    """The ranks have unequal numbers of samples, and one has none."""
     steps = run_threads(len(cuts) - 1, lambda comm: measure_step(comm, cuts, 1, "groups", 99))
     pairs = zip(cuts, cuts[1:], strict=False)
     reference = expected([slice(a, b) for a, b in pairs if b > a])
@@ -110,8 +110,8 @@ def test_ranks_are_groups(cuts):
 
 
 @pytest.mark.parametrize(("micro", "cuts"), [(10, [0, 10, 20, 30]), (99, [0, 15, 30])])
-def test_micro_batches_of_one_rank_are_groups(micro, cuts):
-    """Several micro-batches, or a single one in two halves; on every 8th step alone."""
+def test_a_single_rank_measures_noise_from_its_micro_batches(micro, cuts):
+    """Only every 8th step is measured, and a single micro-batch is split in two."""
     (step,) = run_threads(
         1, lambda comm: measure_step(comm, [0, 30], SPLIT_INTERVAL, "pieces", micro)
     )
@@ -206,7 +206,7 @@ def test_asynchronous_rules_are_refused():
         )
 
 
-def test_throttle_halves_the_rate_until_the_cost_is_small():
+def test_the_measurement_interval_doubles_until_its_cost_is_below_one_percent():
     throttle, sums = NoiseMeasurementThrottle(), SummedStepStats()
     every = []
     for _ in range(1000):
@@ -223,7 +223,7 @@ def test_throttle_halves_the_rate_until_the_cost_is_small():
 
 
 @pytest.mark.parametrize("size", [100, 2**17 + 1500])
-def test_parameters_have_their_own_signs_on_a_gpu_as_on_a_cpu(size, monkeypatch):
+def test_a_gpu_sketch_matches_the_cpu_and_opposite_gradients_do_not_cancel(size, monkeypatch):
     grad_N = torch.randn(size, generator=torch.Generator().manual_seed(0))
 
     def sketch_on(device):
@@ -240,7 +240,7 @@ def test_parameters_have_their_own_signs_on_a_gpu_as_on_a_cpu(size, monkeypatch)
 
 @pytest.mark.parametrize("count", [3, 300])
 @pytest.mark.parametrize("first", [0, 2**32 - 2, 2**70 + 2**31 + 5])
-def test_offsets_are_those_of_one_generator_per_chunk(first, count):
+def test_sketch_offsets_equal_those_drawn_with_one_generator_per_chunk(first, count):
     """Released runs drew them so, and their batch sizes depend on the sketches."""
     generators = (torch.Generator().manual_seed((first + n) % 2**63) for n in range(count))
     expected = [int(torch.randint(0, 2**17, (1,), generator=g)) for g in generators]

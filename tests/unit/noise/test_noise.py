@@ -80,7 +80,7 @@ def estimate_of(sums: list[GroupSums]) -> NoiseEstimate:
 # --- one step -------------------------------------------------------------------------------------
 
 
-def test_every_draw_of_a_tiny_set_gives_its_moments_on_average():
+def test_moments_are_unbiased_over_all_possible_draws_of_a_tiny_dataset():
     set_nP = np.array([[1.0, 2.0], [3.0, -1.0], [0.5, 4.0]])
     for sizes in [(1, 2), (1, 1, 1), (2, 1, 1)]:
         draws = itertools.product(range(3), repeat=sum(sizes))
@@ -160,7 +160,7 @@ def test_the_sum_of_a_batch_is_inflated_by_one_plus_delta(gradients):
         assert result == pytest.approx(batch * m2 * (1 + (batch - 1) / b_s), rel=1e-12)
 
 
-def test_gain_efficiency_and_cosine_are_the_same_number(gradients):
+def test_adascale_gain_pollux_efficiency_and_cosine_follow_from_the_noise_scale(gradients):
     s2, mu2 = truth_of(gradients)
     b_s, phi = b_s_of(gradients), s2 / mu2
     for batch in (1, 7, 64):
@@ -174,7 +174,7 @@ def test_gain_efficiency_and_cosine_are_the_same_number(gradients):
     assert cosine == pytest.approx(1 / (1 + 2 * phi / 2), rel=1e-12)
 
 
-def test_the_norm_test_requires_b_simple_over_eta_squared(gradients):
+def test_the_norm_test_batch_size_is_the_noise_scale_over_eta_squared(gradients):
     s2, mu2 = truth_of(gradients)
     eta = 0.5
     batch = s2 / mu2 / eta**2
@@ -199,7 +199,7 @@ def test_the_diversity_of_a_sub_sample_is_too_small_by_a_known_factor(gradients)
 # --- intervals ------------------------------------------------------------------------------------
 
 
-def test_the_ends_are_where_fieller_puts_them():
+def test_the_confidence_interval_follows_fiellers_theorem():
     rng = np.random.default_rng(3)
     top, bottom = 5 + rng.standard_normal(N_BLOCKS), 2 + rng.standard_normal(N_BLOCKS)
     result = windowed_ratio_confidence(np.ones(N_BLOCKS), top, bottom, np.array([0]))
@@ -210,7 +210,7 @@ def test_the_ends_are_where_fieller_puts_them():
     assert result.low[0] < top.mean() / bottom.mean() < result.high[0]
 
 
-def test_a_denominator_within_its_noise_has_a_lower_end_only():
+def test_a_denominator_indistinguishable_from_zero_gives_only_a_lower_bound():
     rng = np.random.default_rng(4)
     top, noise = 5 + rng.standard_normal(N_BLOCKS), rng.standard_normal(N_BLOCKS)
     for mean in (0.2, 0.0, -3.0):
@@ -240,13 +240,13 @@ def test_blocks_are_whole_steps_of_about_equal_weight(weights, start):
         assert abs(weight_n[a:b].sum() - window.sum() / N_BLOCKS) <= slack
 
 
-def test_windows_double_and_end_with_all():
+def test_averaging_windows_double_until_they_cover_all_steps():
     assert averaging_window_starts(10).tolist() == [0]
     assert (100 - averaging_window_starts(100)).tolist() == [16, 32, 64, 100]
     assert (128 - averaging_window_starts(128)).tolist() == [16, 32, 64, 128]
 
 
-def test_a_step_is_scaled_by_other_steps_only():
+def test_the_normalization_of_a_step_does_not_depend_on_its_own_gradient():
     square_n = np.arange(1.0, 41.0)
     scale_n, latest = trailing_mean_sq_grad_norms(square_n)
     assert scale_n[20] == pytest.approx(square_n[4:20].mean())
@@ -274,7 +274,7 @@ def test_no_estimate_too_early_or_from_zero_gradients():
     assert averaged([GroupSums(4, 64, 0.0, 0.0)] * 50).estimate() is None
 
 
-def test_equal_gradients_are_a_bound_of_one():
+def test_identical_gradients_give_a_batch_size_bound_of_one():
     estimate = estimate_of([GroupSums(4, 64, 64 * 3.0, 3.0)] * 50)
     assert (estimate.b_s, estimate.low, estimate.high, estimate.resolved) == (1.0, 1.0, 1.0, True)
     assert (estimate.s2, estimate.mu2) == pytest.approx((0.0, 3.0))
@@ -287,7 +287,7 @@ def test_sums_that_are_not_finite_are_skipped_and_counted():
     assert len(average.state().tensors["steps"].tensor) == 1
 
 
-def test_gradients_in_other_units_change_moments_only():
+def test_scaling_the_gradients_changes_the_moments_but_not_the_noise_scale():
     rng = np.random.default_rng(6)
     sums = drawn(rng, np.ones(100), np.full(100, 30.0), np.full(100, 64.0))
     scaled = [GroupSums(4, s.samples, 1e6 * s.weighted_sq, 1e6 * s.mean_sq) for s in sums]
@@ -338,7 +338,7 @@ def test_the_estimate_tracks_shrinking_gradients(seed):
 
 
 def test_a_lower_bound_ignores_outdated_steps():
-    """Steps of another time, with a mean gradient a hundred times larger, do not lower it."""
+    """Early steps, whose noise scale is a hundred times smaller, do not lower the bound."""
     rng = np.random.default_rng(12)
     b_s_t = np.repeat([100.0, 10_000.0], [250, 250])
     result = []
@@ -350,7 +350,7 @@ def test_a_lower_bound_ignores_outdated_steps():
     assert np.median([entry.low for entry in result]) > 1000
 
 
-def test_a_growing_batch_counts_for_more():
+def test_steps_with_larger_batches_weigh_more_in_the_estimate():
     rng = np.random.default_rng(9)
     b_s = 3000.0
     batch_t = np.repeat([32.0, 1024.0], [300, 60])
@@ -382,7 +382,7 @@ def test_intervals_have_their_nominal_coverage(b_s, dimension, groups, steps):
 # --- ranks with unlike data -----------------------------------------------------------------------
 
 
-def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
+def test_the_variance_within_ranks_excludes_the_skew_between_ranks():
     rng = np.random.default_rng(11)
     like, unlike = [], []
     for _ in range(60):
@@ -402,7 +402,7 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
     assert skewed.ratio > 20
 
 
-def test_too_little_is_known_of_the_noise_inside_ranks():
+def test_data_skew_is_not_estimated_from_too_few_measurements():
     with pytest.raises(ValueError, match="two micro-batches"):
         within_rank_grad_variance(1.0, 1.0, 4, 4)
     assert (

@@ -54,7 +54,7 @@ def one_by_one(module: nn.Module, loss, inputs: Tensor, targets: Tensor) -> list
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_equal_to_a_backward_for_each_sample(case):
+def test_per_sample_gradients_match_one_backward_pass_per_sample(case):
     model, spec = CASES[case]
     torch.manual_seed(0)
     module = model.build(spec).double().eval()
@@ -77,7 +77,7 @@ def test_equal_to_a_backward_for_each_sample(case):
     assert all(p.grad is None for p in module.parameters())
 
 
-def test_chunks_bound_what_is_held():
+def test_chunks_limit_the_number_of_gradients_in_memory():
     model, spec = CASES["mlp"]
     per_sample = PerSample(model.build(spec), loss_for(spec))
     p = sum(per_sample.sizes)
@@ -86,7 +86,7 @@ def test_chunks_bound_what_is_held():
     assert sizes == [3, 3, 1]
 
 
-def test_only_trainable_parameters_and_a_tied_one_once():
+def test_frozen_parameters_are_skipped_and_tied_ones_count_once():
     class Tied(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -158,7 +158,7 @@ class CustomLoss(nn.Module):
         return error.square().sum(1)
 
 
-def test_data_of_any_nesting():
+def test_nested_batches_give_correct_per_sample_norms():
     torch.manual_seed(0)
     module = CustomLoss().double()
     tree = {"x": torch.randn(5, 4), "weights": torch.rand(5), "more": [torch.randn(5, 3), "name"]}

@@ -64,7 +64,7 @@ PAIRS = [
 
 @pytest.mark.parametrize(("config", "plain"), PAIRS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_equals_plain_torch(config, plain, dtype):
+def test_each_optimizer_matches_plain_torch(config, plain, dtype):
     flat, _ = train(config, RATES, dtype=dtype)
     module = make(dtype)
     reference = plain(module)
@@ -164,7 +164,7 @@ def test_adamw_with_a_half_life_equals_the_written_recursion(dtype):
         (AdamW(half_life_batch=64), AdamW()),
     ],
 )
-def test_at_the_batch_of_the_half_life_nothing_changes(config, plain):
+def test_a_half_life_has_no_effect_at_its_reference_batch_size(config, plain):
     flat = FlatModel(make())
     optimiser = config.build(flat)
     for step, lr in enumerate(RATES):
@@ -200,7 +200,7 @@ def test_a_half_life_resumes_bitwise(config):
 
 
 def test_adamw_resumes_from_release_0_1_and_with_a_new_half_life():
-    """Until now every update had the batch at which beta2 was meant."""
+    """Earlier updates count as if they had used the reference batch size."""
     stored = train(AdamW(), RATES)[1].state()
     released = State(stored.tensors | {}, {"steps": len(RATES)})
     del released.tensors["counts"]
@@ -268,7 +268,7 @@ def test_clipping_equals_torch(table):
     torch.testing.assert_close(flat.grads_P, expected, rtol=1e-5, atol=0)
 
 
-def test_short_gradients_are_not_touched_and_no_clipping_gives_no_norm():
+def test_small_gradients_are_not_clipped_and_no_norm_is_returned_without_clipping():
     flat = FlatModel(make())
     loss_of(flat.module, 3).backward()
     before = flat.grads_P.clone()
@@ -297,7 +297,7 @@ def test_short_gradients_are_not_touched_and_no_clipping_gives_no_norm():
         {"kind": "adamw", "group": [{"kind": "a:b", "match": ["*"], "args": {"lr": 0.1}}]},
     ],
 )
-def test_impossible_tables_are_refused(table):
+def test_invalid_optimizer_settings_are_refused(table):
     with pytest.raises(ValidationError):
         TABLES.validate_python(table)
 
@@ -315,8 +315,8 @@ def test_a_table_without_kind_is_sgd():
         ({"kind": "torch.optim:RMSprop"}, None),
     ],
 )
-def test_after_a_reset_it_updates_as_a_new_one(table, batch):
-    """AdamW's bias correction too: else its next steps are up to six times too long."""
+def test_a_reset_optimizer_updates_like_a_new_one(table, batch):
+    """AdamW's bias correction must restart too, or its next steps are up to six times too long."""
     moved = []
     for before in (5, 0):
         flat = FlatModel(make())
@@ -359,7 +359,7 @@ def small_steps(flat):
     return TABLES.validate_python(table).build(flat)
 
 
-def test_a_torch_optimizer_with_groups_and_its_state():
+def test_a_torch_optimizer_with_parameter_groups_resumes_and_matches_plain_torch():
     module = make()
     small = [p for n, p in module.named_parameters() if n.endswith("bias") or n.startswith("1.")]
     large = [p for p in module.parameters() if all(p is not s for s in small)]
@@ -390,6 +390,6 @@ def test_a_torch_optimizer_with_groups_and_its_state():
         ({"kind": "torch.optim:SGD", "group": [{"match": ["head.*"]}]}, "fits none"),
     ],
 )
-def test_what_torch_cannot_do_is_refused(table, wrong):
+def test_invalid_settings_of_a_torch_optimizer_are_refused(table, wrong):
     with pytest.raises(ConfigError, match=wrong):
         TABLES.validate_python(table).build(FlatModel(make()))

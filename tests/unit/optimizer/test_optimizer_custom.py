@@ -67,13 +67,13 @@ def train(folder, steps, ranks=2, apart=True, **table):
 
 
 @pytest.mark.slow
-def test_its_counters_continue_after_a_resume(tmp_path):
+def test_a_custom_optimizer_keeps_its_counters_across_a_resume(tmp_path):
     uninterrupted = train(tmp_path / "whole", 12)
     train(tmp_path / "parts", 6)
     assert train(tmp_path / "parts", 12) == uninterrupted
 
 
-def test_a_setting_that_is_changed_for_a_resume_holds():
+def test_a_changed_setting_overrides_the_saved_one_on_resume():
     def build(**table):
         torch.manual_seed(0)
         flat = FlatModel(nn.Linear(2, 1))
@@ -105,7 +105,7 @@ def test_the_state_of_another_optimiser_is_refused():
         after.step(0.1)
 
 
-def test_after_a_reset_it_counts_from_the_start():
+def test_a_reset_restarts_the_counters_of_a_custom_optimizer():
     torch.manual_seed(0)
     flat = FlatModel(nn.Linear(2, 1))
     optimiser = CustomOptimizer(kind=f"{__name__}:Slowing").build(flat)

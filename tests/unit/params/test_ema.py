@@ -65,7 +65,7 @@ def test_the_average_is_resumed_and_exported(tmp_path):
     )
 
 
-def test_replicas_have_no_average():
+def test_a_moving_average_is_refused_with_several_replicas():
     with pytest.raises(ConfigError, match=r"train\.average is of one model"):
         load_config_from_dict(
             {

@@ -20,14 +20,14 @@ def profiled(request, monkeypatch):
     return request.param
 
 
-def test_the_deadline_rule(profiled):
+def test_a_profiled_step_does_not_trigger_the_walltime_deadline(profiled):
     clock = iter([0.0, 400.0])
     watcher = StopRequestWatcher(1000, start_s=0.0, clock=lambda: next(clock))
     watcher.poll_stop_reason(1.0)
     assert bool(watcher.poll_stop_reason(1.0)) != profiled
 
 
-def test_the_straggler_warning(profiled):
+def test_profiled_steps_cause_no_straggler_warning(profiled):
     def train(comm):
         warnings = []
         monitor = AnomalyMonitor(comm, warnings.append)
@@ -40,7 +40,7 @@ def test_the_straggler_warning(profiled):
     assert bool(run_threads(2, train)[0]) != profiled
 
 
-def test_goodput_and_the_interval_of_noise_measurements(profiled):
+def test_profiled_steps_affect_neither_goodput_nor_the_noise_interval(profiled):
     sums = SummedStepStats(step_s=9, compute_s=5, measure_s=4, steps_timed=60, samples_timed=600)
     sums.steps_profiled = profiled
     estimator = StepTimeEstimator()
@@ -53,7 +53,7 @@ def test_goodput_and_the_interval_of_noise_measurements(profiled):
     assert (throttle.interval == 1) == profiled
 
 
-def test_the_trials_of_exchanges_wait_for_the_end_of_the_profile(profiled):
+def test_exchange_autotuning_waits_until_profiling_ends(profiled):
     def train(comm):
         steps_s = []
         tuner = WireDtypeTuner([16, 4], comm, lambda: float(sum(steps_s)))
@@ -70,7 +70,7 @@ def test_the_trials_of_exchanges_wait_for_the_end_of_the_profile(profiled):
     assert run_threads(1, train) == [[(16, False) if profiled else (4, True), (4, True)]]
 
 
-def test_the_speed_that_a_budget_expects(profiled):
+def test_profiled_steps_do_not_affect_the_speed_estimate_of_a_budget(profiled):
     schedule = NodeHourBudgetLrSchedule(1000.0, 0.2, 0.0)
     schedule.update_lr_decay_plan(0, 1, 0.0)
     schedule.update_lr_decay_plan(300, 1, 300.0)

@@ -99,7 +99,7 @@ def test_the_command_profiles_a_job_twice(job, monkeypatch, capsys):
             assert capsys.readouterr().out == text
 
 
-def test_the_command_explains_what_it_cannot_do(job):
+def test_the_command_explains_bad_options_and_a_busy_or_ended_job(job):
     for options in ({"rank": "3-1"}, {"rank": "0-64"}, {"rank": "x"}, {"peak_tflops": 0.0}):
         with pytest.raises(UsageError, match="give"):
             profile(job.run, **options)
@@ -118,7 +118,7 @@ def test_the_command_explains_what_it_cannot_do(job):
         profile(job.run)
 
 
-def test_the_largest_request_fits_a_float():
+def test_the_largest_request_encodes_exactly_in_a_float64():
     largest = ProfileRequest(*(greatest for _, greatest in request._FIELD_RANGES))
     assert largest.encode() < 2**53
     assert ProfileRequest.decode(largest.encode()) == largest
@@ -142,7 +142,7 @@ def test_a_missing_rank_and_a_near_time_limit_are_refused(job):
 
 @pytest.mark.parametrize("seconds", [20, 60])
 @pytest.mark.parametrize("name", ["abort_s", HEARTBEAT_TIMEOUT_ENV, "the process group's timeout"])
-def test_a_timeout_that_the_pause_could_exceed_is_refused(name, seconds, job, monkeypatch):
+def test_profiling_is_refused_if_its_pause_could_exceed_a_timeout(name, seconds, job, monkeypatch):
     def read_timeouts(comm):
         with closing(watchdog.TrainingLoopWatchdog(comm, pytest.fail)) as watching:
             watching.adopt_process_group_timeout()
@@ -160,7 +160,7 @@ def test_a_timeout_that_the_pause_could_exceed_is_refused(name, seconds, job, mo
         assert job.profiler.code_for_allreduce == REQUEST.encode()
 
 
-def test_a_step_is_a_whole_gradient_accumulation(job):
+def test_a_profiled_step_includes_all_accumulated_batches(job):
     job.ask()
     job.train(20, accumulation=4)
     assert count_flops(job.trace()).per_step == 4 * 16
@@ -172,7 +172,7 @@ def test_a_loop_without_optimizer_steps_is_profiled_by_batches(job):
     assert count_flops(job.trace()).per_step == 16
 
 
-def test_the_end_of_the_loop_keeps_the_complete_steps(job):
+def test_a_profile_cut_short_by_the_end_of_the_loop_keeps_its_complete_steps(job):
     job.ask()
     job.train(4)
     job.profiler.begin_batch()
@@ -198,7 +198,7 @@ def test_an_active_profiler_of_the_script_is_left_alone(warms_up, job):
     assert "own profiler is active" in job.error()
 
 
-def test_a_recording_gives_way_to_the_scripts_profiler(job):
+def test_recording_ends_when_the_script_starts_its_own_profiler(job):
     job.ask()
     job.train(3)
     job.profiler.begin_batch()
@@ -212,7 +212,7 @@ def test_a_recording_gives_way_to_the_scripts_profiler(job):
 
 
 @pytest.mark.parametrize("blocks", [False, True])
-def test_a_recording_gives_way_to_a_profiler_in_another_thread(blocks, job):
+def test_recording_ends_when_another_thread_starts_a_profiler(blocks, job):
     def profile_a_product():
         with torch.profiler.profile() as own:
             multiply()
@@ -264,7 +264,7 @@ def test_a_full_temporary_folder_is_reported(job, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning:torch", "ignore::DeprecationWarning:torch")
-def test_a_compiled_model_is_not_compiled_again_and_ends_with_the_same_weights(job):
+def test_profiling_neither_recompiles_a_model_nor_changes_its_weights(job):
     from torch._dynamo.utils import counters
 
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout())

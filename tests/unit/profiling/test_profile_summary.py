@@ -33,7 +33,7 @@ def record(tmp_path):
 
 
 @pytest.mark.parametrize("kernel", ["FLASH_ATTENTION", "MATH"])
-def test_a_gpt_has_the_flops_of_the_formula(kernel, record):
+def test_the_flop_count_of_a_gpt_matches_the_formula(kernel, record):
     from torch.nn.attention import SDPBackend, sdpa_kernel
 
     layers, width, context, vocabulary = 2, 32, 128, 50
@@ -59,7 +59,7 @@ def test_the_attention_operators_of_gpus_are_counted(kernel, record):
     assert count_flops(trace) == FlopCount(12 * 2 * 4 * 16 * 32 * 8, [])
 
 
-def test_a_cnn_has_the_flops_of_the_formula(record):
+def test_the_flop_count_of_a_cnn_matches_the_formula(record):
     model = nn.Sequential(
         nn.Conv2d(3, 8, 3, stride=2, padding=1),
         nn.BatchNorm2d(8),
@@ -74,7 +74,7 @@ def test_a_cnn_has_the_flops_of_the_formula(record):
     assert count_flops(trace) == FlopCount(5 * (4 * first + 6 * others), [])
 
 
-def test_an_operation_without_a_formula_is_named(record):
+def test_an_operation_without_a_flop_formula_is_listed_as_not_counted(record):
     text = format_summary(record(lambda: torch.fft.rfft(torch.ones(8))), 1.0)
     assert "not counted: aten::_fft_r2c\n" in text
     assert "utilization: at least" in text
@@ -91,7 +91,7 @@ def trace_of(*events):
     return Trace({"hpctrain": facts, "traceEvents": events})
 
 
-def test_only_communication_that_nothing_overlaps_is_a_wait():
+def test_only_non_overlapped_communication_counts_as_waiting():
     trace = trace_of(
         event(STEP, 0, 20, "user_annotation"),
         event(INPUT, 0, 2, "user_annotation"),
@@ -106,7 +106,7 @@ def test_only_communication_that_nothing_overlaps_is_a_wait():
     assert "utilization: 25.0%" in format_summary(trace, 4.0)
 
 
-def test_a_gpu_is_measured_on_its_own_time_line():
+def test_gpu_steps_are_timed_by_their_kernels():
     trace = trace_of(
         event("cudaLaunchKernel", -2, -1, "cuda_runtime", correlation=1),
         event("of the step before", -1, 2, "kernel", correlation=1),

@@ -149,7 +149,7 @@ def layering_error(statement: Import) -> str | None:
     return None
 
 
-def test_imports_go_down():
+def test_modules_import_only_from_lower_layers():
     faults = [
         f"{statement}\n    {fault}"
         for statement in all_imports()
@@ -173,12 +173,12 @@ def test_imports_go_down():
         ("runs/metrics/metrics_file.py", "hpctrain.attic"),
     ],
 )
-def test_a_wrong_import_is_seen(file, target):
+def test_the_layering_check_detects_a_forbidden_import(file, target):
     assert layering_error(Import(PACKAGE / file, 1, f"from {target} import anything", target))
 
 
-def test_no_import_runs_in_a_circle():
-    """Also not through TYPE_CHECKING or a function's body; only a config imports what it builds."""
+def test_there_are_no_import_cycles():
+    """TYPE_CHECKING and local imports count too. Only a config may import what it builds."""
     modules = {module_of(file) for file in FILES}
     below: dict[str, list[Import]] = {module: [] for module in modules}
     for statement in all_imports():
@@ -199,7 +199,7 @@ def test_no_import_runs_in_a_circle():
         descend(module, [])
 
 
-def test_only_the_transport_knows_mpi4py_and_horovod():
+def test_only_the_transport_package_imports_mpi4py_and_horovod():
     allowed = {
         "mpi4py": ("transport/mpi/", "transport/horovod_reducer.py"),
         "horovod": ("transport/horovod_reducer.py",),
@@ -238,7 +238,7 @@ def test_functions_are_short():
 
 
 @pytest.mark.slow
-def test_no_loop_header_hides_a_condition():
+def test_no_for_loop_iterates_over_a_conditional_expression():
     found = []
     for file in FILES:
         for node in ast.walk(ast.parse(file.read_text())):
@@ -249,7 +249,7 @@ def test_no_loop_header_hides_a_condition():
     assert not found
 
 
-def test_the_drawing_of_a_scripts_step_has_the_order_of_the_code():
+def test_the_documented_order_of_update_hooks_matches_the_code():
     from hpctrain.custom_loop.updates.hooks import Event, Stage
 
     page = (ROOT / "docs/development/architecture.md").read_text()
@@ -262,7 +262,7 @@ def test_the_drawing_of_a_scripts_step_has_the_order_of_the_code():
         assert (PACKAGE / "custom_loop" / file).exists()
 
 
-def test_the_page_finds_classes_and_functions_in_their_files():
+def test_classes_and_functions_are_in_the_files_that_the_manual_names():
     page = (ROOT / "docs/development/architecture.md").read_text()
     places = re.findall(r"`([\w.]+)` in `([\w/]+\.py)`", page)
     assert places
@@ -272,7 +272,7 @@ def test_the_page_finds_classes_and_functions_in_their_files():
             assert re.search(rf"(class|def) {part}\b", source), f"{file} lacks {name}"
 
 
-def test_an_installation_has_every_package():
+def test_every_source_folder_has_an_init_file():
     """setuptools finds only folders with an __init__.py."""
     assert not {f.parent for f in FILES if not (f.parent / "__init__.py").exists()}
 
@@ -282,14 +282,14 @@ def test_nothing_imports_a_test_module():
     assert not [f for f in files if re.search(r"from tests\S*\.test_\w+ import", f.read_text())]
 
 
-def test_no_layer_of_leftovers():
+def test_no_module_has_a_catch_all_name_such_as_utils():
     words = {"utils", "util", "helpers", "common", "misc"}
     assert not [file for file in FILES if words & {file.stem, file.parent.name}]
 
 
 @pytest.mark.parametrize("name", ["trainer.py", "train_step.py", "evaluator.py"])
-def test_the_loop_does_not_know_methods_by_name(name):
-    """Rule 1: methods are chosen where the run is built, never inside the loop."""
+def test_the_training_loop_never_branches_on_a_methods_kind(name):
+    """Methods are chosen where the run is built, never inside the loop."""
     for node in ast.walk(ast.parse((PACKAGE / "trainer" / name).read_text())):
         if isinstance(node, ast.Compare):
             names = {part.attr for part in ast.walk(node) if isinstance(part, ast.Attribute)}
@@ -388,7 +388,7 @@ def loaded_by(*commands: str) -> tuple[int, set[str]]:
 @pytest.mark.cold
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["--help", "train --help", "diversity --help", "--version"])
-def test_help_loads_next_to_nothing(command):
+def test_help_imports_no_heavy_library(command):
     code, loaded = loaded_by(command)
     assert code == 0
     assert not loaded & {"mpi4py", "horovod", "torch", "numpy", "sklearn"}
@@ -408,7 +408,7 @@ def test_commands_of_a_login_node_load_no_mpi():
     "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
 )
 def test_a_configuration_is_read_without_torch(command):
-    """A login node's disk takes a minute for torch."""
+    """Importing torch can take a minute on a login node."""
     _, loaded = loaded_by(command)
     assert not loaded & {"torch", "numpy"}
 
@@ -425,7 +425,7 @@ def test_commands_about_a_run_load_neither_mpi_nor_torch(command, code, run_fold
 
 
 @pytest.mark.cold
-def test_looking_at_a_machine_loads_no_torch():
+def test_the_topology_command_imports_no_torch():
     """`doctor` and `topology` then start on thousands of ranks in a moment."""
     code = "import sys, hpctrain.doctor.topology_command; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
@@ -442,8 +442,8 @@ def test_importing_the_package_loads_neither_mpi_nor_torch():
 
 @pytest.mark.cold
 @pytest.mark.slow
-def test_what_is_offered_loads_no_mpi_before_it_starts_it():
-    """Lightning asks a loaded MPI for the number of ranks, and one that has not started aborts."""
+def test_accessing_the_public_api_does_not_load_mpi():
+    """Lightning asks a loaded MPI for the world size, which aborts if MPI is not initialized."""
     code = """
 import sys, hpctrain
 for name in hpctrain.__all__:

@@ -72,7 +72,7 @@ def argument_file(path: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
-def test_sections(file):
+def test_definitions_have_the_expected_sections_and_copy_existing_files(file):
     build, final = stages(file.read_text())
     assert set(build.sections) == {"arguments", "files", "post"}
     assert set(final.sections) == {
@@ -99,7 +99,7 @@ def test_every_argument_has_a_default_and_is_used(file):
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
-def test_singularity_finds_every_default_and_variable(file):
+def test_definitions_use_no_empty_default_or_apptainer_only_variable(file):
     for stage in stages(file.read_text()):
         assert all(stage.arguments.values()), "SingularityCE drops an empty default"
         assert "APPTAINER_" not in stage.sections["post"]
@@ -145,7 +145,7 @@ def test_shell_sections_parse(file, given, shell):
 
 
 @pytest.mark.parametrize(("family", "name"), DEFINITION_FILES.items())
-def test_the_label_names_the_family(family, name):
+def test_the_image_label_names_the_mpi_family(family, name):
     lines = stages((ROOT / name).read_text())[-1].sections["labels"].split("\n")
     assert f"    {LABEL_MPI} {family}" in lines
 
@@ -174,13 +174,13 @@ def test_the_image_tests_that_all_numba_kernels_compile(file):
     assert all(f"hpctrain.compress.{name}" in test for name in kernels)
 
 
-def test_open_mpi_is_pinned_once():
+def test_the_open_mpi_version_matches_the_lock_file():
     lock = (ROOT / "tools/lock/openmpi.txt").read_text().split("\n")
     assert stages(FILES[0].read_text())[0].arguments["mpi"] in lock
 
 
-def test_the_two_files_differ_only_where_the_mpi_does():
-    """What one file gets and the other does not is forgotten as a rule."""
+def test_the_two_definitions_differ_only_in_their_mpi():
+    """A change to only one of the files is usually an oversight."""
     texts = []
     for file in FILES:
         text = file.read_text()
@@ -192,7 +192,7 @@ def test_the_two_files_differ_only_where_the_mpi_does():
     assert all(line.lstrip("+- ").startswith(("#", "hpctrain train")) for line in others), others
 
 
-def test_cuda_variant():
+def test_the_cuda_variant_matches_its_golden_file_and_builds_with_nccl():
     arguments = argument_file(ROOT / CUDA_ARGS_FILE)
     for file in FILES:
         known = {name for stage in stages(file.read_text()) for name in stage.arguments}

@@ -35,12 +35,12 @@ def train(file, *settings):
 
 
 @pytest.mark.slow
-def test_own_data_and_an_own_model_train(folder):
+def test_the_custom_data_and_model_example_trains(folder):
     assert train(folder / "mine.toml", "train.epochs=2")["accuracy"] > 0.85
 
 
 @pytest.mark.slow
-def test_a_table_is_learnt(folder):
+def test_the_table_example_trains_to_a_low_error(folder):
     draw = np.random.default_rng(0)
     rows = draw.normal(size=(400, 3)) * [1, 100, 0.01]
     prices = rows @ [50, 0.5, 5000]

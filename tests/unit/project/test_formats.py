@@ -10,7 +10,7 @@ from hpctrain.errors import DataError, NewerFormatError, check_format_version
 
 
 @pytest.mark.parametrize("version", [None, 1, 2])
-def test_known_formats_pass(version):
+def test_known_format_versions_are_accepted(version):
     check_format_version(version, 2, Path("run/status.json"))
 
 

@@ -55,7 +55,7 @@ def write_program(path: Path, text: str) -> None:
 
 
 @pytest.mark.cold
-def test_a_test_sees_nothing_of_the_place_where_pytest_was_started(tmp_path):
+def test_tests_are_isolated_from_the_callers_folders_and_environment(tmp_path):
     for folder in ("runs/digits-001", "home/.config/hpctrain/sites", "data"):
         (tmp_path / folder).mkdir(parents=True)
     for name in (*SCHEDULER, "other"):

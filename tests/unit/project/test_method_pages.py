@@ -42,7 +42,7 @@ TABLES = [
 
 
 @pytest.mark.parametrize("tables", TABLES)
-def test_a_configuration_on_a_page_is_taken(tables, tmp_path):
+def test_every_configuration_in_the_method_pages_loads(tables, tmp_path):
     (tmp_path / "rest.toml").write_text(REST)
     (tmp_path / "my.toml").write_text('base = "rest.toml"\n' + tables)
     load_config(tmp_path / "my.toml")
@@ -75,7 +75,7 @@ def test_track_accepts_the_methods_of_a_script_on_a_page(code):
         "adaptive-batch-size.md",
     ],
 )
-def test_the_metrics_to_watch_are_fields_of_the_metrics_log(page):
+def test_metrics_named_in_the_method_pages_exist_in_the_metrics_log(page):
     (text,) = re.findall(r"In\sthe\smetrics\slog,.*?\n\n", (DOCS / page).read_text(), re.S)
     named = set(re.findall(r"`(\w+_\w+)`", text))
     assert named
@@ -90,7 +90,7 @@ def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_exampl
     assert shown.model_dump(exclude={"kind"}) == expected.model_dump(exclude={"kind"})
 
 
-def test_the_policy_on_the_page_takes_its_share_of_the_noise(tmp_path, monkeypatch):
+def test_the_documented_custom_policy_sets_the_batch_from_the_noise_scale(tmp_path, monkeypatch):
     (code,) = [
         block for block in blocks("adaptive-batch-size.md", "python") if "my_policies" in block
     ]

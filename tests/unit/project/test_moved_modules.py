@@ -28,7 +28,7 @@ def marks_of(module):
 @pytest.mark.parametrize(
     ("old", "new"), [pytest.param(old, new, marks=marks_of(new)) for old, new in PATHS.items()]
 )
-def test_the_module_keeps_its_own_spec(old, new):
+def test_an_old_import_path_gives_the_new_module_with_its_own_spec(old, new):
     module = importlib.import_module(old)
     assert module is sys.modules[new]
     assert (module.__name__, module.__spec__.name) == (new, new)
@@ -57,7 +57,7 @@ def test_a_moved_name_is_the_same_object_and_other_names_are_still_missing(old):
         pkgutil.resolve_name(f"hpctrain.{old}Misspelled")
 
 
-def test_no_old_path_hides_a_module_of_today():
+def test_no_old_import_path_shadows_a_current_module():
     paths = [Path(__file__).parents[3].joinpath(*old.split(".")) for old in PATHS]
     files = [file for path in paths for file in (path.with_suffix(".py"), path / "__init__.py")]
     assert not list(filter(Path.exists, files))

@@ -56,7 +56,7 @@ def test_commands_and_options_exist(page, block, capsys):
 
 
 @pytest.mark.parametrize(("page", "block"), code_blocks("python"))
-def test_python_compiles_and_names_what_hpctrain_has(page, block):
+def test_python_examples_parse_and_use_only_existing_names(page, block):
     for node in ast.walk(ast.parse(block)):
         if isinstance(node, ast.ImportFrom) and re.match(r"hpctrain(?!\.callbacks)", node.module):
             for name in node.names:

@@ -27,7 +27,7 @@ def code():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PAGES)
-def test_page_is_current(name):
+def test_the_generated_pages_are_up_to_date(name):
     written = (FOLDER / name).read_text(encoding="utf-8")
     assert written == make_page(name), "run: python tools/reference_pages.py"
 

@@ -41,7 +41,7 @@ AT_ONCE = [
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_command_and_options_are_known(line, capsys):
+def test_released_command_lines_still_parse(line, capsys):
     argv = parse_argv(line)
     # What follows `--`, or the script of `run --ddp`, is passed on to the script.
     end = next((n for n, word in enumerate(argv) if word in ("--", "train.py")), len(argv))
@@ -50,7 +50,7 @@ def test_command_and_options_are_known(line, capsys):
 
 
 @pytest.mark.parametrize("line", (RELEASED / "options.txt").read_text().splitlines())
-def test_no_option_of_a_command_is_gone(line):
+def test_every_released_option_still_exists(line):
     argv, _, options = line.partition(":")
     command = typer.main.get_command(app)
     for word in argv.split():
@@ -61,7 +61,7 @@ def test_no_option_of_a_command_is_gone(line):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", AT_ONCE)
-def test_it_runs(line, tmp_path, monkeypatch, capsys):
+def test_released_command_lines_still_run(line, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copy(stored_path("0.1.0/dense-sgd") / "config.toml", "my.toml")
     shutil.copytree(stored_path("0.1.0/dense-sgd"), "runs/my")

@@ -98,7 +98,7 @@ def test_every_key_kind_and_value_is_still_allowed():
     assert lost(OLD, new, new) == []
 
 
-def test_a_key_or_value_that_is_gone_would_be_found():
+def test_the_schema_comparison_detects_a_removed_key_or_value():
     new = json.loads((RELEASED / "schema.json").read_text())
     tables = new["$defs"]
     del tables["Topk"]["properties"]["masking"]
@@ -117,5 +117,5 @@ def test_a_key_or_value_that_is_gone_would_be_found():
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in CONFIGS.glob("*.toml")))
-def test_an_example_of_then_is_valid(name):
+def test_released_example_configurations_still_load(name):
     load_config(CONFIGS / name)

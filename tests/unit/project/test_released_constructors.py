@@ -52,7 +52,7 @@ def check_call(cls, given, positional):
 
 
 @pytest.mark.parametrize("release", DATA_FIELDS)
-def test_each_argument_of_data_sets_reaches_its_field(release):
+def test_the_data_sets_constructor_accepts_every_released_argument_order(release):
     names = [*DATA][:5] + DATA_FIELDS[release].split()
     for count in range(3, len(names) + 1):
         for positional in range(count + 1):
@@ -60,13 +60,13 @@ def test_each_argument_of_data_sets_reaches_its_field(release):
 
 
 @pytest.mark.parametrize("last", [("", ["a warning"]), (["code"], "a question"), [()] * 6])
-def test_a_mixture_of_two_orders_is_refused(last):
+def test_mixing_the_argument_orders_of_two_releases_is_refused(last):
     with pytest.raises(TypeError, match="Name those after the third"):
         DataSets(*[*DATA.values()][:10], *last)
 
 
 @pytest.mark.parametrize("release", PARTS_FIELDS)
-def test_each_argument_of_parts_reaches_its_field(release):
+def test_the_job_script_parts_constructor_accepts_every_released_argument_order(release):
     given = parts_of(release)
     # 0.3.0 only renamed the fields of 0.2.0, so without an old keyword they get the later names.
     for positional in range(15 if release == "0.2.0" else len(given) + 1):
@@ -74,12 +74,12 @@ def test_each_argument_of_parts_reaches_its_field(release):
 
 
 @pytest.mark.parametrize(("release", "count"), [("0.4.0", 17), ("0.5.0", 11), ("0.5.0", 12)])
-def test_the_optional_parts_may_be_left_out(release, count):
+def test_optional_job_script_parts_may_be_left_out(release, count):
     for positional in range(count + 1):
         check_call(Parts, dict([*parts_of(release).items()][:count]), positional)
 
 
-def test_parts_that_make_no_script_are_refused_with_a_remedy():
+def test_unusable_job_script_parts_are_refused_with_a_remedy():
     with pytest.raises(TypeError, match=r"Name each argument of \(submit_command.*identify_job"):
         Parts(**parts_of("0.5.0"), chain=[])
     with pytest.raises(TypeError, match="Give the fields of SchedulerBashSnippets"):

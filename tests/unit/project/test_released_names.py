@@ -45,8 +45,8 @@ def test_a_documented_name_can_be_imported(module, names):
     assert not parent or getattr(sys.modules[parent], child) is imported, f"{parent} lacks {child}"
 
 
-def test_an_old_name_is_not_a_second_copy():
-    """Else a `State` from the old place would be no `State` at the new one."""
+def test_old_import_paths_load_no_module_twice():
+    """Otherwise `State` from the old path and from the new one would be different classes."""
     for module in documented():
         if module not in LIBRARIES:
             importlib.import_module(module)
@@ -77,7 +77,7 @@ def released_signatures() -> dict[str, list[tuple[str, str, list[str]]]]:
         for module, signatures in released_signatures().items()
     ],
 )
-def test_no_argument_has_moved_or_gone(module, signatures):
+def test_released_signatures_stay_compatible(module, signatures):
     # These take the calls of 0.4.0, although their signatures do not show it. The constructors
     # are tested in test_released_constructors.py, and the methods take their bounds like `range`.
     translated = {"DataSets", "Parts", "LoopHandle.epochs", "LoopHandle.steps"}
@@ -101,5 +101,5 @@ def test_no_argument_has_moved_or_gone(module, signatures):
         (lambda a, b, *, c=1, d: None, ["b is now required", "d is now required"]),
     ],
 )
-def test_a_changed_signature_would_be_found(new, faults):
+def test_the_signature_comparison_detects_an_incompatible_change(new, faults):
     assert incompatibilities(["a", "b=", "*", "c="], parameters_of(new)) == faults

@@ -46,7 +46,7 @@ def program(folder: Path, name: str, text: str = "exit 0") -> Path:
 # Which MPI
 
 
-def test_complete_mpi_on_path_is_the_site_s(tmp_path):
+def test_a_complete_mpi_on_the_path_is_used_as_the_system_mpi(tmp_path):
     mpirun = program(tmp_path / "bin", "mpirun")
     mpicxx = program(tmp_path / "bin", "mpicxx")
     site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
@@ -57,7 +57,7 @@ def test_complete_mpi_on_path_is_the_site_s(tmp_path):
     assert site.installation_id() != before
 
 
-def test_mpi_of_the_own_environment_is_not_the_site_s(tmp_path):
+def test_the_mpi_inside_the_venv_is_not_taken_for_the_system_mpi(tmp_path):
     for name in ("mpirun", "mpicxx"):
         program(tmp_path / "bin", name)
     assert mpi_detection.find_system_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
@@ -97,7 +97,7 @@ def test_broken_mpi_compiler_is_refused(tmp_path):
         ("", ""),
     ],
 )
-def test_library_version(text, version):
+def test_the_mpi_library_version_is_parsed(text, version):
     assert mpi_detection.parse_library_version(text) == version
 
 
@@ -110,7 +110,7 @@ def nvcc(folder: Path, text: str) -> dict[str, str]:
     return {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
 
 
-def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
+def test_horovod_is_built_with_nccl_if_the_cuda_toolkit_is_complete(tmp_path):
     env = nvcc(tmp_path / "bin", f"echo '#$ TOP={tmp_path}/cuda/bin/..' >&2")
     name, settings = cuda_detection.choose_horovod_gpu_build("13.0", env)
     assert name == "nccl"
@@ -118,14 +118,14 @@ def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
     assert settings["HOROVOD_CUDA_HOME"] == settings["CUDA_HOME"] == str(tmp_path / "cuda")
 
 
-def test_horovod_is_for_host_memory_where_half_a_toolkit_is_found(tmp_path, capsys):
+def test_horovod_is_built_for_host_memory_if_nccl_headers_are_missing(tmp_path, capsys):
     fault = "probe.cu:2:10: fatal error: nccl.h: No such file or directory"
     env = nvcc(tmp_path, f"echo '{fault}' >&2; exit 1")
     assert cuda_detection.choose_horovod_gpu_build("13.0", env) == ("host", None)
     assert fault in capsys.readouterr().out
 
 
-def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
+def test_the_toolkit_probe_checks_the_cuda_version_of_torch_and_nccl(tmp_path):
     env = nvcc(tmp_path, f'cat probe.cu > "{tmp_path}/seen"; echo "$@" >> "{tmp_path}/seen"')
     cuda_detection.find_cuda_toolkit("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
     calls = (tmp_path / "seen").read_text()
@@ -133,7 +133,7 @@ def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
     assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in calls
 
 
-def test_torch_without_cuda_and_a_site_s_choice_need_no_nvcc(tmp_path):
+def test_nvcc_is_not_called_for_cpu_torch_or_an_explicit_gpu_choice(tmp_path):
     env = nvcc(tmp_path, f'touch "{tmp_path}/asked"')
     assert cuda_detection.choose_horovod_gpu_build(None, env) == ("", None)
     assert cuda_detection.choose_horovod_gpu_build("13.0", env | {"HOROVOD_GPU": "ROCM"}) == (
@@ -156,7 +156,7 @@ def source_tree(folder: Path, standard: str) -> Path:
 
 @pytest.mark.parametrize("gpus", [True, False])
 @pytest.mark.parametrize("own_mpi", [True, False])
-def test_patch(tmp_path, own_mpi, gpus):
+def test_the_horovod_patch_adapts_cmake_to_the_mpi_and_gpu_choice(tmp_path, own_mpi, gpus):
     source = source_tree(tmp_path, "14")
     horovod_build.patch_horovod_source(source, own_mpi, gpus)
     for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
@@ -197,7 +197,7 @@ def test_unknown_source_archive_is_refused(tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
+def test_the_wheel_cache_key_changes_only_with_build_dependencies(tmp_path):
     def key(memory="", mpi="Open MPI v5.0.11", own=True, at="/opt/a/mpicxx", env=None, torch="2"):
         return horovod_build.wheel_cache_key(torch, memory, mpi, own, Path(at), env or {})
 
@@ -220,7 +220,7 @@ def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
 # Commands, locks, remedies
 
 
-def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
+def test_a_failed_command_shows_its_last_output_and_a_remedy(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     with pytest.raises(SetupError) as caught:
         commands.run_and_log("installing x", ["sh", "-c", "echo No space left on device; exit 4"])
@@ -249,7 +249,7 @@ def test_the_most_informative_line_of_a_log_is_chosen(output, line):
     assert steps.find_error_line(output) == line
 
 
-def test_a_command_that_reports_itself_is_quoted_when_it_fails(tmp_path):
+def test_a_command_with_live_output_returns_its_error_on_failure(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     assert commands.run_with_live_output(["sh", "-c", "echo a warning >&2"]) == ""
     assert commands.run_with_live_output(["sh", "-c", "echo no cmake >&2; exit 1"]) == "no cmake"
@@ -266,7 +266,7 @@ def fail_to_build(monkeypatch, folder: Path, text: str) -> dict[str, str]:
     return json.loads((folder / setup.STAMPS).read_text())
 
 
-def test_why_horovod_is_missing_is_remembered(tmp_path, monkeypatch):
+def test_the_reason_for_a_failed_horovod_build_is_recorded(tmp_path, monkeypatch):
     found = fail_to_build(monkeypatch, tmp_path, "echo compiling Horovod failed >&2; exit 1")
     assert found == {"no horovod": "compiling Horovod failed"}
     monkeypatch.setattr(needs.sys, "prefix", str(tmp_path))
@@ -329,7 +329,7 @@ def test_old_compiler_is_reported(tmp_path):
         steps.check_cxx17_compiler({"PATH": str(tmp_path)})
 
 
-def test_environment_of_commands_leaks_nothing(monkeypatch, tmp_path):
+def test_the_build_environment_drops_pythonpath_and_make_flags(monkeypatch, tmp_path):
     monkeypatch.setenv("PYTHONPATH", "/site/modules")
     monkeypatch.setenv("MAKEFLAGS", "w -- CXX=x")
     monkeypatch.setenv("MPI4PY_MPIABI", "")
@@ -380,7 +380,7 @@ def test_setup_without_a_compiler_changes_nothing(tmp_path):
     assert not (tmp_path / ".venv").exists()
 
 
-def test_setup_leaves_an_environment_of_somebody_else_alone(tmp_path):
+def test_setup_does_not_touch_a_venv_that_it_did_not_create(tmp_path):
     tools = copy_of_tools(tmp_path)
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv" / "mine").touch()
@@ -451,7 +451,7 @@ def test_setup_runs_on_linux_only(tmp_path):
     assert "hpctrain runs on Linux, and this is Darwin" in done.stderr
 
 
-def test_setup_without_a_python_that_fits(tmp_path):
+def test_setup_fails_without_a_supported_python(tmp_path):
     tools = copy_of_tools(tmp_path)
     old = program(tmp_path / "bin", "python3", "exit 1")  # what a version check would answer
     done = subprocess.run(
@@ -492,7 +492,7 @@ for name in {names}; do eval "printf '%s=%s\\n' $name \\"\\$$name\\""; done""",
     return done.stdout.splitlines()
 
 
-def test_launch_with_open_mpi(tmp_path):
+def test_launch_passes_the_oversubscription_settings_to_open_mpi(tmp_path):
     lines = launch(tmp_path, "500", "mpirun (Open MPI) 5.0.11")
     assert lines[:6] == ["--oversubscribe", "--bind-to", "none", "-n", "500", "prog"]
     assert lines[6] == "an argument"
@@ -501,7 +501,7 @@ def test_launch_with_open_mpi(tmp_path):
     assert f"PRTE_ALLOW_RUN_AS_ROOT={'1' if os.getuid() == 0 else ''}" in lines
 
 
-def test_launch_keeps_what_the_caller_set(tmp_path):
+def test_launch_keeps_the_callers_environment_variables(tmp_path):
     lines = launch(
         tmp_path,
         "1",
@@ -515,12 +515,12 @@ def test_launch_keeps_what_the_caller_set(tmp_path):
     assert "OMPI_MCA_mpi_yield_when_idle=0" in lines
 
 
-def test_launch_with_mpich(tmp_path):
+def test_launch_passes_no_open_mpi_flags_to_mpich(tmp_path):
     assert launch(tmp_path, "2", "HYDRA build details:")[:4] == ["-n", "2", "prog", "an argument"]
 
 
 @pytest.mark.parametrize("arguments", [[], ["2"], ["2", "prog"], ["2", "--"]])
-def test_launch_usage(arguments):
+def test_launch_prints_its_usage_for_invalid_arguments(arguments):
     done = subprocess.run([LAUNCH, *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert "usage: tools/launch N -- COMMAND" in done.stderr
@@ -531,7 +531,7 @@ def test_scripts_are_executable(script):
     assert os.access(ROOT / "tools" / script, os.X_OK)
 
 
-def test_every_pinned_package_is_exact():
+def test_lock_files_pin_exact_versions():
     for lock in (ROOT / "tools" / "lock").glob("*.txt"):
         for line in lock.read_text().splitlines():
             if line and not line.startswith("#"):

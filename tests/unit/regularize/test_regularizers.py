@@ -94,7 +94,7 @@ def spectral_penalty(flat: FlatModel, params_P: Tensor, k: int) -> Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3])
-def test_spectral_is_the_gradient_by_singular_values(k):
+def test_the_spectral_penalty_has_the_gradient_that_autograd_gives(k):
     flat = make_flat()
     running = Spectral(strength=0.7, power=k).build(flat, 0)
     for _ in range(300):
@@ -112,7 +112,7 @@ def test_spectral_is_the_gradient_by_singular_values(k):
     assert running.metrics_to_log()["sigma_max"] == pytest.approx(largest, rel=1e-12)
 
 
-def test_spectral_adds_to_what_is_there():
+def test_the_spectral_penalty_adds_to_the_existing_gradient():
     flat = make_flat()
     first = added_by(Spectral(strength=0.7).build(flat, 0), flat)
     flat.grads_P.fill_(2.0)
@@ -136,7 +136,7 @@ def test_power_iteration_rises_to_the_largest_singular_value(rows, columns, seed
     assert sigmas[-1] == pytest.approx(largest, rel=0.02)
 
 
-def test_a_zero_matrix_is_left_alone_and_found_when_it_grows():
+def test_power_iteration_recovers_after_a_zero_matrix():
     u_R = torch.tensor([0.6, 0.8], dtype=torch.float64)
     w_RC = torch.zeros(2, 3, dtype=torch.float64)
     assert float(power_iteration_step(w_RC, u_R)[0]) == 0.0
@@ -172,7 +172,7 @@ def test_wasserstein_is_the_gradient_of_the_distance_of_sorted_values():
     assert running.metrics_to_log()["penalty"] == pytest.approx(penalty.item(), rel=1e-12)
 
 
-def test_wasserstein_of_a_shift_is_its_square():
+def test_the_wasserstein_penalty_of_a_uniform_shift_is_the_squared_shift():
     """All values of a layer moved by c: W2² = c²."""
     flat = make_flat()
     running = Wasserstein(strength=1.0).build(flat, 0)
@@ -200,7 +200,7 @@ def test_noise_has_the_configured_norm(config, samples, step, expected):
     assert running.metrics_to_log() == {"variance": pytest.approx(expected)}
 
 
-def test_noise_follows_from_seed_and_step_and_is_apart_from_that_of_sam():
+def test_noise_is_determined_by_seed_and_step_and_is_independent_of_sam():
     flat = FlatModel(nn.Linear(100, 100, bias=False, dtype=torch.float64))
     noise = [added_by(Noise(variance=1.0).build(flat, seed), flat, step) for seed, step in
              [(0, 0), (0, 0), (0, 1), (1, 0)]]  # fmt: skip
@@ -217,7 +217,7 @@ def test_noise_follows_from_seed_and_step_and_is_apart_from_that_of_sam():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("size", [2, 4])
-def test_counts_once_however_many_ranks(name, size, tmp_path):
+def test_a_regularizer_has_the_same_effect_on_any_number_of_ranks(name, size, tmp_path):
     tree = BASE | {"regulariser": [KINDS[name]]}
     single = trained(tree, [0]).outcomes[0].results["loss"]
     micro = BASE["batch"] | {"micro_batch": 5}
@@ -229,7 +229,7 @@ def test_counts_once_however_many_ranks(name, size, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
-def test_resumes_bitwise(name, tmp_path):
+def test_each_regularizer_resumes_bitwise(name, tmp_path):
     tree = BASE | {"regulariser": [KINDS[name], {"kind": "sam", "form": "average"}]}
     uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
     again = train(tree, 2, uninterrupted.left_at(11, tmp_path / "parts"), resume="auto")
@@ -237,7 +237,7 @@ def test_resumes_bitwise(name, tmp_path):
 
 
 @pytest.mark.slow
-def test_resumes_with_another_world_size(tmp_path):
+def test_regularizers_resume_with_another_world_size(tmp_path):
     kinds = [KINDS["spectral"], KINDS["wasserstein"], KINDS["noise"]]
     tree = BASE | {"regulariser": kinds}
     uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
@@ -249,7 +249,7 @@ def test_resumes_with_another_world_size(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 0, 1, 1]], ids=str)
 def test_replicas_resume_bitwise(node_of, tmp_path):
-    """Each replica has vectors of its own; averaged, they serve another number of replicas."""
+    """Each replica has its own state, which is averaged if the number of replicas changes."""
     kinds = [KINDS["spectral"], KINDS["noise"]]
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
     sync = [{"kind": "average", "every": 4}]
@@ -310,7 +310,7 @@ def test_spectral_pulls_singular_values_to_one(tmp_path):
     assert losses[-1] < 0.8 * losses[0]
 
 
-def test_a_linear_model_that_starts_at_zero(tmp_path):
+def test_the_spectral_penalty_trains_a_model_that_is_initialized_to_zero(tmp_path):
     tree = BASE | {"model": {"kind": "logistic"}, "regulariser": [KINDS["spectral"]]}
     results = train(tree, 2, tmp_path / "run")[0].results
     assert results["accuracy"] > 0.8
@@ -318,7 +318,7 @@ def test_a_linear_model_that_starts_at_zero(tmp_path):
 
 @pytest.mark.parametrize("gives", ["gradient", "update"])
 @pytest.mark.parametrize("name", ["spectral", "wasserstein", "noise"])
-def test_needs_an_exchange_that_gives_the_gradient(name, gives):
+def test_regularizers_refuse_an_exchange_that_gives_updates(name, gives):
     exchange = {"kind": "topk", "gives": gives}
     tree = BASE | {"exchange": exchange, "train": {"steps": 3}, "regulariser": [KINDS[name]]}
     if gives == "gradient":
@@ -328,16 +328,14 @@ def test_needs_an_exchange_that_gives_the_gradient(name, gives):
         load_config_from_dict(tree)
 
 
-def test_sam_goes_with_any_exchange():
+def test_sam_is_accepted_with_topk():
     tree = BASE | {"exchange": {"kind": "topk"}, "train": {"steps": 3}}
     assert (
         load_config_from_dict(tree | {"regulariser": [{"kind": "sam"}]}).run.regulariser[0] == Sam()
     )
 
 
-def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
-    tmp_path, monkeypatch
-):
+def test_topk_weight_decay_uses_the_weights_without_the_sam_perturbation(tmp_path, monkeypatch):
     """Runs the exchange in a thread during the backward pass, as under MPI."""
     tree = BASE | {
         "optimiser": {"kind": "sgd", "weight_decay": 0.1},

@@ -67,7 +67,7 @@ def week(tmp_path):
     return tmp_path
 
 
-def test_every_part_of_a_requeued_run_is_counted_once(week):
+def test_every_second_of_a_requeued_run_is_counted_once(week):
     account = read_account(week)
     assert total_seconds(account) == {
         "counted_steps": 700,
@@ -99,7 +99,7 @@ def test_the_advice_against_spare_nodes_names_the_runs_that_need_them(tmp_path):
     assert "ZeRO, FSDP1, partitioned data" in advice
 
 
-def test_the_report_and_its_rows_have_the_same_figures(week):
+def test_the_html_report_and_the_exported_rows_have_the_same_node_hours(week):
     step = {"kind": "step", "step": 10, "time_s": 1040, "loss": 1.0, "attempt": 1}
     (week / "metrics.jsonl").write_text(json.dumps(step) + "\n")
     page = render_html_report([load_run_history(week)], [""])
@@ -118,7 +118,7 @@ def test_a_resume_from_an_older_checkpoint_repeats_steps_of_several_attempts(tmp
     assert account.queue_s == 0, "a person's pause is no queue"
 
 
-def test_what_nobody_recorded_is_not_guessed(tmp_path):
+def test_unrecorded_time_is_reported_as_unmeasured(tmp_path):
     write_attempt(tmp_path, 1, ("7", 0), 0, (0, 300), saved=[100, 200])
     write_attempt(tmp_path, 2, ("7", 900), 900, (150, 400), saved=[350])
     (tmp_path / "checkpoints/step-00000350").mkdir(parents=True)
@@ -156,7 +156,7 @@ def test_a_task_of_an_array_finds_the_time_of_its_submission(tmp_path, monkeypat
         assert job_records.find_submission_time_s() == expected
 
 
-def test_released_runs_show_what_they_recorded(tmp_path):
+def test_runs_of_earlier_releases_show_only_the_times_that_they_recorded(tmp_path):
     runs = [path.parent for path in all_stored_runs().rglob("config.toml")]
     runs = [run for run in runs if (run / "metrics.jsonl").exists()]
     with_accounts = [run for run in runs if run.parent.name in ("0.5.0", "0.6.0", "0.7.0")]
@@ -191,7 +191,7 @@ def clock(monkeypatch):
 
 @pytest.mark.parametrize("place", ["top of the step", "after the update", "after the epoch"])
 @pytest.mark.parametrize("accumulated", [1, 2])
-def test_a_scripts_evaluation_and_input_are_told_from_its_steps(
+def test_a_scripts_evaluation_and_input_time_are_separated_from_its_steps(
     tmp_path, clock, capsys, place, accumulated
 ):
     def collate(samples):
@@ -232,7 +232,7 @@ def test_a_scripts_evaluation_and_input_are_told_from_its_steps(
     assert account["step_shares"] == {"input": 7 / steps, "communication": None, "computing": None}
 
 
-def test_a_host_that_waits_for_its_gpu_after_the_update_is_still_in_its_step(monkeypatch):
+def test_waiting_for_the_gpu_after_the_update_counts_as_step_time(monkeypatch):
     host, gpu = Clock(), Clock()
 
     class Event:

@@ -16,7 +16,7 @@ def lease_ok() -> None:
     """Stand in for a lease check that passes."""
 
 
-def test_work_is_done_in_order_and_never_waited_for():
+def test_tasks_run_in_order_and_submitting_never_blocks():
     began, go_on, done = threading.Event(), threading.Event(), []
 
     def slow():
@@ -76,7 +76,7 @@ def test_an_error_is_raised_at_the_next_submit_and_other_tasks_still_run():
     assert done == ["status"]
 
 
-def test_a_folder_that_is_lost_gets_nothing_more(tmp_path):
+def test_nothing_is_written_after_the_folder_lock_is_lost(tmp_path):
     lost = threading.Event()
 
     def hold():

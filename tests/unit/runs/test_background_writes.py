@@ -9,7 +9,7 @@ import torch
 from hpctrain.runs.checkpoint import tensor_writer
 
 
-def test_another_thread_runs_while_tensors_are_written(tmp_path):
+def test_writing_tensors_releases_the_gil(tmp_path):
     """No thread is preempted here, so the count moves only if the compiled code releases the GIL.
 
     The writes are repeated until the counting thread was scheduled, however slow the machine is.

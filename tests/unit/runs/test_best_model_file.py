@@ -76,7 +76,7 @@ def test_the_best_model_is_written_again_after_a_full_disk(disk, tmp_path, monke
     assert all(outcome[name].equal(tensor) for name, tensor in expected.items())
 
 
-def test_no_checkpoint_is_ahead_of_a_best_model_that_is_not_on_disk(disk, tmp_path):
+def test_no_checkpoint_is_committed_while_the_best_model_is_unwritten(disk, tmp_path):
     """Otherwise a run that resumes from it would have lost that model."""
     expected = train(tmp_path / "whole")
     disk.free = False

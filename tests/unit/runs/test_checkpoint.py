@@ -85,7 +85,7 @@ def test_every_dtype_and_shape_comes_back_bitwise(tmp_path):
     assert np.isnan(loaded["all"].counters["nan"])
 
 
-def test_snapshot_does_not_change_with_the_training(tmp_path, monkeypatch):
+def test_a_snapshot_is_unaffected_by_later_updates(tmp_path, monkeypatch):
     go = threading.Event()
     real = snapshot.write_safetensors
     monkeypatch.setattr(snapshot, "write_safetensors", lambda *a: (go.wait(10), real(*a))[1])
@@ -111,7 +111,7 @@ def test_host_memory_is_reused_from_save_to_save():
     assert first.data_ptr() == second.data_ptr() != weight.data_ptr()
 
 
-def test_reserve_allocates_before_the_first_save(tmp_path):
+def test_preallocated_host_buffers_are_used_by_the_first_save(tmp_path):
     saver = single_rank_saver(tmp_path)
     saver.preallocate_host_buffers(make_states(0, 1, 1))
     reserved = {key: t.data_ptr() for key, t in saver._snapshot_memory._buffers.items()}
@@ -120,7 +120,7 @@ def test_reserve_allocates_before_the_first_save(tmp_path):
     assert {key: t.data_ptr() for key, t in saver._snapshot_memory._buffers.items()} == reserved
 
 
-def test_files_of_a_checkpoint(tmp_path):
+def test_a_checkpoint_has_the_expected_files_and_metadata(tmp_path):
     write(tmp_path, 2, [7])
     names = sorted(path.name for path in (tmp_path / "step-00000007").iterdir())
     assert names == [
@@ -137,7 +137,7 @@ def test_files_of_a_checkpoint(tmp_path):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_same_number_of_ranks_is_bitwise(tmp_path, size):
+def test_loading_on_the_same_number_of_ranks_is_bit_exact(tmp_path, size):
     assert all(outcome.ok for outcome in write(tmp_path, size, [5]))
     result = manifest.find_latest_checkpoint(tmp_path)
     assert (result.step, result.size, result.rejected) == (5, size, ())
@@ -152,9 +152,7 @@ def test_same_number_of_ranks_is_bitwise(tmp_path, size):
                 assert (back.placement, back.resize) == (placed.placement, placed.resize)
 
 
-def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
-    tmp_path, monkeypatch
-):
+def test_a_rank_opens_only_the_files_that_it_needs_and_each_once(tmp_path, monkeypatch):
     ranks = Ranks(4)
 
     def parts(rank: int) -> dict[str, State]:
@@ -182,7 +180,7 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
     assert sorted(opened) == ["rank-00002.json", "rank-00002.safetensors", "state.json"]
 
 
-def test_four_to_two_to_three_ranks(tmp_path):
+def test_state_survives_resizing_from_four_to_two_to_three_ranks(tmp_path):
     write(tmp_path / "four", 4, [5])
     path = manifest.find_latest_checkpoint(tmp_path / "four").path
     two = [load_checkpoint_states(path, rank, 2) for rank in range(2)]
@@ -232,7 +230,7 @@ def test_any_change_of_ranks_conserves_sum_and_shards(tmp_path, old, new):
     assert is_bitwise_equal(torch.cat([state["moment"].tensor for state in states]), full_vector(1))
 
 
-def test_the_names_that_a_compiled_module_had_are_read_as_the_plain_ones(tmp_path):
+def test_the_orig_mod_prefix_of_a_compiled_module_is_removed_on_load(tmp_path):
     old = State({"param._orig_mod.0.weight": Placed(torch.ones(3))}, {"layout": "_orig_mod.0.w"})
     saver = single_rank_saver(tmp_path)
     saver.save(1, {"model": old})
@@ -241,7 +239,7 @@ def test_the_names_that_a_compiled_module_had_are_read_as_the_plain_ones(tmp_pat
     assert (list(loaded.tensors), loaded.counters) == (["param.0.weight"], {"layout": "0.w"})
 
 
-def test_sum_of_different_shapes_fails_with_advice(tmp_path):
+def test_resizing_tensors_of_different_shapes_fails_with_advice(tmp_path):
     ranks = Ranks(2)
 
     def save(rank: int):
@@ -265,12 +263,12 @@ def test_sum_of_different_shapes_fails_with_advice(tmp_path):
         (Placed(torch.ones(2, dtype=torch.int64), "per_rank", "mean"), "mean needs"),
     ],
 )
-def test_what_could_not_be_resized_is_refused_at_save(placed, message):
+def test_a_tensor_that_could_not_be_resized_later_is_refused_at_save(placed, message):
     with pytest.raises(ValueError, match=message):
         CheckpointHostBuffers(0, 1).take_snapshot(1, {"p": State({"t": placed})})
 
 
-def test_counters_of_foreign_types_are_refused():
+def test_numpy_scalars_are_refused_as_counters():
     with pytest.raises(ValueError, match="counter p/x: got a float64"):
         scalar_to_json("p/x", np.float64(1.0))
     assert scalar_from_json(scalar_to_json("p/x", float("inf"))) == float("inf")
@@ -340,7 +338,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
 
 
 @pytest.mark.parametrize("case", DAMAGE)
-def test_damage_is_reported_and_the_older_one_is_used(tmp_path, case):
+def test_a_damaged_checkpoint_is_reported_and_the_previous_one_is_used(tmp_path, case):
     damage, message = DAMAGE[case]
     write(tmp_path, 2, [1, 2])
     damage(tmp_path / "step-00000002")
@@ -354,7 +352,7 @@ def test_damage_is_reported_and_the_older_one_is_used(tmp_path, case):
     )
 
 
-def test_every_byte_of_every_file_is_protected(tmp_path):
+def test_a_flipped_bit_in_any_file_is_detected(tmp_path):
     write(tmp_path, 1, [1])
     folder = tmp_path / "step-00000001"
     for path in folder.iterdir():
@@ -371,7 +369,7 @@ def test_every_byte_of_every_file_is_protected(tmp_path):
     manifest.verify_checkpoint(folder)
 
 
-def test_all_bad_is_an_error_not_a_fresh_start(tmp_path):
+def test_having_only_damaged_checkpoints_is_an_error_and_not_a_fresh_start(tmp_path):
     write(tmp_path, 1, [1, 2])
     for name in ("step-00000001", "step-00000002"):
         (tmp_path / name / "state.json").unlink()
@@ -380,7 +378,7 @@ def test_all_bad_is_an_error_not_a_fresh_start(tmp_path):
     assert manifest.find_latest_checkpoint(tmp_path / "absent") is None
 
 
-def test_a_manifest_cannot_name_files_outside(tmp_path):
+def test_a_manifest_cannot_name_files_outside_its_checkpoint(tmp_path):
     write(tmp_path, 1, [1])
     folder = tmp_path / "step-00000001"
     (tmp_path / "secret.json").write_text("{}")
@@ -422,7 +420,9 @@ def test_a_pickle_is_never_run(tmp_path, name):
     assert target.exists(), "the pickle was harmless, so this test proved nothing"
 
 
-def test_a_failing_rank_discards_on_all_and_keeps_the_old_one(tmp_path, monkeypatch):
+def test_a_write_failure_on_one_rank_discards_the_checkpoint_and_keeps_the_old_one(
+    tmp_path, monkeypatch
+):
     write(tmp_path, 3, [1])
     real = checkpoint.write_snapshot
 
@@ -441,7 +441,7 @@ def test_a_failing_rank_discards_on_all_and_keeps_the_old_one(tmp_path, monkeypa
     assert manifest.find_latest_checkpoint(tmp_path).step == 2
 
 
-def test_a_failing_commit_discards(tmp_path, monkeypatch):
+def test_a_failed_commit_discards_the_new_checkpoint(tmp_path, monkeypatch):
     write(tmp_path, 2, [1])
 
     def refuse(*arguments):
@@ -477,8 +477,8 @@ def test_on_error_stop_raises_on_all_ranks_alike(tmp_path):
     assert errors[0].exit_code == 73
 
 
-def test_polled_protocol_with_late_numbers(tmp_path):
-    """The control all-reduce brings numbers a step late; no rank may decide on stale ones."""
+def test_ranks_agree_on_saves_although_their_status_arrives_a_step_late(tmp_path):
+    """The control all-reduce lags by one step, and no rank may act on a stale status."""
     ranks = Ranks(3)
     config = CheckpointConfig(every_steps=5, keep=100)
 
@@ -513,7 +513,7 @@ def test_polled_protocol_with_late_numbers(tmp_path):
         assert tensors["random"].tensor.tolist() == [1, step]
 
 
-def test_due_by_steps_waits_for_the_save_under_way(tmp_path, monkeypatch):
+def test_a_due_checkpoint_is_postponed_while_another_is_being_written(tmp_path, monkeypatch):
     go = threading.Event()
     real = checkpoint.write_snapshot
     monkeypatch.setattr(checkpoint, "write_snapshot", lambda *a: (go.wait(10), real(*a)))
@@ -574,7 +574,9 @@ def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path, now):
 @pytest.mark.parametrize(("stopped", "at_end", "due"), [
     (True, False, True), (False, True, True), (False, False, False),
 ])  # fmt: skip
-def test_when_a_final_checkpoint_is_due(tmp_path, stopped, at_end, due):
+def test_a_final_checkpoint_is_due_on_a_stop_or_with_at_end_but_never_twice(
+    tmp_path, stopped, at_end, due
+):
     saver = single_rank_saver(tmp_path, at_end=at_end)
     saver.save(3, make_states(0, 1, 3))
     saver.wait_for_save(reduce_single_rank)
@@ -663,7 +665,7 @@ def test_leftovers_of_dead_attempts_are_removed(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "step-00000001"]
 
 
-def test_a_replaced_checkpoint_counts_until_its_successor_is_there(tmp_path):
+def test_a_checkpoint_being_replaced_stays_usable_until_its_successor_exists(tmp_path):
     write(tmp_path, 1, [4])
     (tmp_path / "step-00000004").rename(tmp_path / "step-00000004.old-2")
     manifest.remove_partial_checkpoints(tmp_path)

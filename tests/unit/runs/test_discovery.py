@@ -31,7 +31,7 @@ def shared(tmp_path, monkeypatch):
 
 
 @pytest.mark.usefixtures("shared")
-def test_folders_of_colleagues_that_are_closed_hide_no_other_run():
+def test_unreadable_folders_do_not_hide_other_runs():
     assert find_run_folders(Path(), METRICS_FILE) == [Path("mine"), Path("secret")]
     assert expand_run_folder_patterns(["."]) == ([Path("mine")], [Path("secret")])
     assert expand_run_folder_patterns(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])

@@ -52,7 +52,9 @@ def fail(monkeypatch, owner, function, ending, number):
         (builtins, "open", "2/rank-00001.safetensors", errno.EIO),
     ],
 )
-def test_the_newest_checkpoint_is_neither_skipped_nor_changed(fault, size, run, monkeypatch):
+def test_a_transient_io_error_neither_skips_nor_changes_the_newest_checkpoint(
+    fault, size, run, monkeypatch
+):
     def body(comm):
         with pytest.raises(TransientIOError), open_and_lock_run_folder("a", run, "auto", comm):
             pass

@@ -70,7 +70,7 @@ def find_endless_waits(source: str) -> Iterator[tuple[int, str]]:
 
 
 @pytest.mark.slow
-def test_no_wait_of_the_package_is_endless():
+def test_every_blocking_wait_has_a_timeout_or_a_watchdog():
     waits = [
         f"{name}:{line}: {label}"
         for file in sorted(PACKAGE.rglob("*.py"))
@@ -133,7 +133,7 @@ def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
     assert caplog.messages == ['still reading the data: kind = "idx"']
 
 
-def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
+def test_unrelated_clients_on_the_port_do_not_block_node_heartbeats(monkeypatch):
     """Unrelated clients connect first, and send nothing or garbage."""
     monkeypatch.setattr(node_heartbeat, "_HANDSHAKE_TIMEOUT_S", 0.05)
     strangers = []

@@ -20,7 +20,7 @@ def verify(comm, out):
 @pytest.mark.parametrize(
     "damaged", [manifest.REPLICATED_FILE, manifest.STATE_FILE, "rank-00001.safetensors"]
 )
-def test_the_kept_tensors_are_those_of_the_verified_checkpoint(tmp_path, damaged):
+def test_tensors_read_during_verification_are_reused_for_loading(tmp_path, damaged):
     write(tmp_path / "checkpoints", 2, [1, 2])
     file = tmp_path / "checkpoints/step-00000002" / damaged
     file.write_bytes(file.read_bytes()[:-1] + b"?")
@@ -41,7 +41,7 @@ def test_the_kept_tensors_are_those_of_the_verified_checkpoint(tmp_path, damaged
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_nothing_is_kept_at_another_world_size(tmp_path, size):
+def test_no_tensors_are_kept_from_verification_at_another_world_size(tmp_path, size):
     write(tmp_path / "checkpoints", 2, [1])
     assert run_threads(size, lambda comm: verify(comm, tmp_path)[1]) == [{}] * size
 

@@ -103,7 +103,7 @@ def in_job(job: str, **extra: str) -> dict[str, str]:
 
 @pytest.mark.slow
 @pytest.mark.cold  # it compares process ids
-def test_of_many_processes_one_gets_the_folder(tmp_path):
+def test_only_one_of_many_processes_gets_the_lock(tmp_path):
     children = [contender(tmp_path) for _ in range(6)]
     try:
         for child in children:
@@ -120,7 +120,7 @@ def test_of_many_processes_one_gets_the_folder(tmp_path):
 
 
 @pytest.mark.cold  # it compares process ids
-def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages, monkeypatch):
+def test_the_lock_of_a_dead_local_process_is_taken_over_at_once(tmp_path, messages, monkeypatch):
     child = contender(tmp_path)
     child.stdin.write("go\n")
     assert child.stdout.readline() == "took 1\n"
@@ -138,7 +138,7 @@ def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages, monkey
     child.communicate()
 
 
-def test_release_lets_the_next_one_in(tmp_path, messages):
+def test_a_released_lock_can_be_acquired_again(tmp_path, messages):
     for number in (1, 2, 3):
         first_lease = acquire_folder_lock(tmp_path, messages.append)
         first_lease.raise_if_lost()
@@ -169,7 +169,9 @@ def test_a_running_job_on_another_host_is_detected_and_named(tmp_path, messages,
     first.release()
 
 
-def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, messages, other_host):
+def test_the_lock_of_a_silent_remote_job_is_taken_over_with_one_message(
+    tmp_path, messages, other_host
+):
     first = acquire_folder_lock(
         tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0)
     )
@@ -189,7 +191,7 @@ def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, me
     second.release()
 
 
-def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, other_host):
+def test_a_stop_request_ends_the_wait_for_a_silent_owner(tmp_path, other_host):
     first = acquire_folder_lock(tmp_path, print, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
     with pytest.raises(UsageError, match="was asked to stop while this job waited"):
@@ -197,7 +199,7 @@ def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, other_host):
     first.release()
 
 
-def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, messages, other_host):
+def test_a_batch_job_waits_for_the_running_owner_to_end(tmp_path, messages, other_host):
     first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     patient = replace(QUICK, wait_s=60.0, expiry_s=60.0)
@@ -213,7 +215,7 @@ def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, messages, other_hos
     second.release()
 
 
-def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, messages, other_host):
+def test_a_stop_request_also_ends_a_job_that_waits_for_the_lock(tmp_path, messages, other_host):
     first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     patient = replace(QUICK, wait_s=60.0, expiry_s=60.0)
@@ -251,7 +253,7 @@ def wait_for(condition, limit_s: float = 30) -> None:
         ({}, {}, False),
     ],
 )
-def test_which_jobs_take_over_at_once_on_another_host(
+def test_only_a_successor_job_takes_over_a_remote_lock_at_once(
     tmp_path, messages, other_host, before, after, at_once
 ):
     first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=before)
@@ -273,7 +275,7 @@ def test_which_jobs_take_over_at_once_on_another_host(
 
 
 @pytest.mark.slow
-def test_the_owner_itself_notices_without_writing(tmp_path, messages, other_host):
+def test_an_idle_owner_notices_that_its_lock_was_taken_over(tmp_path, messages, other_host):
     first = acquire_folder_lock(tmp_path, messages.append, timing=QUICK, environment=in_job("12"))
     other_host()
     second = acquire_folder_lock(
@@ -304,7 +306,7 @@ def test_contenders_that_revoke_the_same_lease_do_not_both_win(tmp_path, message
     won[0].release()
 
 
-def test_an_old_view_of_the_folder_does_no_harm(tmp_path, messages, monkeypatch):
+def test_a_stale_directory_listing_does_not_admit_a_second_owner(tmp_path, messages, monkeypatch):
     """A node that sees no leases tries number 1 again, and the server rejects that."""
     acquire_folder_lock(tmp_path, messages.append).release()
     first_lease = acquire_folder_lock(tmp_path, messages.append)
@@ -315,7 +317,7 @@ def test_an_old_view_of_the_folder_does_no_harm(tmp_path, messages, monkeypatch)
     assert acquire_folder_lock(tmp_path, messages.append).number == 3
 
 
-def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
+def test_a_lock_with_an_empty_owner_file_is_taken_over_after_it_expires(tmp_path, messages):
     acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     (tmp_path / LEASES_DIR / "00000001" / "owner.json").write_text("")
     second = acquire_folder_lock(tmp_path, messages.append, timing=QUICK)
@@ -326,7 +328,7 @@ def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("purged", [["owner.json"], ["owner.json", "ended.json"]])
-def test_a_lease_whose_files_were_purged_has_ended(
+def test_a_lock_whose_files_were_purged_is_taken_over_at_once(
     tmp_path, messages, other_host, purged, monkeypatch
 ):
     acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
@@ -361,7 +363,7 @@ def test_waiting_for_an_invisible_lease_times_out(tmp_path, messages, monkeypatc
     assert messages == [f"{tmp_path}: waiting for an existing lease to become visible on this node"]
 
 
-def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, messages):
+def test_moving_the_folder_during_a_run_gives_a_clear_error(tmp_path, messages):
     run = tmp_path / "run"
     first = acquire_folder_lock(run, messages.append, timing=QUICK)
     run.rename(tmp_path / "elsewhere")
@@ -370,7 +372,7 @@ def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, messag
         first.raise_if_lost()
 
 
-def test_a_process_whose_start_is_unknown_is_not_taken_for_dead():
+def test_a_process_with_an_unknown_start_time_is_not_assumed_dead():
     me = LockOwner.for_current_process()
     assert replace(me, pid_start=None).is_alive() is None
     assert replace(me, machine="").is_alive() is None
@@ -390,7 +392,7 @@ def fail_as_stale(*_):
     raise OSError(errno.ESTALE, "stale")
 
 
-def test_a_stale_handle_ends_only_a_revoked_lease(tmp_path, monkeypatch):
+def test_a_stale_nfs_handle_ends_the_lease_only_if_it_was_revoked(tmp_path, monkeypatch):
     lock = acquire_folder_lock(tmp_path, print, timing=replace(QUICK, valid_s=0))
     stale = SimpleNamespace(**vars(os) | {"open": fail_as_stale})
     monkeypatch.setattr(lease, "os", stale)

@@ -38,7 +38,7 @@ SHOWN = "x^Jstate  failed^[[2J"
         ("top-1, é", "top-1, é"),
     ],
 )
-def test_text_in_a_csv_file_is_no_formula_and_numbers_stay(text, cell):
+def test_csv_export_escapes_formulas_but_not_negative_numbers(text, cell):
     written = rows_to_csv([{text: text, "loss": -1e-9, "step": -3, "unknown": None}])
     assert list(csv.reader(StringIO(written))) == [
         [cell, "loss", "step", "unknown"],
@@ -57,7 +57,7 @@ def record(out, values_of_rank):
     run_threads(len(values_of_rank), program)
 
 
-def test_names_forge_no_lines(tmp_path):
+def test_control_characters_in_names_cannot_inject_output_lines(tmp_path):
     run = tmp_path / FORGED
     record(run, [{FORGED: 1.0}])
     assert lines(run)[-1]["metrics"] == {SHOWN: 1.0}

@@ -72,7 +72,7 @@ def test_inf_and_nan_are_valid_json_and_not_lost():
     }  # fmt: skip
 
 
-def test_resume_cuts_later_lines_and_each_step_stands_once(tmp_path):
+def test_a_resume_truncates_later_lines_so_that_each_step_appears_once(tmp_path):
     path = tmp_path / "m.jsonl"
     with MetricsWriter(path, attempt=1) as recorder:
         for step in range(1, 8):
@@ -99,7 +99,7 @@ def test_a_fresh_start_in_an_old_folder_empties_the_metrics_file(tmp_path):
     assert [line["kind"] for line in read_jsonl(path)] == ["note"]
 
 
-def test_reading_while_writing_leaves_out_half_a_line(tmp_path):
+def test_reading_skips_an_incomplete_last_line(tmp_path):
     path = tmp_path / "m.jsonl"
     path.write_text('{"step": 1}\n{"ste')
     assert [line["step"] for line in read_jsonl(path)] == [1]
@@ -176,12 +176,12 @@ def test_a_metrics_file_that_cannot_be_opened_reports_the_reason(tmp_path):
         MetricsWriter(tmp_path / "absent" / "m.jsonl")
 
 
-def test_config_takes_durations():
+def test_the_progress_interval_accepts_a_duration_string():
     assert RecordConfig(plain_every_s="2m").plain_every_s == 120.0
     assert RecordConfig(plain_every_s=3).plain_every_s == 3.0
 
 
-def test_tensorboard_shows_of_each_step_the_last_attempt(tmp_path):
+def test_tensorboard_shows_the_last_attempt_of_each_step(tmp_path):
     pytest.importorskip("tensorboard", reason="the tensorboard extra is not installed")
     for steps, loss in (((3, 4), 0.5), ((3,), 0.25)):
         with TensorBoardWriter(tmp_path) as board, MetricsWriter(tmp_path / "m.jsonl") as recorder:
@@ -214,7 +214,7 @@ def test_tensorboard_missing_is_a_clear_error(tmp_path, monkeypatch):
         TensorBoardWriter(tmp_path)
 
 
-def test_environment_of_a_run(tmp_path, monkeypatch):
+def test_the_environment_record_has_job_details_and_no_secrets(tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "77")
     monkeypatch.setenv("APPTAINER_CONTAINER", "/images/hpctrain.sif")
     monkeypatch.setenv("SECRET_TOKEN", "hunter2")
@@ -231,7 +231,7 @@ def test_environment_of_a_run(tmp_path, monkeypatch):
     assert facts["cores_of_rank_0"] >= 1
 
 
-def test_git_state(tmp_path):
+def test_the_git_state_has_the_commit_and_a_dirty_flag(tmp_path):
     def git(*arguments: str) -> None:
         identity = ("-c", "user.name=t", "-c", "user.email=t@example.org")
         subprocess.run(["git", "-C", tmp_path, *identity, *arguments], check=True,
@@ -266,7 +266,7 @@ def test_logs_append_and_warnings_of_rank_0_reach_stderr(tmp_path, capsys):
     assert errors == "hpctrain: writing failed: No space left on device\n" * 2
 
 
-def test_the_log_keeps_what_ended_a_rank(tmp_path, capsys):
+def test_the_log_records_the_exception_that_ended_a_rank(tmp_path, capsys):
     path = tmp_path / "rank-00000.log"
     with (
         pytest.raises(ValueError, match="planted"),
@@ -288,7 +288,7 @@ def test_a_log_that_cannot_be_reopened_warns_once_and_does_not_raise(tmp_path, c
     assert capsys.readouterr().err.count(f"hpctrain: {path}: ") == 1
 
 
-def test_other_ranks_are_silent(tmp_path, capsys):
+def test_ranks_other_than_0_log_only_to_their_file(tmp_path, capsys):
     with log_files.log_to_file(tmp_path / "rank-00003.log", rank=3, size=4, attempt=1) as logger:
         logger.warning("only in the file")
     assert capsys.readouterr().err == ""

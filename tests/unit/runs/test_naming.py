@@ -18,7 +18,7 @@ LONG = "resnet20-lr0.1-bs1024-wd5e-4-momentum0.9-cosine-seed1-topk-density0.01"
 @pytest.mark.parametrize(("stem", "name"), [
     ("my", "my"), ("my run", "my-run"), ("a.b_c-1", "a.b_c-1"), ("my run (2)", "my-run--2-"),
 ])  # fmt: skip
-def test_names_of_the_first_release_stay_so_that_its_runs_are_found(stem, name):
+def test_run_names_of_the_first_release_are_unchanged(stem, name):
     assert make_run_name(stem) == name
 
 
@@ -35,13 +35,13 @@ def test_names_of_the_first_release_stay_so_that_its_runs_are_found(stem, name):
         ("\udcff", "run-"),
     ],
 )
-def test_every_file_name_makes_a_name(stem, start):
+def test_every_file_name_gives_a_valid_run_name(stem, start):
     name = make_run_name(stem)
     assert re.match(RUN_NAME_RE, name)
     assert name.startswith(start)
 
 
-def test_different_files_make_different_runs():
+def test_different_file_names_give_different_run_names():
     stems = ["try", "_try", "__try", "数据", "数据2", "据数", f"{LONG}-a", f"{LONG}-b"]
     assert len({make_run_name(stem) for stem in stems}) == len(stems)
 

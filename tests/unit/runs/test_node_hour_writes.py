@@ -6,7 +6,7 @@ from hpctrain.runs import node_hours
 from hpctrain.runs.account.attempt_times import AttemptTimes
 
 
-def test_it_is_written_at_the_start_on_request_and_at_the_end(tmp_path, monkeypatch):
+def test_node_hours_are_written_at_the_start_on_request_and_at_the_end(tmp_path, monkeypatch):
     assert node_hours._WRITE_INTERVAL_S >= 30
     writes = queue.Queue()
     monkeypatch.setattr(node_hours, "_WRITE_INTERVAL_S", 3600)

@@ -55,7 +55,7 @@ def on_ranks(size: int, rank_main: Callable[[Communicator], Made]) -> list[Made]
         raise (error.__cause__ or error) from None
 
 
-def test_a_folder_is_free_again_after_a_run(tmp_path):
+def test_a_folder_is_unlocked_after_a_run(tmp_path):
     attempts = []
     for _ in range(2):
         start(tmp_path / "a", inside=lambda run: attempts.append(run.folder.attempt))
@@ -65,7 +65,7 @@ def test_a_folder_is_free_again_after_a_run(tmp_path):
 
 
 @pytest.mark.parametrize("out", ["a", "."])
-def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch, out):
+def test_a_launch_that_fails_early_leaves_no_folder(tmp_path, monkeypatch, out):
     cwd = tmp_path / "here"
     cwd.mkdir()
     monkeypatch.chdir(cwd)
@@ -88,7 +88,7 @@ def test_an_old_request_to_stop_does_not_stop_the_next_start(tmp_path):
     assert stop_files == [False]
 
 
-def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
+def test_resume_auto_skips_a_run_that_another_job_has_locked(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
         manifest, "find_latest_checkpoint", lambda folder, check: None
@@ -104,7 +104,7 @@ def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):
+def test_losing_the_lock_during_startup_raises_an_error(tmp_path):
     def lose(run: LockedRunFolder) -> None:
         next(run.folder.path.glob("claims/*/heartbeat")).unlink()
         while True:  # what a renewal just said holds for 2 s

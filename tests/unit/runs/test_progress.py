@@ -51,7 +51,7 @@ LINE = {
         ("none", TERMINAL, {"TERM": "xterm"}, "none"),
     ],
 )
-def test_choice_of_display(mode, terminal, variables, expected):
+def test_the_display_depends_on_mode_terminal_and_environment(mode, terminal, variables, expected):
     assert choose_progress_display(mode, terminal, variables) == expected
 
 
@@ -84,7 +84,9 @@ PTS, FILE, PIPE = "/dev/pts/0", "/home/me/out.log", "pipe:[1]"
         ("labelled", True, ("/dev/pts/9", PIPE), ("prterun", PTS, PTS, "--tag-output"), False),
     ],
 )
-def test_terminal_behind_the_launcher(tmp_path, case, launched, stream_path, launcher, shown):
+def test_the_terminal_is_detected_through_the_mpi_launcher(
+    tmp_path, case, launched, stream_path, launcher, shown
+):
     fake_process(tmp_path, "self", 50, "python", *stream_path)
     fake_process(tmp_path, "50", 40, "hydra_pmi_proxy", PIPE, PIPE)
     if launcher:
@@ -129,7 +131,7 @@ def test_a_real_terminal_is_found_with_its_size(tmp_path):
         ({"LC_ALL": "en_US.ISO-8859-1"}, False),
     ],
 )
-def test_utf8_locale_detection(variables, utf8):
+def test_a_utf8_locale_is_detected_from_the_environment(variables, utf8):
     assert terminal_output.is_utf8_locale(variables) == utf8
 
 
@@ -186,7 +188,7 @@ def test_posix_locale_gets_ascii_only():
     assert not shown("plain", {"LANG": "C.UTF-8"}).isascii(), "else this test proves nothing"
 
 
-def test_bar_moves_and_no_color_has_no_colours():
+def test_the_bar_is_colored_unless_no_color_is_set():
     variables = {"LANG": "C.UTF-8", "TERM": "xterm"}
     coloured = shown("bar", variables, TERMINAL)
     assert "\x1b[" in coloured
@@ -202,7 +204,7 @@ def test_width_comes_from_columns_then_terminal_then_120():
     assert make_console("plain", None, {}, Stream()).width == 120
 
 
-def test_none_shows_the_summary_only_and_other_ranks_nothing():
+def test_mode_none_prints_only_the_summary_and_other_ranks_print_nothing():
     text = shown("none", {})
     assert "run folder:" in text
     assert "step 1201" not in text
@@ -256,7 +258,7 @@ def test_replicas_have_a_separate_summary_row():
     assert not any("replica_" in name for name in rows)
 
 
-def test_formatting_of_steps_batches_and_events():
+def test_steps_batch_splits_and_events_are_formatted():
     assert format_progress_line(3, None, {}, None) == "step 3"
     assert format_batch_split(1024, 8) == "batch_global 1,024 = 8 ranks x 128"
     assert format_batch_split(10, 3) == "batch_global 10 = 3 ranks x 3 + 1"

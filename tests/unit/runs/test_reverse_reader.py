@@ -14,7 +14,9 @@ from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 @pytest.mark.parametrize("content", [
     b"", b"\n", b"a", b"a\n", b"a\nbb", b"\n\n", b"\na\r\n\nccc\n", b"long" * 10 + b"\nb\n",
 ])  # fmt: skip
-def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, block_bytes, content):
+def test_lines_are_read_in_reverse_order_with_their_offsets(
+    tmp_path, monkeypatch, block_bytes, content
+):
     monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(content)
@@ -25,7 +27,7 @@ def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, bl
 
 
 @pytest.mark.parametrize("block_bytes", [1, 3, 8, 1000])
-def test_a_rare_word_is_looked_for_in_the_end_of_the_file(tmp_path, monkeypatch, block_bytes):
+def test_a_search_can_be_limited_to_the_end_of_the_file(tmp_path, monkeypatch, block_bytes):
     monkeypatch.setattr(reverse_line_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(b"eval 1\nstep 2\neval 3\nstep 4\nstep 5\n")

@@ -43,7 +43,7 @@ def dead_pid() -> int:
     return child.pid
 
 
-def test_default_takes_the_next_free_number(base):
+def test_a_new_run_folder_gets_the_next_free_number(base):
     assert select_run_folder("digits", None, "never").folder.path == base / "digits-001"
     (base / "digits-041").mkdir()
     (base / "digits-041b").mkdir()
@@ -69,7 +69,7 @@ def test_simultaneous_starts_get_different_folders(base):
     assert len(set(folders)) == 16
 
 
-def test_out_never(base, tmp_path):
+def test_out_accepts_a_new_folder_and_refuses_unrelated_content(base, tmp_path):
     assert select_run_folder("x", tmp_path / "a" / "b", "never").folder.path == tmp_path / "a" / "b"
     assert select_run_folder("x", tmp_path / "a" / "b", "never").note.startswith("new run"), (
         "still empty"
@@ -85,7 +85,7 @@ def test_out_never(base, tmp_path):
                 select_run_folder("x", other, resume)
 
 
-def test_a_start_corrected_after_its_first_error_takes_the_same_folder(tmp_path):
+def test_a_run_that_failed_before_its_first_step_can_reuse_its_folder(tmp_path):
     run = RunFolder(tmp_path / "a")
     run.write_startup_files("seed = 0\n", {})
     with pytest.raises(UsageError, match="already holds a run|still running"):
@@ -98,7 +98,7 @@ def test_a_start_corrected_after_its_first_error_takes_the_same_folder(tmp_path)
         select_run_folder("x", run.path, "never")
 
 
-def test_out_auto(base, tmp_path):
+def test_resume_auto_with_out_resumes_only_if_there_is_a_checkpoint(base, tmp_path):
     fresh = select_run_folder("x", tmp_path / "a", "auto")
     assert (fresh.resumes, fresh.folder.attempt) == (False, 1)
     make_run(tmp_path / "a", "failed", checkpoint=False)
@@ -111,14 +111,14 @@ def test_out_auto(base, tmp_path):
     assert "attempt 3" in third.note
 
 
-def test_a_start_killed_at_once_does_not_block_its_successor(tmp_path):
+def test_a_folder_with_only_a_log_does_not_block_the_next_launch(tmp_path):
     run = RunFolder(tmp_path / "a")
     run.rank_log_path(0).parent.mkdir(parents=True)
     run.rank_log_path(0).touch()
     assert not select_run_folder("x", run.path, "auto").resumes
 
 
-def test_checkpoints_alone_are_a_run(tmp_path):
+def test_a_folder_with_only_checkpoints_can_be_resumed(tmp_path):
     """Only checkpoints remain of a backup, or of a folder removed during the last write."""
     run = make_run(tmp_path / "a")
     for path in run.path.iterdir():
@@ -144,7 +144,7 @@ def test_a_run_whose_checkpoints_are_gone_is_not_restarted_over_its_metrics(tmp_
         select_run_folder("x", run.path, "auto")
 
 
-def test_a_start_that_was_killed_before_its_first_file_can_be_made_again(tmp_path):
+def test_a_folder_with_only_a_lease_and_logs_starts_a_new_run(tmp_path):
     (tmp_path / "a" / "claims" / "00000001").mkdir(parents=True)
     (tmp_path / "a" / "logs").mkdir()
     assert select_run_folder("x", tmp_path / "a", "auto").note.startswith("new run")
@@ -153,7 +153,7 @@ def test_a_start_that_was_killed_before_its_first_file_can_be_made_again(tmp_pat
         select_run_folder("x", tmp_path / "b", "auto")
 
 
-def test_auto_takes_the_newest_unfinished(base):
+def test_resume_auto_picks_the_newest_unfinished_run(base):
     make_run(base / "x-001")
     make_run(base / "x-002", "failed")
     make_run(base / "x-003", "stopped", checkpoint=False)
@@ -168,8 +168,8 @@ def test_auto_takes_the_newest_unfinished(base):
     assert "nothing unfinished" in new.note
 
 
-def test_a_killed_run_is_continued_and_a_living_one_is_not(base):
-    """By status.json alone, as a release without leases wrote it."""
+def test_a_killed_run_is_resumed_and_a_running_one_is_refused(base):
+    """Only status.json is available, as in releases without leases."""
     run = make_run(base / "x-001", "running")
     as_of(run, pid=dead_pid(), format=None)
     assert select_run_folder("x", None, "auto").folder.path == run.path
@@ -189,7 +189,7 @@ def test_a_killed_run_is_continued_and_a_living_one_is_not(base):
         sleeper.wait()
 
 
-def test_resume_of_a_named_folder(base, tmp_path):
+def test_resuming_a_named_folder_needs_a_checkpoint_and_no_other_out(base, tmp_path):
     run = make_run(tmp_path / "a")
     assert select_run_folder("x", None, str(run.path)).resumes
     assert select_run_folder("x", run.path, str(run.path)).resumes
@@ -199,7 +199,7 @@ def test_resume_of_a_named_folder(base, tmp_path):
         select_run_folder("x", None, str(tmp_path / "absent"))
 
 
-def test_a_place_that_cannot_be_written_is_named(tmp_path):
+def test_an_unwritable_output_path_is_named_in_the_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(WriteError, match=r"file/a: Not a directory.*--out") as caught:
         select_run_folder("x", tmp_path / "file" / "a", "never")
@@ -211,7 +211,7 @@ def test_a_place_that_cannot_be_written_is_named(tmp_path):
 
 
 @needs_permissions
-def test_a_folder_without_permission(tmp_path):
+def test_a_folder_without_write_permission_raises_a_write_error(tmp_path):
     tmp_path.chmod(0o500)
     with pytest.raises(WriteError, match="Permission denied"):
         select_run_folder("x", None, "never", base=tmp_path / "runs")
@@ -269,7 +269,7 @@ def test_a_disk_that_fails_does_not_end_the_run_but_is_logged(tmp_path, monkeypa
     assert run.config.read_text() == "x = 1\n", "the next start finds the run's configuration"
 
 
-def test_a_status_of_a_newer_hpctrain_stops_the_start(tmp_path):
+def test_a_status_file_of_a_newer_release_is_refused(tmp_path):
     run = make_run(tmp_path / "a")
     assert json.loads((run.path / "status.json").read_text())["format"] == 1
     as_of(run, format=2, state={"renamed": "and restructured"})
@@ -289,7 +289,7 @@ def test_a_folder_with_nothing_but_a_lease_is_new(tmp_path):
     assert not select_run_folder("x", tmp_path / "a", "never").resumes
 
 
-def test_write_durably_leaves_the_old_content_when_it_fails(tmp_path):
+def test_write_atomic_replaces_the_content_and_leaves_no_temporary_file(tmp_path):
     path = tmp_path / "x"
     write_atomic(path, b"old")
     path.chmod(0o644)
@@ -300,7 +300,7 @@ def test_write_durably_leaves_the_old_content_when_it_fails(tmp_path):
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_status_text(tmp_path):
+def test_status_shows_progress_metrics_checkpoint_and_exit_code(tmp_path):
     run = make_run(tmp_path / "a")
     with MetricsWriter(run.metrics) as recorder:
         recorder.write("step", 90, loss=0.5, samples_per_s=5321.0)
@@ -351,7 +351,7 @@ def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
     )
 
 
-def test_status_of_killed_and_of_distant_runs(tmp_path):
+def test_status_distinguishes_a_killed_run_from_one_on_another_host(tmp_path):
     run = make_run(tmp_path / "a", "running")
     as_of(run, pid=dead_pid(), step=101)  # beyond its checkpoint
     text = status_text.format_status(run.path)
@@ -361,7 +361,7 @@ def test_status_of_killed_and_of_distant_runs(tmp_path):
     assert "running at its last update" in status_text.format_status(run.path)
 
 
-def test_a_start_is_seen_and_can_be_stopped_before_its_first_step(tmp_path):
+def test_a_starting_run_is_shown_and_can_be_stopped_before_its_first_step(tmp_path):
     """Minutes can pass until all data are loaded."""
     run = make_run(tmp_path / "a", attempt=1)
     as_of(run, pid=dead_pid())
@@ -390,7 +390,7 @@ def test_stop_writes_the_file_only_for_a_running_run(tmp_path):
     assert not run.stop_request_file.exists()
 
 
-def test_unknown_runs_name_those_nearby(tmp_path):
+def test_an_unknown_run_gets_a_list_of_nearby_runs(tmp_path):
     make_run(tmp_path / "runs" / "x-001")
     make_run(tmp_path / "runs" / "x-002")
     for action in (status_text.format_status, status_text.request_stop, status_text.tail_log):
@@ -400,7 +400,7 @@ def test_unknown_runs_name_those_nearby(tmp_path):
         status_text.format_status(tmp_path / "runs")
 
 
-def test_logs(tmp_path):
+def test_logs_shows_the_last_lines_of_a_rank_or_lists_the_available_ranks(tmp_path):
     run = make_run(tmp_path / "a")
     run.rank_log_path(0).write_text("".join(f"line {n}\n" for n in range(100)))
     run.rank_log_path(3).write_text("three\n")
@@ -410,7 +410,7 @@ def test_logs(tmp_path):
         status_text.tail_log(run.path, 1)
 
 
-def test_a_file_or_link_that_lies_in_the_way_is_not_written_to(tmp_path):
+def test_write_atomic_does_not_follow_a_link_at_its_temporary_path(tmp_path):
     thesis = tmp_path / "thesis.tex"
     thesis.write_text("three years of work")
     way = tmp_path / f"status.json.tmp-{os.getpid()}"

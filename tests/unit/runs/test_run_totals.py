@@ -46,7 +46,7 @@ def assert_reported(summary, folder):
 
 
 @pytest.mark.slow
-def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
+def test_totals_cover_all_attempts_of_a_stopped_and_resumed_run(train, tmp_path):
     stopped = train(40, walltime_s=0.001)
     assert 0 < stopped.steps < 40
     assert_reported(stopped, tmp_path)
@@ -69,7 +69,7 @@ def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
     assert_reported(longer, tmp_path)
 
 
-def test_a_killed_attempt_is_estimated_from_its_step_lines(tmp_path):
+def test_totals_of_a_killed_attempt_are_estimated_from_its_step_lines(tmp_path):
     path = tmp_path / "metrics.jsonl"
     with MetricsWriter(path) as recorder:
         recorder.write("step", 10, bytes_sent_inter=1)

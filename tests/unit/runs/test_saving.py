@@ -125,7 +125,7 @@ def bump_format(path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["checkpoints/step-00000006/manifest.json", "status.json", *FORMATS]
 )
-def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
+def test_a_folder_of_a_newer_release_is_refused_and_left_unchanged(tmp_path, name):
     run = tmp_path / "run"
     train(run)
     bump_format(run / name)
@@ -142,7 +142,7 @@ def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
 
 
 @pytest.mark.parametrize(("name", "bump_format"), [("state.json", 6), ("rank-00000.json", 2)])
-def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, bump_format):
+def test_a_checkpoint_file_of_a_newer_format_is_refused(tmp_path, name, bump_format):
     run = tmp_path / "run"
     train(run)
     rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": bump_format})
@@ -152,7 +152,7 @@ def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, bump_forma
     assert content_of(run) == before
 
 
-def test_a_state_that_only_a_newer_hpctrain_knows_is_not_dropped(tmp_path):
+def test_unknown_checkpoint_state_is_refused_rather_than_dropped(tmp_path):
     run = tmp_path / "run"
     train(run)
 
@@ -174,7 +174,7 @@ def rewrite(folder: Path, name: str, change: Any) -> None:
     manifest.write_manifest(folder, body["step"], body["size"], files)
 
 
-def test_a_configuration_of_a_newer_hpctrain_names_it_before_its_keys(tmp_path):
+def test_a_newer_configuration_format_is_reported_before_unknown_keys(tmp_path):
     path = tmp_path / "config.toml"
     path.write_text(add_version_header("new_key = 1\n").replace("format 1", "format 2"))
     with pytest.raises(NewerFormatError, match=r"config.toml: written by a newer hpctrain"):
@@ -215,7 +215,7 @@ def test_status_describes_a_damaged_status_file(tmp_path, content, problem):
     assert caught.value.exit_code == 65
 
 
-def test_a_manifest_is_judged_by_its_version_before_its_hash(tmp_path):
+def test_a_manifests_version_is_checked_before_its_hash(tmp_path):
     path = tmp_path / manifest.MANIFEST_FILE
     path.write_text(json.dumps({"format": manifest.FORMAT, "version": 2, "digests": []}))
     with pytest.raises(NewerFormatError, match="format 2"):

@@ -80,7 +80,7 @@ def test_equal_tensors_are_written_once_by_different_nodes_and_read_once(tmp_pat
 
 @pytest.mark.parametrize("key", ["hybrid/w", "sync/center", "table/0", "table/3"])
 @pytest.mark.parametrize("odd_rank", [0, 3])
-def test_a_copy_that_has_drifted_is_still_restored_exactly(tmp_path, key, odd_rank):
+def test_a_shared_tensor_that_differs_on_one_rank_is_restored_exactly(tmp_path, key, odd_rank):
     def states(rank):
         parts = make_states(rank, 6, 2)
         part, name = key.split("/")
@@ -92,7 +92,7 @@ def test_a_copy_that_has_drifted_is_still_restored_exactly(tmp_path, key, odd_ra
 
 
 @pytest.mark.parametrize(("size", "width"), [(6, 2), (8, 4), (3, 3), (2, 1), (12, 3), (1, 1)])
-def test_another_layout_gets_means_and_sums_and_reads_each_byte_once(
+def test_resharding_averages_or_sums_state_and_reads_each_byte_once(
     tmp_path, read_elements, size, width
 ):
     path = save(tmp_path, 8, lambda rank: make_states(rank, 8, 2))
@@ -193,7 +193,7 @@ def test_a_compact_checkpoint_is_suggested_only_where_it_saves_much(exact, compa
 
 
 @pytest.mark.parametrize(("size", "width"), [(1, 1), (3, 1), (6, 3)])
-def test_a_resize_reads_each_tensor_on_use(size, width, tmp_path, read_elements):
+def test_resizing_loads_tensors_lazily_with_the_same_result(size, width, tmp_path, read_elements):
     def states(rank, size, width):
         parts = make_states(rank, size, width)
         shard = Placed(vector(700)[slice(*shard_bounds(N, rank, size))], "shard")
@@ -216,7 +216,7 @@ def test_a_resize_reads_each_tensor_on_use(size, width, tmp_path, read_elements)
     assert on_ranks(size, body) == [mean.tolist()] * size
 
 
-def test_ranks_that_use_different_tensors_do_not_average_them(tmp_path):
+def test_ranks_that_request_different_tensors_get_an_error(tmp_path):
     def body(comm):
         parts = load_checkpoint_states(path, comm.rank, 2, make_states(comm.rank, 2, 1), LAZY, comm)
         with pytest.raises(RuntimeError, match="others another tensor"):

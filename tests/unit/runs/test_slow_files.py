@@ -22,7 +22,7 @@ from tests.support.golden_run import MLP, step_losses
 
 
 @pytest.mark.parametrize("stuck", ["status.json", "metrics.jsonl"])
-def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
+def test_no_training_step_waits_for_a_slow_file_write(tmp_path, monkeypatch, stuck):
     """A write begins in the first steps and ends only after the last one has been taken."""
     began, trained, in_time = threading.Event(), threading.Event(), []
     real_step = RunLogger.log_step
@@ -70,7 +70,7 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
 
 
 def test_late_writes_of_a_lost_node_do_not_reach_the_metrics_file(tmp_path):
-    """Its pages go to the old places of the file that it had open."""
+    """Its cached pages are flushed to the old offsets of the file that it had open."""
     path = tmp_path / "metrics.jsonl"
     with MetricsWriter(path) as recorder:
         for step in range(1, 6):

@@ -18,7 +18,7 @@ def entry_of(content):
 
 
 @pytest.mark.parametrize("metadata", [None, {"format": "pt"}])
-def test_a_file_has_the_bytes_that_the_library_writes(tmp_path, metadata):
+def test_the_file_is_byte_identical_to_that_of_safetensors(tmp_path, metadata):
     tensors = {
         "mask": torch.tensor([True, False, True]),
         'größe "a"': torch.arange(3).bfloat16(),
@@ -31,7 +31,7 @@ def test_a_file_has_the_bytes_that_the_library_writes(tmp_path, metadata):
     assert entry == manifest.hash_file(tmp_path / "file")
 
 
-def test_the_library_reads_types_of_equal_width(tmp_path):
+def test_safetensors_reads_a_file_with_different_dtypes_of_equal_size(tmp_path):
     dtypes = (torch.complex64, torch.int64, torch.float64, torch.float8_e5m2, torch.int8)
     tensors = {str(dtype): torch.arange(3.0).to(dtype) for dtype in dtypes}
     write_safetensors(tmp_path / "file", tensors)

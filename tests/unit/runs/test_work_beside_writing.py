@@ -41,7 +41,7 @@ def test_a_diverged_state_leaves_all_checkpoints_as_they_are(tmp_path, monkeypat
     assert sorted(os.listdir(tmp_path)) == ["step-00000001", "step-00000002"]
 
 
-def test_a_check_that_ends_after_the_writing_still_prevents_the_commit(tmp_path, monkeypatch):
+def test_a_nan_check_that_ends_after_the_write_still_prevents_the_commit(tmp_path, monkeypatch):
     written = threading.Event()
     write_snapshot = checkpointer.write_snapshot
 
@@ -55,7 +55,9 @@ def test_a_check_that_ends_after_the_writing_still_prevents_the_commit(tmp_path,
     assert not os.listdir(tmp_path)
 
 
-def test_each_previous_file_is_evicted_once_and_a_refusal_does_no_harm(tmp_path, monkeypatch):
+def test_old_files_are_evicted_from_the_page_cache_once_and_errors_are_ignored(
+    tmp_path, monkeypatch
+):
     inodes = []
 
     def refuse(descriptor, *_):

@@ -23,7 +23,9 @@ ROWS = [(2, 2), (3, 0), (3, 2), (1, 1), (9, 9), (0, 3), (2, 1), (2, 2), (1, 1)]
 
 @pytest.mark.parametrize(("batch_elements", "owner"), [(1, None), (1000, (1, 0))])
 @pytest.mark.parametrize("device", [torch.device("cpu"), GPU], ids=str)
-def test_each_matrix_comes_back_changed_without_a_wait(device, batch_elements, owner, monkeypatch):
+def test_owners_transform_whole_matrices_and_return_the_shards_without_a_host_sync(
+    device, batch_elements, owner, monkeypatch
+):
     """As after balancing, a given owner also gets matrices of which it holds nothing."""
     wholes = torch.arange(3.0 * sum(map(sum, ROWS))).view(-1, 3).split(list(map(sum, ROWS)))
 

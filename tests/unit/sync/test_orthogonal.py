@@ -109,14 +109,14 @@ def test_each_matrix_is_orthogonalized_once_as_the_formula_says(
     assert np.linalg.norm(results[0] - expected) < 0.02 * np.linalg.norm(expected)  # bfloat16
 
 
-def test_both_directions_are_rounded_as_the_formula_says():
+def test_a_4_bit_round_matches_the_formula_with_quantization_in_both_directions():
     (result, *_) = run_threads(3, lambda comm: Replica(comm, range(3)).train(range(6)))
     errors = [np.abs(result - formula(3, q)) for q in (int4_round_trip, lambda x: x)]
     np.testing.assert_allclose(errors[0][275:295], 0.0, atol=1e-6)
     assert np.median(errors[0]) < 0.1 * np.median(errors[1])
 
 
-def test_a_resume_has_the_same_bits_and_the_momentum_exists_once():
+def test_a_resume_is_bitwise_identical_and_the_momentum_is_sharded_without_copies():
     def program(comm):
         first, second = (Replica(comm, [0, 0, 1, 1, 2, 2]) for _ in range(2))
         first.train(range(3))
@@ -147,7 +147,7 @@ def test_nan_on_one_replica_stops_all():
 
 
 @pytest.mark.parametrize("scale", [0.0, 1e-12, 1e6])
-def test_the_norm_is_kept_at_any_scale(scale):
+def test_orthogonalization_keeps_the_norm_at_any_scale(scale):
     matrix = scale * torch.randn(9, 5, generator=torch.Generator().manual_seed(0))
     before = float(matrix.double().norm())
     orthogonal.orthogonalize(matrix)
@@ -157,7 +157,9 @@ def test_the_norm_is_kept_at_any_scale(scale):
 @pytest.mark.parametrize(
     ("replicas", "every", "lr"), [(1, 32, 1.5), (4, 20, 1.98), (32, 4, 3.0), (1024, 3, 3.45)]
 )
-def test_the_fixed_rule_follows_the_number_of_replicas(replicas, every, lr, tmp_path):
+def test_the_fixed_rule_sets_period_and_outer_rate_by_the_number_of_replicas(
+    replicas, every, lr, tmp_path
+):
     run = load_config(None, ['sync=[{kind="ortholoco", rule="fixed"}]']).run
     (tmp_path / "saved.toml").write_text(config_to_toml(run))
     assert load_config(tmp_path / "saved.toml").run == run
@@ -177,12 +179,12 @@ def test_the_fixed_rule_follows_the_number_of_replicas(replicas, every, lr, tmp_
         ('kind="diloco", outer={kind="orthogonal"}', 'set wire_dtype = "int4"'),
     ],
 )
-def test_keys_that_do_not_fit_are_refused(keys, message):
+def test_incompatible_settings_are_refused(keys, message):
     with pytest.raises(ConfigError, match=message):
         load_config(None, [f"sync=[{{{keys}}}]", "exchange.scope=node"])
 
 
-def test_top_k_rounds_that_send_more_than_4_bits_are_named_before_the_job():
+def test_topk_rounds_that_send_more_than_4_bit_rounds_get_a_warning():
     run = load_config(None, ['sync=[{kind="sparseloco"}]']).run
     assert job_layout_warnings(run, nodes=16, ranks_per_node=2) == []
     (warning,) = job_layout_warnings(run, nodes=32, ranks_per_node=2)

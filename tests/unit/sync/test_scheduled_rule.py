@@ -238,6 +238,6 @@ def test_a_run_keeps_its_rule_unless_its_settings_name_one(before, after, is_sch
     ],
     ids=["an early head", "a layer like the head", "layers like the positions", "three dimensions"],
 )
-def test_which_matrices_are_orthogonalized(layers, positions):
+def test_hidden_matrices_are_orthogonalized_but_embeddings_and_heads_are_not(layers, positions):
     matrices = find_hidden_matrices(FlatModel(nn.ModuleList(layers())), scheduled=True)
     assert [matrix.position for matrix in matrices] == positions

@@ -110,7 +110,7 @@ def train(rules, replica_of, node_of=None, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("replica_of", [PAIRS, [0, 1, 1, 0, 1], [0, 1, 1]], ids=str)
 @pytest.mark.parametrize("name", RULES)
-def test_replicas_of_several_ranks_end_as_those_of_one(name, replica_of):
+def test_replicas_of_several_ranks_match_replicas_of_one_rank(name, replica_of):
     expected = train(RULES[name], [0, 1])
     np.testing.assert_allclose(expected[0, 1], expected[:, 0].mean(0), atol=1e-6)
     np.testing.assert_allclose(train(RULES[name], replica_of), expected[replica_of], atol=1e-6)
@@ -119,7 +119,7 @@ def test_replicas_of_several_ranks_end_as_those_of_one(name, replica_of):
 @pytest.mark.slow
 @pytest.mark.parametrize("nccl", [True, False], ids=["nccl", "mpi"])
 @pytest.mark.parametrize("name", ["diloco", "leader", "whole vector", *BY_SHARD])
-def test_a_gpu_ends_as_a_cpu(name, nccl, monkeypatch):
+def test_rounds_on_a_gpu_match_the_cpu(name, nccl, monkeypatch):
     """Two replicas share a node, and the third has a surplus rank."""
     layout = [0, 0, 1, 1, 2, 2, 2], [0, 0, 0, 0, 1, 1, 1]
     run = partial(train, (RULES | BY_SHARD)[name], *layout)
@@ -143,7 +143,7 @@ def test_an_unknown_backend_is_refused(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["diloco", "sparseloco", "leader"])
-def test_the_state_exists_once_per_replica(name):
+def test_the_rule_state_is_sharded_over_the_ranks_of_a_replica(name):
     def sizes(comm):
         state = Replica(comm, (RULES | BY_SHARD)[name], [0, 0, 0, 1, 1, 1]).sync.rules.state()
         return max(placed.tensor.numel() for placed in state.tensors.values())
@@ -151,7 +151,7 @@ def test_the_state_exists_once_per_replica(name):
     assert sum(run_threads(6, sizes)) == 2 * (160 if name == "leader" else 150)
 
 
-def test_a_replica_with_nan_in_one_shard_takes_the_whole_leader():
+def test_a_replica_with_nan_in_one_shard_copies_all_weights_of_the_leader():
     def program(comm):
         replica = Replica(comm, [Leader(every=1)], PAIRS)
         if comm.rank > 1:
@@ -173,7 +173,7 @@ def test_a_replica_with_nan_in_one_shard_takes_the_whole_leader():
     ],
     ids=lambda rule: rule.kind,
 )
-def test_rounding_to_bfloat16_is_no_change_at_a_learning_rate_of_zero(rule):
+def test_bfloat16_rounding_does_not_move_the_center_at_a_zero_learning_rate(rule):
     def program(comm):
         replica = Replica(comm, [rule], PAIRS, dtype=torch.bfloat16)
         before = replica.train(4)
@@ -214,7 +214,7 @@ def test_an_exception_on_one_rank_neither_blocks_nor_loses_the_replica(others_wa
     run_threads(4, program)
 
 
-def test_weights_that_one_rank_has_changed_come_back_after_an_average():
+def test_each_rank_gets_its_own_weights_back_after_a_temporary_average():
     def program(comm):
         replica = Replica(comm, RULES["diloco"], PAIRS)
         replica.model[0].bias.data += comm.rank
@@ -274,7 +274,7 @@ def test_the_memory_for_sparse_messages_does_not_grow_with_the_replicas(monkeypa
 
 
 @pytest.mark.parametrize("node_of", [[0, 0, 0], [0, 0, 1, 1, 1]], ids=str)
-def test_a_sum_passes_through_a_small_window_in_blocks(node_of, monkeypatch):
+def test_a_sum_larger_than_the_shared_memory_window_is_correct(node_of, monkeypatch):
     monkeypatch.setattr(hierarchical_allreduce, "_WINDOW_BYTES", 64)
 
     def program(comm):

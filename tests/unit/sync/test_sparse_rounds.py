@@ -22,7 +22,7 @@ def test_the_default_keys_give_an_outer_learning_rate_of_exactly_one():
 
 
 @pytest.mark.parametrize(("density", "decay"), [(1 / 64, 0.95), (1 / 64, 0.85), (1 / 8, 0.8)])
-def test_the_outer_learning_rate_makes_up_for_the_decay(density, decay):
+def test_the_outer_learning_rate_compensates_for_the_residual_decay(density, decay):
     random, n = np.random.default_rng(0), 4096
     residual, sent, total = (np.zeros(n, np.float32) for _ in range(3))
     for _ in range(800):

@@ -111,7 +111,7 @@ def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
 
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", RULES)
-def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
+def test_a_sync_round_sends_the_predicted_bytes(name: str, node_of: list[int]) -> None:
     config, sent = RULES[name]
     config = config.model_copy(update={"measure_every": 0} if "gossip" in name else {})
     short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
@@ -121,7 +121,7 @@ def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
+def test_an_int4_sync_round_sends_the_predicted_bytes(node_of: list[int]) -> None:
     rule, chunks = Average(every=1, wire_dtype="int4"), 16
     short, long = (bytes_per_round(rule, node_of, chunks * n * CHUNK) for n in (1, 2))
     assert long - short == full_vectors(2)(node_of) * chunks * (SCALE_BYTES + CODE_BYTES)
@@ -130,7 +130,7 @@ def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["direction", "projection"])
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
+def test_a_fedaware_round_sends_the_predicted_bytes(form: str, node_of: list[int]) -> None:
     """An all-to-all, an all-gather, and for the projection an average."""
     config = FedAware(every=1, form=form)  # type: ignore[arg-type]
     short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
@@ -141,7 +141,7 @@ def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
+def test_a_qsparse_round_sends_the_predicted_bytes(node_of: list[int]) -> None:
     """Every replica's picked entries pass all edges of a ring but one, 4 bytes each."""
     config, rows = Qsparse(every=1, density=0.1), ring(node_of) * len(node_of)
     short, long = (bytes_per_round(config, node_of, n) for n in (SHORT, LONG))
@@ -152,8 +152,8 @@ def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", ["leader", "elastic", "downpour"])
-def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> None:
-    """A pull takes one vector; a centre's exchange brings all pieces of it and takes all back."""
+def test_an_asynchronous_exchange_sends_the_predicted_bytes(name: str, node_of: list[int]) -> None:
+    """A pull transfers one vector. An exchange with the center transfers one in each direction."""
     config: RuleTable = {
         "leader": Leader(every=2, asynchronous=True),
         "elastic": Elastic(every=2, asynchronous=True),

@@ -58,7 +58,7 @@ def test_a_period_in_seconds_restarts_at_every_launch():
     assert run_threads(2, body) == [[False, True, False]] * 2
 
 
-def test_replicas_sync_at_once_after_a_change_of_the_unit():
+def test_replicas_sync_at_once_when_the_period_changes_from_seconds_to_steps():
     def body(comm):
         first, payload = build_rule(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
         assert step(first, payload, ElapsedStepsAndTime(500, 0.0, seconds=7200.0))
@@ -163,7 +163,7 @@ def positions_after_rounds(config, rates):
 
 
 def test_slowmo_uses_the_mean_learning_rate_of_the_round():
-    """A round of 0.4 in all, after one that ends in a short batch: 0.1 * (1 + 0.5 * 1) * 4."""
+    """The rates of each round sum to 0.4, so the second round moves by 0.4 * (1 + 0.5)."""
     first, second = positions_after_rounds(
         Average(every=4, outer=SlowMo()), [0.13, 0.13, 0.13, 0.01] + 4 * [0.1]
     )
@@ -221,7 +221,7 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
     assert result[0] == result[2] != result[1] == result[3]
 
 
-def test_an_old_leader_pulls_nobody_after_regrouping():
+def test_the_previous_leader_is_forgotten_after_regrouping():
     def body(comm):
         config = Leader(every=4, drip=0.5)
         first, payload = build_rule(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
@@ -272,7 +272,7 @@ def test_an_attention_mask_is_not_synchronized(config):
 
 
 @pytest.mark.parametrize("turns", [1, 4], ids=["equal speeds", "a slow one"])
-def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
+def test_downpour_does_not_push_batch_norm_variances_below_the_observed_ones(turns):
     def body(comm):
         layer = nn.BatchNorm1d(1)
         rule, payload = build_rule(comm, layer, Downpour(every=10))
@@ -290,7 +290,7 @@ def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
     assert min(run_threads(2, body)) > 0.007  # of 0.01
 
 
-def test_a_score_keeps_its_losses_to_the_last_bit():
+def test_the_election_score_is_restored_bitwise():
     def body(comm):
         first, later = TrainLossElectionScore(comm, 3), TrainLossElectionScore(comm, 3)
         for loss in (1 / 3, 0.1, 2 / 7, 5 / 11):

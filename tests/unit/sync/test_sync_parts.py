@@ -43,7 +43,7 @@ def inter_bytes(size, node_of, act, replica_of=None):
 
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 1, 2, 3], [0, 0, 1, 1], [0, 1, 0, 1, 2, 2]])
 class TestBytes:
-    def test_an_average_sends_twice_a_leader(self, node_of):
+    def test_averaging_sends_twice_the_bytes_of_a_leader_broadcast(self, node_of):
         size, nodes = len(node_of), max(node_of) + 1
         mean = inter_bytes(size, node_of, lambda members, x: members.mean(x))
         lead = inter_bytes(size, node_of, lambda members, x: members.broadcast(x, size - 1))
@@ -125,7 +125,7 @@ def test_one_peer_rounds_average_exactly(size):
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 6), st.integers(1, 5), st.integers(0, 2**32 - 1))
-def test_least_norm_is_optimal(count, dimension, seed):
+def test_the_convex_weights_give_the_point_of_minimum_norm(count, dimension, seed):
     """At the point p of least norm <p, v_i> >= |p|^2 for all i."""
     v = np.random.default_rng(seed).normal(size=(count, dimension))
     w = min_norm_convex_weights(v @ v.T, tolerance=1e-9, max_iters=20_000)
@@ -163,7 +163,7 @@ def elect(losses, vectors, **keys):
         ([[0.0, 0.0], [0.0, 0.0], [0.0, 0.0]], [0.0, 0.0]),
     ],
 )
-def test_a_replica_without_samples_does_not_stop_the_common_direction(form, moves, common):
+def test_fedaware_still_moves_when_a_replica_has_no_samples(form, moves, common):
     length = 7 / 3  # mean of |delta|, and as it happens <v, d> / <d, d> with v = (1, 4/3)
 
     def body(comm):
@@ -191,7 +191,7 @@ def test_the_leader_keeps_its_parameters_bit_by_bit():
 
 
 @pytest.mark.parametrize(("lr", "pull"), [(0.05, 0.3), (0.1, 0.6), (0.4, 0.6)])
-def test_a_pull_falls_with_the_schedule_and_is_never_more_than_it_was_set_to(lr, pull):
+def test_the_pull_decays_with_the_learning_rate_and_never_exceeds_its_setting(lr, pull):
     """A scaled learning rate may exceed lr.base; a pull above 1 would overshoot the leader."""
     assert Leader(pull=0.6, pull_follows_lr=True).pull_at(lr, 0.1) == pytest.approx(pull)
 
@@ -204,7 +204,7 @@ def test_a_diverged_replica_never_leads_and_is_recovered(odd):
     assert by_parameters[0] == ([2.0], 1)
 
 
-def test_ties_are_broken_alike_everywhere_and_not_always_for_the_same():
+def test_all_ranks_break_an_election_tie_alike_and_the_seed_decides_the_winner():
     leaders = set()
     for seed in range(20):
         config = Leader(every=1)
@@ -257,7 +257,7 @@ def test_images_are_still_sent_to_a_gpu_as_bytes_with_a_probe():
     assert torch.equal(rest.to_model_inputs(inputs), rest.batch(np.arange(40), 0)[0])
 
 
-def test_momentum_is_reset_in_sync_rounds_and_not_by_the_drip():
+def test_momentum_is_reset_in_sync_rounds_but_not_by_the_pull_between_them():
     def body(comm):
         flat = FlatModel(nn.Linear(2, 1, bias=False, dtype=torch.float64))
         flat.params_P.add_(comm.rank)

@@ -29,7 +29,7 @@ def test_rules_match_their_textbook_formulas(name, size):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 8])
-def test_two_levels(size):
+def test_two_level_averaging_matches_its_reference_formula(size):
     run_threads(
         size, rules.two_level_averaging_equals_textbook, node_of=[rank // 2 for rank in range(size)]
     )

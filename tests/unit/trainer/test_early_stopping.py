@@ -100,7 +100,7 @@ def test_metrics_do_not_depend_on_the_number_of_ranks(tmp_path, monkeypatch):
     assert metrics[1] == pytest.approx(metrics[0], rel=1e-9)
 
 
-def test_metrics_take_what_a_model_predicts(tmp_path):
+def test_custom_metrics_accept_padded_half_precision_predictions(tmp_path):
     """Sequences of unequal length, in half precision, in a class of the user's."""
     data = {"kind": "users:rows", "collate": "users:padded", "task": "language"}
     tables = {
@@ -137,7 +137,7 @@ def test_the_best_model_is_kept_across_a_resume(tmp_path):
     assert same == (best["step"] == 40)
 
 
-def test_what_is_not_finite_is_recorded_and_never_the_best(tmp_path):
+def test_a_non_finite_metric_is_recorded_but_never_counts_as_the_best(tmp_path):
     outcome, rows = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="endless")
     assert outcome.results["endless"] == float("inf")
     assert {line["metrics"]["endless"] for line in rows} == {None}
@@ -169,7 +169,7 @@ def test_a_best_model_that_a_killed_run_did_not_write_is_written_by_the_next_sta
     assert all(torch.equal(metrics[name], expected[name]) for name in expected)
 
 
-def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
+def test_changing_the_keep_best_metric_resets_the_best_model(tmp_path):
     train(tmp_path / "run", 1, 20, lr=0.001, keep_best="accuracy")
     _, rows = train(tmp_path / "run", 1, 40, "auto", lr=0.001, keep_best="loss")
     assert (rows[-1]["best"], rows[-1]["best_step"]) == (rows[-1]["loss"], 40)
@@ -186,13 +186,13 @@ def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
         ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
     ],
 )
-def test_a_mistake_is_named_before_the_first_step(evaluate, message, tmp_path):
+def test_invalid_evaluation_settings_are_refused_before_the_first_step(evaluate, message, tmp_path):
     with pytest.raises(RankError, match=message):
         train(tmp_path / "run", 1, 5, **evaluate)
     assert not lines(tmp_path / "run")
 
 
-def test_metrics_are_names_and_numbers_and_a_mistake_at_the_end_costs_no_step(tmp_path):
+def test_a_metric_that_returns_no_dictionary_fails_the_run_without_losing_steps(tmp_path):
     with pytest.raises(RankError, match="returned str; it must return a dictionary"):
         train(tmp_path / "run", 1, 5, metrics="users:text")
     outcome, _ = train(tmp_path / "run", 1, 5, "auto", metrics="users:scores")
@@ -233,7 +233,7 @@ def test_only_a_metric_that_opposes_the_loss_causes_a_warning(keep_best, losses,
     assert bool(text) == text.endswith('write keep_best = "f1"') == warns
 
 
-def test_the_wrong_sign_is_noticed_across_a_resume(tmp_path):
+def test_a_keep_best_metric_with_the_wrong_sign_is_reported_across_a_resume(tmp_path):
     for steps in (6, 9):
         train(tmp_path, 1, steps, "auto", metrics="users:error", keep_best="error")
     warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "-error"' in n["text"]]

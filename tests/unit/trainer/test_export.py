@@ -53,7 +53,7 @@ def held_out_loss(model: nn.Module, tree) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [False, True], ids=["one model", "replicas"])
-def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
+def test_the_exported_model_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
     run = tmp_path / "run"
     tree = MLP | {"model": {"kind": f"{__name__}:tied"}, "lr": {"base": 0.01}}
     if replicas:
@@ -82,9 +82,7 @@ def test_it_has_the_loss_that_the_run_recorded(tmp_path, capsys, replicas):
     assert run_command_line(["export", str(run), str(checkpoint / "model.safetensors")]) == 2
 
 
-def test_any_number_of_ranks_measures_a_run_whose_settings_are_for_two(
-    tmp_path, capsys, monkeypatch
-):
+def test_a_run_configured_for_two_ranks_can_be_evaluated_on_three(tmp_path, capsys, monkeypatch):
     tree = MLP | {
         "exchange": {"kind": "none"}, "sync": [{"kind": "gossip", "matrix": [[0.5, 0.5]] * 2}],
         "topology": {"groups": [[0], [1]]}, "train": {"epochs": 0.01},
@@ -150,8 +148,8 @@ def test_missing_and_unexpected_weights_are_reported(tmp_path):
 
 
 @pytest.mark.parametrize("wrapper", ["", "module."])
-def test_a_wrapped_model_starts_from_its_own_weights(tmp_path, wrapper):
-    """As they are, and as DDP around it writes them."""
+def test_initial_weights_load_into_a_model_with_a_submodule_named_module(tmp_path, wrapper):
+    """The names in the file may or may not have DDP's additional prefix."""
     module = nn.ModuleDict({"module": nn.Linear(2, 2)})
     torch.save({wrapper + n: t + 1 for n, t in module.state_dict().items()}, tmp_path / "w.pt")
     assert load_initial_weights(module, tmp_path / "w.pt").endswith("2 of 2 tensors")

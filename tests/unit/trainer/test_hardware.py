@@ -52,7 +52,7 @@ def test_auto_without_gpus_is_the_cpu(devices):
     assert devices("cpu", [ALL, ALL]) == ["cpu", "cpu"]
 
 
-def test_intel_gpus_are_refused_with_what_trains_on_the_processors(devices, monkeypatch):
+def test_intel_gpus_are_refused_with_the_advice_to_use_cpus(devices, monkeypatch):
     monkeypatch.setattr(torch.xpu, "is_available", lambda: True)
     assert devices("cpu", [()]) == ["cpu"]
     with pytest.raises(RankError, match='Intel GPUs, .* train.device = "cpu"'):
@@ -98,7 +98,9 @@ def test_too_few_gpus_are_refused_and_not_replaced_by_the_cpu(devices, wanted, s
         ((2, 2), (0, 1, 1, 1), ["permanent"] * 4),
     ],
 )
-def test_a_gpu_that_only_one_node_lacks_is_its_fault(n_gpus, node_of, kinds, monkeypatch):
+def test_a_missing_gpu_is_a_device_failure_only_if_other_nodes_have_more(
+    n_gpus, node_of, kinds, monkeypatch
+):
     own = threading.local()
     monkeypatch.setattr(gpu_assignment, "visible_gpu_ids", lambda: own.gpus)
 
@@ -156,7 +158,7 @@ def test_ranks_share_gpus_only_if_configured(devices):
         ({}, [None, None], ["0", "1"]),
     ],
 )
-def test_a_gpu_is_known_by_what_it_is(monkeypatch, variables, uuids, names):
+def test_gpus_are_identified_by_uuid_mig_name_or_index(monkeypatch, variables, uuids, names):
     for name in gpu_assignment.VISIBLE_DEVICES_ENVS:
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
@@ -171,7 +173,7 @@ def test_a_gpu_is_known_by_what_it_is(monkeypatch, variables, uuids, names):
 
 
 def test_a_torch_without_uuids_queries_the_driver(monkeypatch):
-    """Each rank sees its own GPU as number 0, by a device group."""
+    """Each rank sees its own GPU as number 0, as under a device cgroup."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace())
@@ -190,7 +192,7 @@ def test_gpus_that_torch_cannot_use_are_refused_with_the_remedy(monkeypatch):
         gpu_assignment.visible_gpu_ids()
 
 
-def test_a_rank_takes_the_gpu_beside_its_cores():
+def test_a_rank_takes_the_gpu_closest_to_its_cores():
     assert gpu_assignment.assign_gpus_to_ranks([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
     assert gpu_assignment.assign_gpus_to_ranks([ALL[:2], ALL[1:2]], [[1], [0]]) == [
         0,
@@ -243,7 +245,7 @@ def test_idle_gpus_are_named(monkeypatch):
 
 
 @pytest.mark.parametrize("names", [("H200", "H200"), ("H200", "A100")])
-def test_random_numbers_need_gpus_of_one_model(monkeypatch, names):
+def test_shared_random_numbers_are_refused_on_different_gpu_models(monkeypatch, names):
     rank_state = threading.local()
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: names[rank_state.rank])
 
@@ -282,7 +284,7 @@ def test_a_run_on_a_gpu_lists_unused_speedups(monkeypatch):
         ([range(2)] * 4, [1, 1, 1, 1]),
     ],
 )
-def test_ranks_share_the_cores_that_several_may_use(monkeypatch, cores, threads):
+def test_cores_are_divided_among_the_ranks_that_may_use_them(monkeypatch, cores, threads):
     rank_state = threading.local()
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(cores[rank_state.rank]))
@@ -295,7 +297,7 @@ def test_ranks_share_the_cores_that_several_may_use(monkeypatch, cores, threads)
     assert run_threads(len(cores), rank_program) == threads
 
 
-def test_a_run_leaves_its_settings_to_none_after_it(monkeypatch):
+def test_global_torch_settings_are_restored_after_a_run(monkeypatch):
     def settings():
         exact = torch.get_float32_matmul_precision(), torch.backends.cudnn.allow_tf32
         return torch.are_deterministic_algorithms_enabled(), torch.get_num_threads(), *exact
@@ -343,7 +345,9 @@ def test_a_script_may_set_fp32_precision(where, value, precision):
     ("fixed", "deterministic", "tries"),
     [(True, False, True), (False, False, False), (True, True, False)],
 )
-def test_cudnn_tries_its_kernels_where_shapes_stay(monkeypatch, fixed, deterministic, tries):
+def test_cudnn_benchmark_is_on_only_for_fixed_shapes_without_determinism(
+    monkeypatch, fixed, deterministic, tries
+):
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     train = Train(steps=1, deterministic=deterministic)
@@ -352,7 +356,7 @@ def test_cudnn_tries_its_kernels_where_shapes_stay(monkeypatch, fixed, determini
     assert not torch.backends.cudnn.benchmark
 
 
-def test_cards_of_intel_are_seen_without_a_torch_for_them(tmp_path):
+def test_intel_gpus_are_detected_without_torch_support(tmp_path):
     cards = {"0000:00:02.0": "0x8086", "0000:18:00.0": "0x8086", "0000:42:00.0": "0x1a03"}
     for number, (address, vendor) in enumerate(cards.items(), start=128):
         card, entry = tmp_path / address, tmp_path / f"sys/class/drm/renderD{number}"
@@ -370,8 +374,8 @@ def test_a_run_on_a_node_with_intel_gpus_reports_that_it_uses_cpus(devices, monk
     assert output.count("training on processors: node0 has Intel GPUs") == 1
 
 
-def test_a_checkpoint_on_cpus_does_not_start_the_gpu(monkeypatch):
-    """Its memory there would go to nobody."""
+def test_a_checkpoint_of_a_cpu_run_does_not_initialize_cuda(monkeypatch):
+    """A CUDA context would waste GPU memory."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     random = RngState(1, 0)
     state = random.state()

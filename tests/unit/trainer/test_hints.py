@@ -62,7 +62,7 @@ def test_common_mistakes_get_their_remedy(tmp_path):
         load_site_profile(str(tmp_path / "site.toml"))
 
 
-def test_poor_defaults_name_the_better_setting():
+def test_poor_settings_get_a_warning_that_names_a_better_one():
     assert "alpha = 1" in FedAware().caution("iid")
     assert not FedAware(alpha=1.0).caution("iid")
     shapes = [torch.Size([512, 512])]
@@ -83,7 +83,7 @@ def test_a_script_gets_the_warning_of_fedaware_too(monkeypatch):
 
 
 @pytest.mark.parametrize(("ranks", "count"), [(1, 0), (2, 1)])
-def test_sync_batch_norm_without_a_process_group(ranks, count, monkeypatch):
+def test_sync_batch_norm_warns_on_several_ranks_without_a_process_group(ranks, count, monkeypatch):
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
     monkeypatch.setattr(sync_batchnorm, "warn_user", (warnings := []).append)
     sync_batchnorm.warn_if_batch_norm_stays_local(torch.nn.SyncBatchNorm(3), ranks)

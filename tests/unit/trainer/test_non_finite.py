@@ -74,7 +74,7 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "tables"), CASES.values(), ids=CASES)
-def test_the_step_is_refused_and_the_run_resumes_from_its_checkpoint(
+def test_a_non_finite_step_fails_and_the_run_resumes_from_its_checkpoint(
     ranks, tables, tmp_path, monkeypatch
 ):
     uninterrupted = train(tmp_path / "whole", ranks, **tables)
@@ -105,7 +105,7 @@ def overflowing(spec: Any) -> nn.Module:
     return nn.Sequential(nn.Flatten(), norm, Mlp(widths=[24]).build(spec))
 
 
-def test_running_statistics_of_a_step_that_is_skipped_are_those_before_it(tmp_path, monkeypatch):
+def test_a_skipped_step_leaves_the_running_statistics_finite(tmp_path, monkeypatch):
     monkeypatch.setattr(f"{__name__}.SPOILED", {8})
     rule = {"kind": "leader", "every": 3, "buffers": "own"}
     model = {"kind": f"{__name__}:overflowing"}
@@ -114,7 +114,9 @@ def test_running_statistics_of_a_step_that_is_skipped_are_those_before_it(tmp_pa
     assert all(values.isfinite().all() for values in saved.values())
 
 
-def test_replicas_that_nothing_restores_end_after_the_pending_checkpoint(tmp_path, monkeypatch):
+def test_a_diverged_replica_without_a_leader_ends_the_run_after_the_pending_save(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(f"{__name__}.SPOILED", {4})
     tables = {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 3}]}
     with pytest.raises(RankError, match="a gradient of an update up to step 8 was inf or NaN"):
@@ -122,7 +124,7 @@ def test_replicas_that_nothing_restores_end_after_the_pending_checkpoint(tmp_pat
     assert [path.name for path in (tmp_path / "run/checkpoints").iterdir()] == ["step-00000007"]
 
 
-def test_a_checkpoint_of_release_0_1_with_nan_under_way_can_be_continued():
+def test_a_checkpoint_of_release_0_1_with_a_delayed_nan_gradient_resumes():
     def rank_program(comm):
         rig = ExchangeRig(comm, ExchangeCase("delayed", Delayed()))
         assert rig.step([gradient(comm.rank, 0, rig.n)])
@@ -135,7 +137,7 @@ def test_a_checkpoint_of_release_0_1_with_nan_under_way_can_be_continued():
     run_threads(2, rank_program)
 
 
-def test_on_a_gpu_also_an_optimiser_of_torchs_takes_none(tmp_path, monkeypatch):
+def test_a_non_finite_gradient_on_a_gpu_ends_a_run_with_a_torch_optimizer(tmp_path, monkeypatch):
     monkeypatch.setattr(threads, "ThreadReducer", MpiReducer)
     SPOILED.add(3)
     try:

@@ -35,7 +35,9 @@ SET_HANDLER = "import signal; signal.signal(signal.SIGUSR1, lambda *_: print('mi
     ],
     ids=["under a launcher", "handler before", "handler after", "alone"],
 )
-def test_a_script_that_imports_hpctrain(program, launched, expected):
+def test_importing_hpctrain_catches_an_early_sigusr1_only_under_a_launcher(
+    program, launched, expected
+):
     env = {name: value for name, value in os.environ.items() if "JOB" not in name}
     process = subprocess.run(
         [sys.executable, "-c", program],
@@ -50,7 +52,7 @@ def test_a_script_that_imports_hpctrain(program, launched, expected):
 
 
 @pytest.mark.cold
-def test_a_script_of_hpctrain_run_that_has_imported_nothing_yet():
+def test_hpctrain_run_catches_sigusr1_before_the_script_imports_anything():
     argv = ["-m", "hpctrain", "run", "--", sys.executable, "-c", SEND_SIGUSR1 + PRINT_REASON]
     process = subprocess.run([sys.executable, *argv], capture_output=True, text=True)
     assert process.stdout.strip() == "SIGUSR1"

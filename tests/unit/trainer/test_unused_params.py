@@ -27,7 +27,7 @@ def branches() -> FlatModel:
 
 
 @pytest.mark.parametrize("told", [False, True])
-def test_one_rank_is_enough_and_a_checkpoint_knows(told):
+def test_a_parameter_counts_as_used_if_any_rank_uses_it_also_after_a_resume(told):
     def body(comm):
         flat = branches()
         unreached, left = UnusedParameterTracker(flat, comm), []
@@ -172,7 +172,7 @@ ALL = {"density": 1.0, "values": "float32"}
         (RMSPROP, {"kind": "dense"}, rmsprop),
     ],
 )
-def test_a_parameter_reached_now_and_then_moves_as_in_one_process(
+def test_an_occasionally_used_parameter_trains_as_in_one_process(
     optimiser, exchange, make, tmp_path
 ):
     tree = {"optimiser": optimiser, "exchange": exchange}
@@ -198,8 +198,8 @@ def test_a_parameter_reached_now_and_then_moves_as_in_one_process(
         ({"kind": "none"}, MOMENTUM),
     ],
 )
-def test_between_two_losses_nothing_of_it_moves(exchange, optimiser, tmp_path):
-    """Steps 1 and 2, 4 and 5 do not reach it; what is delayed is applied a step later."""
+def test_a_parameter_does_not_move_in_steps_that_do_not_use_it(exchange, optimiser, tmp_path):
+    """Steps 1, 2, 4 and 5 do not use it. A delayed exchange applies each gradient a step later."""
     tree: dict[str, Any] = {"exchange": exchange, "optimiser": optimiser}
     if exchange["kind"] == "none":
         tree["sync"] = [{"kind": "average", "every": 100}]
@@ -221,7 +221,7 @@ def test_between_two_losses_nothing_of_it_moves(exchange, optimiser, tmp_path):
         {"exchange": TOPK | {"gives": "update"}, "optimiser": ADAMW},
     ],
 )
-def test_a_run_that_was_stopped_between_two_of_its_losses_resumes(tree, tmp_path):
+def test_a_run_stopped_while_a_parameter_is_unused_resumes_bitwise(tree, tmp_path):
     uninterrupted = trained(tree, tmp_path / "whole", 2, 11)
     trained(tree, tmp_path / "parts", 2, 7)
     parts = trained(tree, tmp_path / "parts", 2, 11)

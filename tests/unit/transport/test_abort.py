@@ -46,7 +46,7 @@ class Fake:
         (ZeroDivisionError(), 70),
     ],
 )
-def test_exit_codes(error: BaseException, code: int) -> None:
+def test_each_exception_type_maps_to_its_exit_code(error: BaseException, code: int) -> None:
     assert exit_code_for_exception(error) == code
 
 
@@ -75,7 +75,7 @@ def test_rank_0_reports_a_common_error_first(monkeypatch, rank, waits_s):
     assert waited == [waits_s]
 
 
-def test_a_rank_waits_for_a_lost_peer_only_until_it_is_known_as_killed(monkeypatch, tmp_path):
+def test_a_rank_stops_waiting_once_its_lost_peer_is_reported_killed(monkeypatch, tmp_path):
     pauses = []
 
     def sleep(seconds):
@@ -127,7 +127,9 @@ def test_a_callback_that_fails_does_not_stop_the_abort() -> None:
 
 
 @pytest.mark.parametrize(("code", "all_leave"), [(0, False), (None, False), (75, True)])
-def test_exits_of_all_ranks_are_no_failure(code: int | None, all_leave: bool) -> None:
+def test_a_clean_exit_or_an_exit_of_all_ranks_causes_no_abort(
+    code: int | None, all_leave: bool
+) -> None:
     fake = Fake(all_leave=all_leave)
     with pytest.raises(SystemExit) as caught, fake.guard.abort_on_error():
         sys.exit(code)
@@ -166,7 +168,7 @@ def test_hooks_catch_uncaught_exceptions(
     assert other.codes == [65]
 
 
-def test_the_traceback_passes_the_buffer_of_torchs_excepthook(monkeypatch) -> None:
+def test_the_traceback_bypasses_the_stderr_buffer_of_torchs_excepthook(monkeypatch) -> None:
     monkeypatch.setattr(sys, "stderr", io.StringIO())
     monkeypatch.setattr(sys, "__stderr__", terminal := io.StringIO())
     Fake().guard.install_excepthooks()
@@ -204,7 +206,7 @@ def test_a_clean_exit_exception_acts_like_sys_exit(monkeypatch):
 
 @pytest.mark.parametrize("ending", [lambda: None, lambda: 1 / 0, sys.exit])
 @pytest.mark.parametrize("owner", [sys, threading])
-def test_the_scripts_hook_runs_before_the_abort(owner, ending, monkeypatch):
+def test_the_scripts_excepthook_runs_before_the_abort(owner, ending, monkeypatch):
     fake = Fake()
     monkeypatch.setattr(owner, "excepthook", lambda *_: (fake.codes.append(-1), ending()))
     fake.guard.install_excepthooks()
@@ -228,7 +230,9 @@ def test_a_hook_that_hangs_does_not_prevent_the_abort(monkeypatch):
 
 
 @pytest.mark.parametrize("has_own_hook", [False, True])
-def test_torchs_hook_neither_hides_the_scripts_nor_prints_again(has_own_hook, monkeypatch, capsys):
+def test_torchs_excepthook_neither_hides_a_user_hook_nor_prints_twice(
+    has_own_hook, monkeypatch, capsys
+):
     import torch.distributed as dist
 
     monkeypatch.setattr(sys, "excepthook", print if has_own_hook else sys.__excepthook__)

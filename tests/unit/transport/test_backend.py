@@ -48,14 +48,14 @@ def chosen(
     return answer[0] + (f": {answer[1]}" if answer[1] else "")
 
 
-def test_on_cpus_horovod_where_every_rank_has_it_else_mpi(pretend):
+def test_cpus_use_horovod_if_every_rank_has_it_and_otherwise_mpi(pretend):
     pretend(with_nccl=True, horovod=(0, 1))
     assert chosen(CPU, CPU) == "horovod"
     pretend(with_nccl=True, horovod=(1,))
     assert chosen(CPU, CPU) == "mpi"
 
 
-def test_a_horovod_that_cannot_be_loaded_is_named(pretend):
+def test_a_broken_horovod_falls_back_to_mpi_with_the_reason(pretend):
     pretend(fault="Horovod cannot be loaded (no libmpi)")
     assert chosen(CPU, CPU) == "mpi: Horovod cannot be loaded (no libmpi)"
 
@@ -69,7 +69,7 @@ def test_nccl_requires_a_full_gpu_per_rank(pretend):
     assert chosen(0, CPU) == "mpi"
 
 
-def test_every_model_has_nccl_unless_the_script_uses_torch_distributed(pretend):
+def test_nccl_is_chosen_unless_the_script_has_its_own_process_group(pretend):
     pretend(with_nccl=True, groups=("ours", "ours"))
     assert chosen(0, 1) == "nccl"
     for groups in (
@@ -82,7 +82,7 @@ def test_every_model_has_nccl_unless_the_script_uses_torch_distributed(pretend):
 
 
 @pytest.mark.parametrize("devices", [(0, 0), (0, 2), (0, CPU), (CPU, CPU)])
-def test_nccl_by_name_is_refused_where_it_would_fail_in_backward(pretend, devices):
+def test_requesting_nccl_without_a_whole_gpu_per_rank_is_refused(pretend, devices):
     pretend(with_nccl=True)
     assert chosen(0, 1, choice="nccl") == "nccl"
     with pytest.raises(RankError, match="needs a whole GPU for each of the 2 ranks"):

@@ -15,7 +15,9 @@ from hpctrain.transport.failure_detection.failed_nodes import FAILED_NODES_ENV, 
         ([], 4, ""),
     ],
 )
-def test_only_a_minority_of_the_nodes_is_blamed(hosts, n_nodes, recorded, tmp_path, monkeypatch):
+def test_failed_nodes_are_recorded_only_if_they_are_a_minority(
+    hosts, n_nodes, recorded, tmp_path, monkeypatch
+):
     path = tmp_path / "nodes"
     path.write_text("earlier\n")
     monkeypatch.setenv(FAILED_NODES_ENV, str(path))

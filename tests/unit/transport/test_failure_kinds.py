@@ -52,5 +52,5 @@ def wrapped(error, context):
         (wrapped(SystemExit(3), os_error(errno.EIO)), "permanent", 3),
     ],
 )
-def test_kind_and_exit_code(error, kind, code):
+def test_each_error_gets_its_failure_kind_and_exit_code(error, kind, code):
     assert (classify_failure(error), exit_code_for_exception(error)) == (kind, code)

@@ -23,7 +23,7 @@ for value in (1.0, 2.0):
 
 @pytest.mark.slow
 @needs_horovod
-def test_a_cycle_time_of_the_user_does_not_crash_a_second_exchange(run_ranks):
+def test_a_custom_horovod_cycle_time_does_not_crash_a_second_exchange(run_ranks):
     done = run_ranks(1, "-c", TWICE, env={"HOROVOD_CYCLE_TIME": "0.2"})
     assert (done.returncode, done.stdout.split()) == (0, ["3.0", "6.0"]), done.stderr
 
@@ -80,6 +80,6 @@ print("done")
 
 @pytest.mark.slow
 @needs_horovod
-def test_custom_loops_and_changing_sets_use_horovod_on_some_of_the_ranks(run_ranks):
+def test_horovod_works_on_changing_subsets_of_the_ranks(run_ranks):
     done = run_ranks(3, "-c", PARTS)
     assert (done.returncode, done.stdout.count("done")) == (0, 3), done.stderr

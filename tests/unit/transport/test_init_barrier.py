@@ -14,7 +14,9 @@ from hpctrain.transport import init_barrier
     ("group_size", "peer_arrives", "expected_s"),
     [(2, True, 0.02), (2, False, 0.5), (1, True, 0.5), (None, True, 0.5)],
 )
-def test_a_rank_waits_for_its_peer(group_size, peer_arrives, expected_s, monkeypatch):
+def test_a_rank_waits_a_bounded_time_for_its_peers_to_initialize_mpi(
+    group_size, peer_arrives, expected_s, monkeypatch
+):
     store, pauses = dist.HashStore(), []
 
     def sleep(seconds):

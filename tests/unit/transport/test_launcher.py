@@ -61,11 +61,11 @@ def test_rank_and_size_are_read_for_each_launcher(
         ({"PMI_RANK": "2", "PMI_SIZE": "8", "FLUX_TASK_RANK": "2"}, "flux run"),
     ],
 )
-def test_a_launcher_is_called_by_its_name(environ: dict[str, str], title: str) -> None:
+def test_each_launcher_has_a_readable_title(environ: dict[str, str], title: str) -> None:
     assert detect_launcher_from_env(environ).title == title
 
 
-def test_a_foreign_launcher_is_refused() -> None:
+def test_a_launcher_of_another_mpi_is_refused_with_a_remedy() -> None:
     for environ, remedy in (
         (OPEN_MPI, "libmpi.so.40; set MPI4PY_MPIABI=openmpi"),
         (STEP, "--mpi=pmix"),
@@ -84,5 +84,5 @@ def test_a_foreign_launcher_is_refused() -> None:
 @pytest.mark.parametrize(
     ("size", "mpi_size"), [(1, 1), (4, 4), (None, 1), (4, 2)], ids=lambda value: str(value)
 )
-def test_fitting_launches_pass(size: int | None, mpi_size: int) -> None:
+def test_a_launcher_that_matches_the_mpi_is_accepted(size: int | None, mpi_size: int) -> None:
     check_launcher_matches_mpi(LauncherInfo("openmpi", 0, size, 0, False), mpi_size, "any")

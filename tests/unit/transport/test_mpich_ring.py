@@ -12,7 +12,7 @@ ALWAYS = {"HPCTRAIN_RING": "always"}
     ("mode", "has_fabric", "node_counts"),
     [("", False, [2]), ("", True, []), ("always", True, [1, 2]), ("never", False, [])],
 )
-def test_the_ring_runs_between_nodes_over_tcp_or_as_asked(mode, has_fabric, node_counts):
+def test_ring_allreduce_is_used_between_nodes_over_tcp_or_on_request(mode, has_fabric, node_counts):
     ring = MpichRing(INTEL, {"HPCTRAIN_RING": mode}, has_fabric)
     assert [n for n in (1, 2) if ring.applies(n)] == node_counts
 
@@ -26,7 +26,7 @@ def test_the_ring_runs_between_nodes_over_tcp_or_as_asked(mode, has_fabric, node
         ("MPI VERSION    : CRAY MPICH version 8.1.28.29 (ANL base 3.4a2)", []),
     ],
 )
-def test_always_gives_a_library_only_settings_that_it_knows(library, values):
+def test_forcing_the_ring_sets_only_variables_that_the_library_supports(library, values):
     assert list(MpichRing(library, ALWAYS, False).variables.values()) == values
 
 
@@ -42,7 +42,7 @@ def test_always_gives_a_library_only_settings_that_it_knows(library, values):
     ],
 )
 @pytest.mark.parametrize("asked", [{}, ALWAYS])
-def test_the_tuning_of_a_site_stays_and_is_named(name, asked):
+def test_a_sites_own_allreduce_tuning_is_kept_and_reported(name, asked):
     ring = MpichRing(INTEL, asked | {name: "2"}, False)
     assert not ring.resume("auto")
     assert not ring.applies(4)

@@ -46,7 +46,9 @@ def one_sum(reducer, comm, elsewhere=lambda: None):
         ("Socket", [0, 1], "WARN", ""),  # the log is somebody else's
     ],
 )
-def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, debug, suffix):
+def test_the_network_that_nccl_uses_between_nodes_is_reported(
+    gpu, monkeypatch, network, node_of, debug, suffix
+):
     connect = fake_gpu_nccl.Group.connect
 
     def logged(group):
@@ -132,7 +134,7 @@ def test_uneven_shards_are_gathered_in_one_collective(gpu, monkeypatch):
     assert len(messages) == 3
 
 
-def test_4_bit_sums_have_a_side_stream_whatever_the_backend_is_called(gpu, monkeypatch):
+def test_int4_allreduce_uses_a_side_stream_with_any_backend_name(gpu, monkeypatch):
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"])
         comm.barrier()
@@ -145,7 +147,7 @@ def test_4_bit_sums_have_a_side_stream_whatever_the_backend_is_called(gpu, monke
     run_threads(2, rank_program)
 
 
-def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
+def test_the_process_groups_of_int4_allreduce_get_the_reducers_timeout(gpu, monkeypatch):
     timeouts, new_group = [], nccl_reducer.dist.new_group
 
     def recorded(ranks=None, timeout=None):

@@ -37,7 +37,7 @@ def _no_thread_stays():
             assert not thread.is_alive()
 
 
-def test_the_first_rank_of_each_node_is_connected_and_leaving_is_no_loss():
+def test_one_rank_per_node_connects_and_a_clean_close_is_no_failure():
     messages: queue.Queue[tuple[int, str]] = queue.Queue()
     watches = watched(messages)
     assert [watch.note for watch in watches] == [""] * 5
@@ -51,7 +51,7 @@ def test_the_first_rank_of_each_node_is_connected_and_leaving_is_no_loss():
         messages.get(timeout=0.3)
 
 
-def test_a_host_that_does_not_answer_is_named_once(monkeypatch):
+def test_an_unresponsive_host_is_reported_once(monkeypatch):
     messages: queue.Queue[tuple[int, str]] = queue.Queue()
     watches = watched(messages)
     lost = next(peer for peer, host in watches[0]._peers.items() if host == "node2")

@@ -18,15 +18,15 @@ def machine(tmp_path):
 @pytest.mark.parametrize(
     ("cores", "domain"), [({1, 8}, 0), ({4, 5, 10}, 1), ({3, 4}, None), ({12}, None)]
 )
-def test_domain_that_holds_all_cores(machine, cores, domain):
+def test_the_numa_domain_is_the_one_that_holds_all_bound_cores(machine, cores, domain):
     assert current_numa_domain(cores, machine) == domain
 
 
-def test_groups_are_of_node_and_domain():
+def test_ranks_are_grouped_by_node_and_numa_domain():
     topology = Topology.from_node_labels([0, 1, 0, 1, 0])
     assert group_ranks_by_numa([0, 0, 1, 0, 0], topology) == (0, 1, 2, 1, 0)
 
 
-def test_an_unbound_rank_is_named():
+def test_numa_grouping_refuses_an_unbound_rank():
     with pytest.raises(UsageError, match="rank 1 on node0 is not"):
         group_ranks_by_numa([0, None], Topology.from_node_labels([0, 0]))

@@ -36,7 +36,7 @@ def numbers(text: str) -> list[str]:
     return " ".join(line.partition("#")[0] for line in text.splitlines()).split()
 
 
-def test_rules_leave_small_sizes_to_the_library() -> None:
+def test_the_rules_force_the_ring_only_for_large_messages() -> None:
     # collectives, all-reduce, sizes of communicators, from 2 ranks, sizes of messages, and then
     # from bytes, algorithm, fan-out, segment
     tuned, han = coll_tuned_rules_file(always=True), coll_han_rules_file(always=True)
@@ -53,7 +53,7 @@ def test_the_ring_is_not_forced_where_a_rank_would_get_a_tiny_piece() -> None:
     assert han[9::6] == tuned[9::10]
 
 
-def test_open_mpi_gets_rules() -> None:
+def test_open_mpi_4_and_5_get_allreduce_rules_files() -> None:
     four = choose_mca_params(OPEN_MPI_4, {}, [])
     assert list(four.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     assert four.variables == {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | EAGER
@@ -69,14 +69,14 @@ def test_open_mpi_gets_rules() -> None:
 @pytest.mark.parametrize(
     "name", ["OMPI_MCA_coll", "OMPI_MCA_coll_tuned_allreduce_algorithm", "OMPI_MCA_coll_han_x"]
 )
-def test_the_sites_environment_wins(name: str) -> None:
+def test_collective_settings_in_the_environment_disable_the_rules(name: str) -> None:
     choice = choose_mca_params(OPEN_MPI_5, {name: "3"}, [])
     assert not choice.files
     assert not any("coll" in name for name in choice.variables)
     assert f"as the site set it (Open MPI 5.0: {name}=3)" in choice.description
 
 
-def test_the_sites_configuration_wins(tmp_path: Path) -> None:
+def test_collective_settings_in_an_mca_file_disable_the_rules(tmp_path: Path) -> None:
     path = tmp_path / "openmpi-mca-params.conf"
     path.write_text("# coll = commented\nbtl = ^openib\ncollisions = 3\n")
     assert choose_mca_params(OPEN_MPI_4, {}, [path]).files
@@ -102,7 +102,7 @@ def test_under_the_launcher_of_open_mpi_4_han_is_off() -> None:
     )
 
 
-def test_a_site_that_tuned_its_tcp_keeps_it(tmp_path: Path) -> None:
+def test_a_sites_tcp_settings_are_not_overridden(tmp_path: Path) -> None:
     name = "OMPI_MCA_btl_tcp_eager_limit"
     assert not choose_mca_params(OPEN_MPI_5, {name: "65536"}, []).variables.keys() & EAGER.keys()
     path = tmp_path / "openmpi-mca-params.conf"
@@ -207,7 +207,7 @@ def test_shared_memory_lies_in_a_private_folder(tmp_path):
     assert openmpi_tuning.private_shm_dir(tmp_path / "none") is None
 
 
-def test_a_launcher_in_a_folder_that_somebody_else_made_is_refused(tmp_path, monkeypatch):
+def test_a_session_directory_owned_by_another_user_is_refused(tmp_path, monkeypatch):
     session = tmp_path / "ompi.node1.1000/pid.7"
     session.mkdir(parents=True)
     environ = {"PMIX_SYSTEM_TMPDIR": str(tmp_path), "PMIX_SERVER_TMPDIR": str(session)}
@@ -232,7 +232,7 @@ def test_a_fast_fabric_keeps_the_all_reduce_of_the_library_unless_asked(ring, ha
         assert not is_forced_ring(choose_mca_params(library, environ, []).description)
 
 
-def test_an_unknown_or_mixed_choice_of_the_ring_is_refused():
+def test_an_invalid_or_inconsistent_ring_setting_is_refused():
     with pytest.raises(UsageError, match="HPCTRAIN_RING=yes: give auto, always or never"):
         choose_mca_params(OPEN_MPI_5, {"HPCTRAIN_RING": "yes"}, [])
     with pytest.raises(BackendError, match="b would all-reduce with the ring and a would not"):

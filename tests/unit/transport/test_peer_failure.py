@@ -71,7 +71,7 @@ def test_errors_that_would_recur_are_final(error):
 
 @pytest.mark.parametrize("order", [(70, 71), (71, 70)])
 @pytest.mark.parametrize("ranks", [(0, 1), (1, 0), (1, 2)])
-def test_the_status_keeps_the_cause_and_not_its_echo(order, ranks, tmp_path):
+def test_the_status_keeps_the_original_failure_and_not_the_peers_errors(order, ranks, tmp_path):
     """One rank raises an exception, and the others may notice that before it has aborted."""
     folder = RunFolder(tmp_path)
     folder.update_status(5, 0, 0.0)

@@ -35,7 +35,7 @@ def simulate_wait(monkeypatch):
 
 @pytest.mark.parametrize("wait_s", [1e-4, 2e-3, 0.05, 3.0])
 @pytest.mark.parametrize("rounds", [1, 10])
-def test_polling_is_sparse_and_prompt(wait_s, rounds, simulate_wait):
+def test_polling_uses_little_cpu_and_adds_little_delay(wait_s, rounds, simulate_wait):
     delay_s, polls = simulate_wait(polling.poll_until, wait_s, rounds)
     assert delay_s * rounds <= min(wait_s / 8, 2e-3)
     assert polls * POLL_S <= 1e-3 * rounds + 0.005 * rounds * wait_s
@@ -55,7 +55,7 @@ def test_one_late_rank_does_not_delay_the_next_transfer(simulate_wait):
     assert delays_s[-1] <= POLL_S
 
 
-def test_pace_recovers_when_the_link_becomes_fast(simulate_wait):
+def test_the_polling_interval_shrinks_when_the_link_becomes_fast(simulate_wait):
     pacer = polling.TransferPacer()
     delays_s = [simulate_wait(pacer.poll_until, s)[0] for s in (5.0, 5.0, *[1e-4] * 4)]
     assert max(delays_s) <= 16e-3

@@ -24,7 +24,7 @@ def shared(tmp_path):
     return place
 
 
-def test_it_is_the_same_folder_each_time(shared):
+def test_the_private_folder_is_reused_and_owner_only(shared):
     first = make_private_dir(shared, "x")
     assert first == make_private_dir(shared, "x") == shared / "x"
     assert first.stat().st_mode & 0o777 == 0o700
@@ -50,7 +50,7 @@ def test_names_that_others_took_are_skipped(plant, shared):
     assert first.stat().st_mode & 0o777 == 0o700
 
 
-def test_files_of_an_mpirun_that_hpctrain_starts_lie_there_unless_the_site_chose(
+def test_mpirun_gets_a_private_session_directory_unless_the_site_sets_one(
     shared, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(mpirun_session_dir.tempfile, "gettempdir", lambda: str(shared))
@@ -77,7 +77,7 @@ def test_files_of_an_mpirun_that_hpctrain_starts_lie_there_unless_the_site_chose
         assert (mpirun_session_dir.mpirun_session_dir_env(start, home) == {}) is chosen
 
 
-def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkeypatch):
+def test_compile_caches_are_private_and_move_to_the_configured_folder(shared, monkeypatch):
     monkeypatch.setattr(compile_caches.tempfile, "gettempdir", lambda: str(shared))
     at_a_desk = {}
     compile_caches.use_private_compile_caches(at_a_desk)

@@ -47,7 +47,7 @@ def test_all_ranks_fail_immediately_if_no_address_works(network):
     assert [watch.note for watch in watches] == [problem] * 3
 
 
-def test_an_address_is_named_by_the_user_or_the_site(monkeypatch):
+def test_the_rendezvous_address_can_be_set_by_interface_or_host_name(monkeypatch):
     monkeypatch.setattr(
         rendezvous_address, "_interface_addresses", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
     )

@@ -42,7 +42,7 @@ def cuda(monkeypatch):
     monkeypatch.setattr(torch.cuda, "Event", Event)
 
 
-def test_a_copy_completes_with_the_event_of_its_stream(monkeypatch):
+def test_a_host_copy_records_its_event_on_the_stream_of_the_source_gpu(monkeypatch):
     buffer = SimpleNamespace(copy_=lambda values, non_blocking: None)
     monkeypatch.setattr(pinned_memory, "empty_host_buffer", lambda shape, dtype, device: buffer)
     values = SimpleNamespace(is_cuda=True, shape=(3,), dtype=torch.float32, device=SECOND)
@@ -64,7 +64,7 @@ def in_a_new_thread(call):
 
 
 def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
-    """The watchdog's thread does."""
+    """The watchdog is such a thread."""
     monkeypatch.setattr(nccl_reducer, "_acquire_process_group", lambda *_: None)
     monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
     monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND.index)
@@ -73,7 +73,7 @@ def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
     assert in_a_new_thread(lambda: reducer.awaited_bucket_index) == [("stream of", SECOND)]
 
 
-def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
+def test_the_thread_that_pins_batches_uses_the_gpu_of_its_rank(monkeypatch):
     copier = AsyncGpuCopier.__new__(AsyncGpuCopier)
     copier._device = SECOND
     loader = SimpleNamespace(

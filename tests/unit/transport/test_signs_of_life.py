@@ -82,7 +82,7 @@ def watch(work, monkeypatch):
         waits_for_a_checkpoint,
     ],
 )
-def test_work_keeps_showing_life(work, monkeypatch):
+def test_a_working_process_keeps_showing_signs_of_life(work, monkeypatch):
     n_signs = 0
     for lifeless in watch(work, monkeypatch):
         assert lifeless < 400
@@ -92,7 +92,7 @@ def test_work_keeps_showing_life(work, monkeypatch):
 
 
 @pytest.mark.parametrize("work", [polls_in_hpctrain, waits])
-def test_waiting_is_no_life(work, monkeypatch):
+def test_a_waiting_process_shows_no_sign_of_life(work, monkeypatch):
     assert 20 in watch(work, monkeypatch)
 
 

@@ -181,7 +181,7 @@ def test_a_rank_that_hangs_during_startup_is_named_with_its_phase() -> None:
     ]
 
 
-def test_the_key_stays_while_nothing_moves() -> None:
+def test_a_stall_keeps_its_key_until_the_ranks_states_change() -> None:
     first, later = (
         diagnose(WAITS, BUSY),
         diagnose(replace(WAITS, idle_s=80.0), replace(BUSY, idle_s=90)),
@@ -226,7 +226,7 @@ def test_the_stack_shows_whether_a_thread_communicates() -> None:
     assert get_thread_wait_and_line(-1) == (False, "?")
 
 
-def test_no_watchdog_where_threads_may_not_communicate() -> None:
+def test_the_watchdog_is_off_for_one_rank_or_without_mpi_thread_multiple() -> None:
     def body(comm: Communicator) -> str | None:
         dog = Watchdog(comm, [], 1.0, None, print, print)
         dog.mark_progress(1, "compute")

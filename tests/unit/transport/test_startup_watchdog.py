@@ -78,7 +78,7 @@ def test_work_counts_as_activity(work, other):
         result.communicate(b"\n")
 
 
-def test_the_record_of_node_hours_is_no_activity(tmp_path, monkeypatch):
+def test_writing_the_node_hour_record_does_not_count_as_activity(tmp_path, monkeypatch):
     monkeypatch.setattr(node_hours, "_WRITE_INTERVAL_S", 0.001)
     (tmp_path / "claims/00000001").mkdir(parents=True)
     written = threading.Semaphore(0)

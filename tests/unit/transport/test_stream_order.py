@@ -33,7 +33,7 @@ def races():
         lambda side: torch.cuda.synchronize(),
     ],
 )
-def test_another_streams_memory_is_used_only_after_a_wait(order):
+def test_the_fake_gpu_detects_access_across_streams_without_a_wait(order):
     values = torch.zeros(6, device=GPU)
     side = torch.cuda.Stream()
     side.wait_stream(torch.cuda.current_stream())
@@ -49,7 +49,7 @@ def test_another_streams_memory_is_used_only_after_a_wait(order):
     assert values[:2].tolist() == [1, 1]
 
 
-def test_the_host_reads_pinned_memory_only_after_its_copy():
+def test_the_fake_gpu_detects_a_host_read_before_its_copy_completes():
     host = torch.empty(2, pin_memory=True).copy_(torch.ones(2, device=GPU), non_blocking=True)
     with races():
         host.numpy()
@@ -57,7 +57,7 @@ def test_the_host_reads_pinned_memory_only_after_its_copy():
     assert host.tolist() == [1, 1]
 
 
-def test_the_result_of_a_collective_is_read_only_after_its_wait(monkeypatch):
+def test_the_fake_gpu_detects_a_read_before_a_collective_completes(monkeypatch):
     def rank_program(comm):
         dist = nccl_reducer.dist
         dist.init_process_group("nccl", store=comm)
@@ -73,7 +73,7 @@ def test_the_result_of_a_collective_is_read_only_after_its_wait(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["Stream", "current_stream", "synchronize"])
-def test_a_call_on_another_current_device_is_noted(gpu, name):
+def test_the_fake_gpu_records_calls_on_the_wrong_current_device(gpu, name):
     with torch.cuda.device(1):
         getattr(torch.cuda, name)(GPU)
         assert not gpu.strays

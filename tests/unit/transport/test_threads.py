@@ -28,12 +28,16 @@ LAYOUTS += [[0, 1, 2, 0, 1, 0, 0, 3]]
 
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=lambda node_of: "".join(map(str, node_of)))
-def test_contract(check: Callable[[Communicator], None], node_of: list[int]) -> None:
+def test_thread_ranks_satisfy_the_communicator_contract(
+    check: Callable[[Communicator], None], node_of: list[int]
+) -> None:
     run_threads(len(node_of), check, node_of=node_of)
 
 
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
-def test_contract_when_ranks_switch_only_at_waits(check: Callable[[Communicator], None]) -> None:
+def test_the_communicator_contract_holds_if_ranks_switch_only_at_waits(
+    check: Callable[[Communicator], None],
+) -> None:
     run_threads(4, check, node_of=[0, 1, 1, 0], only_waits=True)
 
 
@@ -59,13 +63,17 @@ REDUCER_CHECKS = [
 @pytest.mark.slow
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=lambda node_of: "".join(map(str, node_of)))
-def test_reducer_contract(check: Callable[..., None], node_of: list[int]) -> None:
+def test_the_thread_reducer_satisfies_the_reducer_contract(
+    check: Callable[..., None], node_of: list[int]
+) -> None:
     run_threads(len(node_of), lambda comm: check(comm, ThreadReducer), node_of=node_of)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
-def test_reducer_contract_without_worker_threads(check: Callable[..., None]) -> None:
+def test_the_mpi_reducer_satisfies_the_contract_without_worker_threads(
+    check: Callable[..., None],
+) -> None:
     """`MpiReducer` where MPI lacks MPI_THREAD_MULTIPLE: sums run in `wait_for_all_buckets`."""
     run_threads(3, lambda comm: check(comm, MpiReducer), node_of=[0, 1, 0])
 
@@ -75,7 +83,7 @@ def test_missing_overlap_is_reported() -> None:
     assert all("no overlap (needs MPI_THREAD_MULTIPLE)" in text for text in algorithms)
 
 
-def test_half_precision_buckets_need_a_half_wire() -> None:
+def test_bfloat16_buckets_require_a_16_bit_wire_dtype() -> None:
     def body(comm: Communicator) -> None:
         reducer = ThreadReducer(comm, names=["a"])
         reducer.start_bucket_reduce(0, torch.ones(4, dtype=torch.bfloat16))
@@ -89,7 +97,7 @@ def test_half_precision_buckets_need_a_half_wire() -> None:
     run_threads(2, body)
 
 
-def test_sums_are_in_rank_order() -> None:
+def test_allreduce_adds_in_rank_order() -> None:
     values = [1e16, 1.0, -1e16, 1.0]
 
     def body(comm: Communicator) -> float:
@@ -127,7 +135,7 @@ def test_ranks_run_one_at_a_time_and_repeatably() -> None:
     assert sorted(first[:3]) == [(0, 0), (1, 0), (2, 0)]
 
 
-def test_a_script_decides_the_interleaving() -> None:
+def test_the_interleave_argument_controls_the_order_of_ranks() -> None:
     def body(comm: Communicator, order: list[int]) -> None:
         box = comm.mailbox()
         for _ in range(3):
@@ -152,7 +160,7 @@ def draws(comm: Communicator) -> list[float]:
     return numbers
 
 
-def test_random_states_belong_to_ranks() -> None:
+def test_each_rank_has_its_own_random_state() -> None:
     torch.manual_seed(5)
     random.seed(5)
     np.random.seed(5)  # noqa: NPY002
@@ -240,7 +248,7 @@ def test_a_send_that_counts_on_buffering_is_a_deadlock() -> None:
         run_threads(2, body)
 
 
-def test_different_collectives_are_named() -> None:
+def test_mismatched_collectives_raise_an_error_that_names_them() -> None:
     def body(comm: Communicator) -> None:
         if comm.rank == 1:
             comm.barrier()

@@ -43,7 +43,7 @@ def test_wrong_numbering_is_refused() -> None:
         (list(range(9)), "9 ranks on 9 nodes (1+1+1+1+1+1+1+...)"),
     ],
 )
-def test_describe(labels: list[int], text: str) -> None:
+def test_describe_summarizes_ranks_and_nodes(labels: list[int], text: str) -> None:
     assert Topology.from_node_labels(labels).describe() == text
 
 
@@ -63,7 +63,9 @@ def test_ring_bytes_go_to_the_next_rank() -> None:
 
 
 @given(layouts, st.integers(0, 1000))
-def test_totals_over_ranks(labels: list[int], nbytes: int) -> None:
+def test_bytes_summed_over_ranks_match_each_collectives_formula(
+    labels: list[int], nbytes: int
+) -> None:
     topology = Topology.from_node_labels(labels)
     size = topology.size
     ring = sum(sum(topology.ring_allreduce_bytes(rank, nbytes * size)) for rank in range(size))
@@ -100,7 +102,7 @@ def test_a_broadcast_reaches_every_rank_and_enters_each_node_once(
 
 
 @pytest.mark.cold
-def test_importing_it_loads_neither_torch_nor_mpi() -> None:
+def test_importing_topology_loads_neither_torch_nor_mpi() -> None:
     code = (
         "import sys, hpctrain.transport.topology, hpctrain.transport.launcher_env\n"
         "assert not {'torch', 'mpi4py', 'horovod'} & set(sys.modules)"

@@ -36,7 +36,7 @@ def in_torch(missing):
     collectives["barrier"](missing)
 
 
-def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
+def test_waiting_for_a_disk_does_not_count_as_waiting_for_a_peer():
     """This happens while data is staged, for example."""
     disk = {"__name__": private_tmpdir.__name__}
     exec("def look(there, answer): there.set(); answer.wait()", disk)
@@ -50,8 +50,8 @@ def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
     assert not waits
 
 
-def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
-    """Hooks run in a thread of torch's there, and the main one stands in `backward()`."""
+def test_a_rank_blocked_in_a_gpu_backward_hook_counts_as_waiting():
+    """On a GPU, hooks run in an autograd thread while the main thread is in `backward()`."""
     missing, passed = Missing(), threading.Event()
     engine = {"__name__": torch.autograd.graph.__name__}
     exec("def run_backward(passed): passed.wait()", engine)
@@ -71,7 +71,7 @@ def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
 
 
 @pytest.mark.parametrize("wait", [in_topk, in_torch])
-def test_a_rank_that_waits_for_another_is_not_the_missing_one(wait):
+def test_a_rank_blocked_on_a_peer_counts_as_waiting(wait):
     missing = Missing()
     thread = threading.Thread(target=wait, args=[missing])
     thread.start()

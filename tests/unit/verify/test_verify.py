@@ -51,7 +51,7 @@ def test_a_command_that_is_no_script_is_refused(argv, message, verify):
     assert (code, message in error) == (2, True), error
 
 
-def test_under_a_launcher_it_is_refused(verify, monkeypatch):
+def test_verify_refuses_to_run_under_an_mpi_launcher(verify, monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "0")
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
     code, error = verify("--", "python", __file__)
@@ -65,7 +65,7 @@ def test_a_missing_mpirun_is_reported(verify, monkeypatch, tmp_path):
     assert (code, "no mpirun" in error) == (69, True), error
 
 
-def test_a_sketch_preserves_the_norm_of_a_difference():
+def test_a_random_projection_preserves_the_norm_of_a_difference():
     generator = torch.Generator().manual_seed(0)
     item, other = torch.randn(2, 300, 200, generator=generator)
     result = l2_norm([random_projection(item) - random_projection(other)])
@@ -86,7 +86,7 @@ def test_batches_are_joined_whatever_their_nesting():
         concat_batches([torch.ones(1, 2), torch.ones(1, 3)])
 
 
-def test_every_cause_names_a_line_that_steps_have():
+def test_every_diagnosis_refers_to_a_known_code_line():
     assert {cause.line_key for cause in DIAGNOSES.values()} == {*LINES}
 
 
@@ -182,7 +182,7 @@ def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, mess
     assert message in (tmp_path / "found.json").read_text()
 
 
-def test_two_views_of_a_sample_are_one_sample():
+def test_two_augmented_views_of_a_sample_count_as_one_sample():
     ranks = [trace(rank) for rank in range(2)]
     for item in ranks:
         item.steps[0].n_rows, item.steps[0].n_loaded = 16, 8
@@ -216,7 +216,7 @@ def test_state_that_a_resume_changes_is_reported(cause, where, value):
     ("dataset", "workers", "level"),
     [(ChainDataset([]), 3, "note"), (ChainDataset([]), 1, "ok"), ([1.0], 3, "ok")],
 )
-def test_samples_are_not_ok_if_the_workers_of_a_stream_were_switched_off(dataset, workers, level):
+def test_data_sharding_gets_a_note_if_a_streams_workers_were_disabled(dataset, workers, level):
     recorder = ScriptRecorder(2, 2, keep_values=False, end=lambda: None)
     for remaining in (workers, 0):  # the loader has no workers left in its second pass
         recorder.on_workers_removed(dataset, remaining)

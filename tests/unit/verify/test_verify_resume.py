@@ -104,7 +104,7 @@ def test_weights_that_change_after_the_last_update_are_a_fault():
     assert (result.level, result.values["cause"]) == ("fault", "weights")
 
 
-def test_what_differs_without_a_stop_is_not_blamed_on_it():
+def test_state_that_differs_even_without_a_stop_is_not_blamed_on_the_resume():
     clock = iter(range(100))
     assert [item.level for item in findings(lambda n: {"timer": Counter(next(clock))})] == ["ok"]
 
@@ -112,7 +112,7 @@ def test_what_differs_without_a_stop_is_not_blamed_on_it():
 @pytest.mark.parametrize(
     ("ranks", "off", "level"), [(2, 1e-5, "fault"), (4, 1e-5, "ok"), (4, 1e-2, "fault")]
 )
-def test_more_than_two_ranks_resume_to_rounding(ranks, off, level):
+def test_rounding_differences_are_tolerated_only_with_more_than_two_ranks(ranks, off, level):
     [result] = findings(lambda n: {}, lambda step, resumed: step * (1 + off * resumed), ranks=ranks)
     assert result.level == level
 
@@ -136,13 +136,13 @@ def test_a_resume_that_fails_or_ends_early_is_a_fault():
         ([0] * 8, [5]),
     ],
 )
-def test_stops_lie_inside_epochs(epochs, expected_stops):
+def test_interruption_steps_are_chosen_inside_epochs(epochs, expected_stops):
     assert (
         choose_interruption_steps([ResumeStepRecord(epoch) for epoch in epochs]) == expected_stops
     )
 
 
-def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
+def test_a_truncated_loader_reports_its_true_length(monkeypatch):
     for owner, name in (
         (DataLoader, "__init__"),
         (BatchSampler, "__iter__"),
@@ -154,7 +154,7 @@ def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
     assert [len(long), len([*long]), len(short), len([*short])] == [9, 9, 5, 5]
 
 
-def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monkeypatch):
+def test_saving_renaming_and_copying_are_redirected_to_the_scratch_folder(tmp_path, monkeypatch):
     patch = redirect_torch_save.monkeypatch
 
     def patch_until_teardown(owner, name, wrapper):
@@ -173,7 +173,7 @@ def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monk
     assert os.listdir() == ["aside"]
 
 
-def test_missing_updates_are_not_passed():
+def test_a_script_that_ends_too_early_gets_a_warning():
     ranks = [trace(rank) for rank in range(2)]
     ranks[0].unfinished = "the script ends after 2 of 4 updates"
     last = compare_with_single_process(
@@ -182,13 +182,13 @@ def test_missing_updates_are_not_passed():
     assert (last.level, last.text) == ("warning", ranks[0].unfinished)
 
 
-def test_the_count_of_a_mask_is_read_from_the_loss():
+def test_loss_divisors_are_read_from_the_autograd_graph():
     loss = nn.Linear(2, 1)(torch.ones(3, 2)).sum() / torch.tensor(7.0) / 2
     assert _find_loss_divisors(loss.grad_fn) == [7.0, 2.0]
 
 
 @pytest.mark.parametrize(("counts", "level"), [((1.0, 3.0), "fault"), ((2.0, 2.0), "note")])
-def test_a_mean_of_the_ranks_gradients_is_not_ok_by_itself(counts, level):
+def test_a_plain_gradient_mean_is_a_fault_if_ranks_have_unequal_target_counts(counts, level):
     ranks, parts = ([trace(rank) for rank in range(2)] for _ in range(2))
     for part, count, local in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
         part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(local)]

@@ -160,7 +160,7 @@ class Trainer:
         (stages_and_accumulation, []),
     ],
 )
-def test_one_warning_names_the_numbers_that_a_resume_would_reset(loop, names, tmp_path):
+def test_one_warning_lists_the_loop_variables_that_a_resume_would_reset(loop, names, tmp_path):
     def script(comm):
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -47,7 +47,7 @@ def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     assert "warning" not in capsys.readouterr().err + format_status(tmp_path / "forgot")
 
 
-def test_an_optimizer_of_a_model_that_was_not_given(tmp_path):
+def test_an_untracked_optimizer_of_another_model_causes_a_warning(tmp_path):
     once(Uses(lambda s: torch.optim.SGD(nn.Linear(1, 1).parameters()), step), tmp_path)
     ((_, text),) = read_resume_warnings(tmp_path)
     assert "SGD, and the parameters that it trains are not saved" in text
@@ -85,7 +85,7 @@ def test_no_warning_if_no_state_is_lost(name, tmp_path):
     assert not read_resume_warnings(tmp_path)
 
 
-def test_the_advice_can_be_followed_in_the_next_job(tmp_path):
+def test_an_object_can_be_added_to_track_on_resume_as_the_warning_advises(tmp_path):
     _, make, act = OMISSIONS["AveragedModel"]
     once(Uses(make, act), tmp_path, 3)
     once(Uses(make, act, True), tmp_path, 6)
@@ -94,7 +94,7 @@ def test_the_advice_can_be_followed_in_the_next_job(tmp_path):
     assert last.extra.n_averaged == 12 - 3
 
 
-def test_an_unknown_category():
+def test_an_unknown_warning_category_is_refused():
     with pytest.raises(UsageError, match="'schedule' is unknown.*scheduler, scaler"):
         ResumeWarnings(["schedule"], 0)
 
@@ -180,7 +180,7 @@ def test_gradients_that_the_loop_discards_do_not_hold_up_a_stop(tmp_path):
     assert not read_resume_warnings(tmp_path / "stopped")
 
 
-def test_a_loop_with_always_pending_gradients_is_saved_with_a_warning(tmp_path):
+def test_a_loop_that_always_has_pending_gradients_checkpoints_with_a_warning(tmp_path):
     assert once(StepsFirst(), tmp_path, 2, batches=20) <= 13
     ((_, text),) = read_resume_warnings(tmp_path)
     assert "call optimizer.step() after the last backward pass" in text
