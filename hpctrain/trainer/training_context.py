@@ -129,18 +129,7 @@ class TrainingContext:
             )
         self.clock, sampler = self._build_clock_and_sampler(train)
         self.measurement = self._build_grad_noise_monitor()
-        heartbeat = partial(self.send_watchdog_heartbeat, "measure")
-        self.batch_controller = BatchController(
-            config.batch,
-            config.lr,
-            ranks=comm.size,
-            replicas=self.replicas.n_replicas,
-            flat=flat,
-            measurement=self.measurement,
-            exact_diversity=lambda: (
-                measure_diversity(flat, data.spec, train, comm, tell=heartbeat).b_s
-            ),
-        )
+        self.batch_controller = self._build_batch_controller(train)
         micro_batch = config.batch.micro_for(comm.size)
         prefetch = config.data.prefetch
         self.loader = PrefetchingLoader(
@@ -320,6 +309,22 @@ class TrainingContext:
             sampler.min_last_batch = 2 * size
         clock.asynchronous = sampler.asynchronous = config.is_asynchronous
         return clock, sampler
+
+    def _build_batch_controller(self, train: Samples) -> BatchController:
+        heartbeat = partial(self.send_watchdog_heartbeat, "measure")
+
+        def exact_diversity() -> float:
+            return measure_diversity(self.flat, self.spec, train, self.comm, tell=heartbeat).b_s
+
+        return BatchController(
+            self.config.batch,
+            self.config.lr,
+            ranks=self.comm.size,
+            replicas=self.replicas.n_replicas,
+            flat=self.flat,
+            measurement=self.measurement,
+            exact_diversity=exact_diversity,
+        )
 
     def _batchnorm_layers(self) -> list[torch_compat.BatchNormBase]:
         layers = self.flat.module.modules()
