@@ -66,7 +66,7 @@ trainings faults: FOLDERS = tests/$@
 test-runs trainings faults:
 	@$(ONE_THREAD) $(PYTEST) $(FOLDERS) -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
 
-test-frameworks: ## Add Lightning, Transformers, Accelerate, peft, torchdata and Triton, and run their tests
+test-frameworks: ## Add Lightning, Transformers and the other optional libraries, and run their tests
 	@tools/setup frameworks
 	@HPCTRAIN_REQUIRE_FRAMEWORKS=1 $(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
 	  $(JOB_OPTIONS) $(ARGS)

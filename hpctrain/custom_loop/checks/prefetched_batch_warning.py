@@ -31,7 +31,7 @@ from hpctrain.custom_loop.checks.loop_source import (
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
-_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())), type(iter(np.empty(0))))
+_SEQUENCE_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(np.empty(0))))
 """The iterators over lists, tuples and arrays. A tensor's iterator is that of a tuple."""
 
 

@@ -12,7 +12,9 @@ import numpy as np
 
 from hpctrain.transport.mpi.load_library import MPI
 
-_POLL_S = 0.01
+_POLL_S = 0.001
+"""Short, because a ring all-reduce over n ranks may need one poll for each of its 2 n steps."""
+_PROBE_INTERVAL_S = 0.01
 _NUM_PROBES = 5
 """MPI may need several calls before it sees a message that has arrived."""
 
@@ -80,7 +82,7 @@ class ExitChannel:
         with contextlib.suppress(MPI.Exception):  # a killed neighbor has no code
             for _ in range(_NUM_PROBES):
                 self._receive_codes()
-                time.sleep(_POLL_S)
+                time.sleep(_PROBE_INTERVAL_S)
         return max(self._neighbor_codes.values(), key=abs)  # sys.exit(-1) has a negative code
 
     def _receive_codes(self) -> None:
