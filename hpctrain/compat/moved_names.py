@@ -333,6 +333,7 @@ class _MovedAttributeLoader(Loader):
         return getattr(self._own_loader, name)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
+        # importlib reads the loader again, so the module's own one executes its code.
         spec.loader = self._own_loader
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = partial(import_moved_name, spec.name)

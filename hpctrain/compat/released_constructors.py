@@ -12,6 +12,7 @@ _Class = TypeVar("_Class", bound=type[Any])
 
 RENAMED_FIELDS_OF_DATA_SETS = {"doubt": "class_error", "question": "hint"}
 """The current name of each field, by its name up to 0.7.0."""
+# Today's fields without those of one entry give the order of a release, newest first.
 _FIELDS_INSERTED_INTO_DATA_SETS = (
     (),
     ("matched_by_value", "warnings"),  # since 0.4.0
@@ -45,6 +46,7 @@ def accept_released_field_orders(cls: _Class) -> _Class:
     def fits(name: str, value: object) -> bool:
         if isinstance(value, str) or annotations[name] == "str":
             return isinstance(value, str) and annotations[name] == "str"
+        # A dictionary in this place is the `found` of 0.1.0.
         return not (name == "processes" and isinstance(value, Mapping))
 
     @functools.wraps(init)
@@ -62,8 +64,8 @@ def accept_released_field_orders(cls: _Class) -> _Class:
                 init(self, **named, **kwargs)
                 return
         raise TypeError(
-            f"DataSets got {len(args)} positional arguments, which fit the order of no release. "
-            'Name those after the third, as in DataSets(train, test, spec, columns="...")'
+            f"DataSets got {len(args)} positional arguments, which do not match its fields. Name "
+            'those after the third, as in DataSets(train, test, spec, columns="...")'
         )
 
     cls.__init__ = init_by_name
@@ -93,7 +95,7 @@ def accept_released_parts(cls: _Class) -> _Class:
                 return released(*args, **kwargs)
         raise TypeError(
             f"{cls.__name__} got {len(args)} positional arguments and the keywords {[*kwargs]}, "
-            f"which fit no release. Name each argument of {inspect.signature(cls)}"
+            f"which do not match its fields. Name each argument of {inspect.signature(cls)}"
         )
 
     cls.__new__ = staticmethod(new)  # type: ignore[assignment]

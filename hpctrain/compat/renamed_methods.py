@@ -77,6 +77,7 @@ def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED)
 def alias_exchange_names(exchange: _Method) -> _Method:
     """Do what `alias_renamed_methods` does, for an exchange of any base class. Local."""
     cls: Any = type(exchange)
+    # "current" is the released name of `awaited_bucket_index`, where -1 means no bucket.
     is_only_on_object = "current" in dir(exchange) and not hasattr(cls, "current")
     if is_only_on_object and cls is not SimpleNamespace:  # a built-in type cannot be changed
         cls.current = -1  # only an attribute of the class gets an alias that follows assignments

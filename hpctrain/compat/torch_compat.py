@@ -232,6 +232,7 @@ def schedule_lengths(scheduler: Any) -> list[int]:
     It is 0 for a part that declares none, such as a `LambdaLR`, or whose formula is not torch's.
     """
     if isinstance(scheduler, torch.optim.lr_scheduler.SequentialLR):
+        # The sequence ends with its last member, which begins at the last milestone.
         start = int(max(scheduler._milestones, default=0))
         last_lengths = schedule_lengths(scheduler._schedulers[-1])
         return [start + length if length else 0 for length in last_lengths]
@@ -241,7 +242,8 @@ def schedule_lengths(scheduler: Any) -> list[int]:
     if not all(method.__module__.startswith("torch.") for method in methods):
         return [0]
     lengths = [getattr(scheduler, key, 0) for key in _LENGTHS]
-    return [int(max(*lengths, *getattr(scheduler, "milestones", ())))]
+    milestones = getattr(scheduler, "milestones", ())
+    return [int(max(*lengths, *milestones))]
 
 
 # DataLoader

@@ -42,19 +42,19 @@ class NumbaKernelSpec:
     """Text for the warning that states how much slower the fallback is."""
 
 
-# At its limit the kernel saves 0.8 ms in each step.
+# At `min_elements`, the kernel saves 0.8 ms in each step.
 INT4 = NumbaKernelSpec(
-    "4-bit quantization",
-    "hpctrain.compress.int4.codec_numba",
-    1 << 14,
-    "takes over 20 times as long, which can double the time of a training step",
+    name="4-bit quantization",
+    module="hpctrain.compress.int4.codec_numba",
+    min_elements=1 << 14,
+    cost="takes over 20 times as long, which can double the time of a training step",
 )
-# At its limit the kernel saves 0.1 ms in each step.
+# At `min_elements`, the kernel saves 0.1 ms in each step.
 TOPK = NumbaKernelSpec(
-    "top-k selection",
-    "hpctrain.compress.topk.select_numba",
-    1 << 18,
-    "takes about twice as long, and four times as long by chunk",
+    name="top-k selection",
+    module="hpctrain.compress.topk.select_numba",
+    min_elements=1 << 18,
+    cost="takes about twice as long, and four times as long by chunk",
 )
 SPARSE_ROUNDS = replace(TOPK, module="hpctrain.compress.topk.sparse_rounds_numba")
 
@@ -124,7 +124,8 @@ def warn_on_numba_fallback(comm: Communicator, *, prints: bool = True) -> Iterat
     by_rank = comm.allgather_json(warnings)
     if comm.rank != 0 or not prints:
         return
-    for name in sorted({name for failed in by_rank for name in failed} - _reported):
+    failed_anywhere = {name for failed in by_rank for name in failed}
+    for name in sorted(failed_anywhere - _reported):
         _reported.add(name)
         ranks = [rank for rank, failed in enumerate(by_rank) if name in failed]
         where = "" if len(ranks) == comm.size else f" on {_format_host_names(comm, ranks)}"

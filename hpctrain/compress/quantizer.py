@@ -146,6 +146,7 @@ class Quantizer:
         bound_C = np.zeros(self.n_chunks)
         for message in messages:
             bound_C += self.view_chunk_scales(message)
+        # "Not all below" also catches NaN.
         if not (bound_C * self.max_quantization_level < float(np.finfo(np.float32).max)).all():
             return False
         for chunks in self.cache_sized_chunk_ranges():
@@ -162,6 +163,7 @@ class Quantizer:
     def _quantize_sign(self, x_CK: np.ndarray, chunks: range) -> _CodesAndScales:
         counts = np.full(len(x_CK), self.chunk, np.float32)
         if chunks.stop == self.n_chunks:
+            # The last chunk's padding does not count toward its mean.
             counts[-1] = self.n - (self.n_chunks - 1) * self.chunk
         with np.errstate(over="ignore"):  # every receiver detects an infinite scale
             scale_C = np.abs(x_CK).sum(axis=1) / counts
@@ -179,6 +181,7 @@ class Quantizer:
         np.minimum(np.floor(level_CK, out=level_CK), max_level, out=level_CK)
         scale_C = norm_C / max_level
         if not self.unbiased:
+            # The least-squares scale: <x, level> / <level, level>.
             length_C = np.einsum("ck,ck->c", level_CK, level_CK)
             along_C = np.einsum("ck,ck->c", level_CK, magnitude_CK)
             scale_C *= along_C / np.maximum(length_C, np.float32(1))

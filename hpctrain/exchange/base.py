@@ -222,4 +222,5 @@ def has_residual(exchange: Exchange) -> bool:
     """Return True if the exchange carries an error-feedback residual between steps. Local."""
     if getattr(exchange, "always_has_residual", False):  # a user's class may have another base
         return True
+    # A residual is the state that is saved as pieces of the flat vector.
     return any(placed.pieces for placed in exchange.state().tensors.values())

@@ -64,7 +64,8 @@ class BucketSizing:
     @classmethod
     def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:
         """Return the sizing of a new run, given the replica index of each rank."""
-        return cls(max(collections.Counter(replica_of_rank).values()), not gradient_P.is_cpu)
+        replica_sizes = collections.Counter(replica_of_rank).values()
+        return cls(ranks=max(replica_sizes), on_gpu=not gradient_P.is_cpu)
 
     def limit_bytes(self, method: Method, gradient_P: Tensor, bucket_mib: float | None) -> int:
         """Return the size limit of a bucket: `bucket_mib` if the user set it, else the default."""
@@ -78,6 +79,7 @@ class BucketSizing:
             base = 4 * _MIB
         if self.ranks is None:
             return base
+        # The module's docstring gives the reasons for eighths, 24ths and thirds.
         for_small_model = min(gradient_P.nbytes // 8, base)
         for_large_model = gradient_P.nbytes // 24
         smallest = _MIN_GPU_BYTES

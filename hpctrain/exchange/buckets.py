@@ -78,6 +78,7 @@ def split_large_buckets(
     for bucket in buckets:
         numel = bucket.stop - bucket.start
         count = max(1, math.ceil(numel / max_elements))
+        # The cuts descend, because buckets are in reverse parameter order.
         cuts = [bucket.stop - numel * part // count for part in range(count + 1)]
         for number, (stop, start) in enumerate(pairwise(cuts), start=1):
             name = bucket.name if count == 1 else f"{bucket.name}, part {number} of {count}"
@@ -107,13 +108,17 @@ def make_topk_buckets(
     Raises:
         ValueError: a small parameter precedes a large one.
     """
-    if list(small) != sorted(small):
-        raise ValueError("small parameters must come last (FlatModel's `comes_last`)")
     n_large = small.count(False)
+    if any(small[:n_large]):
+        raise ValueError(
+            "small parameters must come last in the flat vector for top-k; create the FlatModel "
+            "with the exchange's `comes_last`"
+        )
     buckets = make_buckets(names[:n_large], sizes[:n_large], itemsize, bucket_bytes)
     if n_large < len(small):
         positions = tuple(range(n_large, len(small)))
-        start, stop = sum(sizes[:n_large]), sum(sizes)
+        start = sum(sizes[:n_large])
+        stop = sum(sizes)
         name = f"{len(positions)} small parameters"
         buckets.append(GradientBucket(len(buckets), start, stop, positions, name))
     return buckets

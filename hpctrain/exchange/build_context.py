@@ -79,15 +79,17 @@ class ExchangeContext:
             return []
         rows = self.comm.allgather_json((shard, index, self.group))
         shard_of, index_of, group_of = zip(*rows, strict=True)
+        # A node belongs to the group of its first rank.
         group_of_node = [group_of[ranks[0]] for ranks in topology.ranks_by_node]
         peers = [rank for rank in range(len(rows)) if shard_of[rank] == shard]
         peers.sort(key=lambda rank: (index_of[rank], topology.node_of[rank]))
-        return [[group_of_node[topology.node_of[rank]] for rank in peers]]
+        group_of_peer = [group_of_node[topology.node_of[rank]] for rank in peers]
+        return [group_of_peer]  # there is one level of groups
 
     @property
     def bucket_sizing(self) -> BucketSizing:
         """Gives the default size of gradient buckets, which a resumed run keeps."""
-        return self.run_sizing or BucketSizing(self.comm.size, not self.on_host)
+        return self.run_sizing or BucketSizing(self.comm.size, on_gpu=not self.on_host)
 
     @property
     def may_perturb_parameters(self) -> bool:
@@ -116,9 +118,10 @@ class ExchangeContext:
         if gives == "gradient":
             return PreTopkUpdateRule(feedback=feedback)
         if isinstance(self.optimiser, AdamW):
-            return PreTopkUpdateRule(self.optimiser.betas[0], feedback=feedback)
+            return PreTopkUpdateRule(momentum=self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
+        # Every group adds the decay, and their updates are summed.
         weight_decay = sgd.weight_decay / parties
         masking = masking and sgd.momentum > 0.0
         return PreTopkUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

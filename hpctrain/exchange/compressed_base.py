@@ -141,8 +141,8 @@ def copy_checkpoint_into_state(kind: str, live: State, saved: State) -> None:
     stored |= dict.fromkeys(live.counters.keys() & saved.counters.keys(), ())
     if shapes != stored:
         raise ConfigError(
-            f'the checkpoint does not fit exchange.kind = "{kind}": it holds '
-            f"{stored or 'nothing'}, but this run needs {shapes or 'nothing'}. Resume with the "
+            f'the checkpoint does not fit exchange.kind = "{kind}": its state has the shapes '
+            f"{stored}, but this run needs {shapes}. Resume with the "
             "[exchange] and [model] tables the run was started with"
         )
     for name, placed in live.tensors.items():

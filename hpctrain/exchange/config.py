@@ -275,8 +275,8 @@ class Dense(ExchangeTable):
         The label is the rank's model replica. The result is empty unless Horovod is selected, and
         with bfloat16, which Horovod does not support.
         """
-        named = self.dense_backend == "horovod" and self.wire_dtype != "bfloat16"
-        return replica_of if named else ()
+        uses_horovod = self.dense_backend == "horovod" and self.wire_dtype != "bfloat16"
+        return replica_of if uses_horovod else ()
 
     @model_validator(mode="after")
     def _check_bucket_size(self) -> Dense:
@@ -308,8 +308,8 @@ class Dense(ExchangeTable):
         """
         if train.dtype == "float64" and self.wire_dtype != "native":
             raise ValueError(
-                f'exchange.wire_dtype = "{self.wire_dtype}" would round train.dtype = "float64"; '
-                'use "native"'
+                f'exchange.wire_dtype = "{self.wire_dtype}" would round the gradients of '
+                'train.dtype = "float64"; use "native"'
             )
         if self.wire_bits and self.dense_backend == "horovod":
             raise ValueError(
@@ -323,7 +323,7 @@ class Dense(ExchangeTable):
             )
         if self.dense_backend == "nccl" and train.device == "cpu":
             raise ValueError(
-                'exchange.dense_backend = "nccl" moves GPU memory, but train.device = "cpu"; '
+                'exchange.dense_backend = "nccl" works only on GPUs, but train.device = "cpu"; '
                 'use dense_backend = "horovod" or "mpi"'
             )
 
@@ -370,10 +370,12 @@ class Tuned(Table):
 
         header_bits = 8.0 * self.header_bytes
         if self.cost == "bits":
-            return BitsCostModel(1.0, header_bits)
+            return BitsCostModel(c1=1.0, c0=header_bits)
         if self.cost == "packets":
             packet_bits = 8 * self.packet_bytes
-            return PacketCostModel(packet_bits + header_bits, header_bits, packet_bits)
+            return PacketCostModel(
+                c1=packet_bits + header_bits, c0=header_bits, packet_bits=packet_bits
+            )
         return seconds
 
 
@@ -449,13 +451,14 @@ class TopkSettings(Scoped):
     def _check_key_combinations(self) -> TopkSettings:
         if self.warmup_steps and self.density >= WARMUP_STAGE_RATIO:
             raise ValueError(
-                f"warmup_steps = {self.warmup_steps} starts at {WARMUP_STAGE_RATIO:.0%}, but "
-                f"density is {self.density:g}; set warmup_steps = 0"
+                f"warmup_steps = {self.warmup_steps} starts at {WARMUP_STAGE_RATIO:.0%} of the "
+                f"elements and lowers that to density, but density is {self.density:g}; set "
+                f"warmup_steps = 0, or a density below {WARMUP_STAGE_RATIO:g}"
             )
         if not self.feedback and self.values != "float32":
             raise ValueError(
-                f'values = "{self.values}" rounds, and without feedback the error is lost; set '
-                'values = "float32" or feedback = true'
+                f'values = "{self.values}" rounds the sent values, and with feedback = false the '
+                'rounding error is lost; set values = "float32" or feedback = true'
             )
         if self.dense_backend == "horovod" and not self.hierarchy:
             raise ValueError(
@@ -469,8 +472,8 @@ class TopkSettings(Scoped):
 
         The label is (replica, node). The result is empty unless Horovod sums within nodes.
         """
-        named = self.dense_backend == "horovod"
-        return list(zip(replica_of, node_of, strict=True)) if named else ()
+        uses_horovod = self.dense_backend == "horovod"
+        return list(zip(replica_of, node_of, strict=True)) if uses_horovod else ()
 
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
@@ -535,8 +538,8 @@ class TopkSettings(Scoped):
             return
         if not isinstance(optimiser, Sgd | AdamW):
             raise ValueError(
-                f'exchange.gives = "update" needs optimizer.kind = "sgd" or "adamw", whose moments '
-                f'can come before selection; got "{optimiser.kind}": set exchange.gives = '
+                'exchange.gives = "update" needs optimizer.kind = "sgd" or "adamw", because top-k '
+                f'then applies the optimizer itself; got "{optimiser.kind}": set exchange.gives = '
                 '"gradient"'
             )
         if isinstance(optimiser, AdamW) and optimiser.group:
@@ -594,7 +597,8 @@ class Topk(TopkSettings):
     def single_node_warning(self, *, on_cpu: bool, share_gpus: bool) -> str:
         """Return a warning if the node's ranks sum their gradients before the selection. Local."""
         by_nccl = self.dense_backend != "mpi" and not share_gpus
-        if not (self.hierarchy and (on_cpu or by_nccl)):
+        sums_in_node = self.hierarchy and (on_cpu or by_nccl)
+        if not sums_in_node:
             return ""
         also = ' and exchange.dense_backend = "auto"' if self.dense_backend == "horovod" else ""
         return (
@@ -647,6 +651,7 @@ class Auto(TopkSettings):
             super().require_fit(train, optimiser)
             return
         check_dtype_is_float32(self.kind, train.dtype)
+        # Called only for its error if a top-k key is set.
         self._to_dense_config(f'optimizer.kind = "{optimiser.kind}"')
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback:
@@ -665,7 +670,8 @@ class Auto(TopkSettings):
         """
         if context.optimiser and self.uses_dense_allreduce(context.optimiser):
             dense = self._to_dense_config(context.optimiser.kind)
-            if context.bucket_sizing.ranks is None and self.bucket_mib == 16.0:
+            began_before_0_4 = context.bucket_sizing.ranks is None
+            if began_before_0_4 and self.bucket_mib == 16.0:
                 # Releases up to 0.3.0 saved top-k's default, but used that of the dense all-reduce.
                 dense = dense.model_copy(update={"bucket_mib": None})
             return dense.build(context)
@@ -717,14 +723,16 @@ class Auto(TopkSettings):
         keys = self.model_dump(exclude_defaults=True)
         changed = keys.keys() - {"kind", "scope", "bucket_mib"}
         if self.dense_backend == "mpi":
+            # The quantized all-reduce supports MPI too, unlike Horovod.
             changed -= {"dense_backend"}
         if changed:
             raise ValueError(
-                f'with {optimizer} exchange.kind = "auto" only chooses the bits of a dense '
-                f"all-reduce, so exchange.{min(changed)} has no effect: drop it, or set "
+                f'exchange.kind = "auto" with {optimizer} uses a dense all-reduce in 16 or 4 bits '
+                f"and no top-k, so exchange.{min(changed)} has no effect: drop it, or set "
                 'exchange.kind = "topk"'
             )
-        return Dense(**keys | {"kind": "dense", "wire_dtype": "auto"})
+        dense_keys = keys | {"kind": "dense", "wire_dtype": "auto"}
+        return Dense(**dense_keys)
 
 
 class PowerSgd(ExchangeTable):

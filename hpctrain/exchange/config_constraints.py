@@ -17,5 +17,5 @@ def check_dtype_is_float32(kind: str, dtype: str) -> None:
     if dtype != "float32":
         raise ValueError(
             f'exchange.kind = "{kind}" sends float32 gradients, but train.dtype = "{dtype}"; use '
-            '"float32", or exchange.kind = "dense"'
+            '"float32", or exchange.kind = "dense" with wire_dtype = "native"'
         )

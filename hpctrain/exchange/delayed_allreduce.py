@@ -102,6 +102,7 @@ class DelayedAllreduceExchange(Exchange):
         self._in_flight.append((sum_P, self._comm.iallreduce(sum_P.numpy())))
         self._unused.append(unreached)
         if arrived is None:
+            # No sum is due yet, so the optimizer must skip every parameter.
             return range(len(self._flat.parameters))
         grads_P.copy_(arrived)
         self._free_buffers.append(arrived)

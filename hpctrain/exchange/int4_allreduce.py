@@ -52,7 +52,8 @@ from hpctrain.transport.half_allreduce import CpuBucketAllreduce
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-_NODE_SCATTER_TAG, _NODE_GATHER_TAG = range(2)
+_NODE_SCATTER_TAG = 0
+_NODE_GATHER_TAG = 1
 """Message tags within a node."""
 
 
@@ -134,9 +135,9 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
             unreached: Slices of the flat gradient of unused parameters; their residual is kept.
         """
         for where, packed in self._regions:
-            for outer in unreached:
-                start = max(where.start, outer.start)
-                stop = min(where.stop, outer.stop)
+            for unused in unreached:
+                start = max(where.start, unused.start)
+                stop = min(where.stop, unused.stop)
                 if start < stop:
                     shift = packed.start - where.start
                     frozen = slice(start + shift, stop + shift)
@@ -301,12 +302,13 @@ class QuantizedReducer(QuantizationResidual):
         parts = [sum_N[start:stop] for start, stop in bounds]
         if groups.intra_comm.size > 1:
             yield from self._reduce_scatter_in_node(parts)
-        rounds_sums = groups.count > 1 and not self._scatter
-        messages = self._message_buffers(index, parts) if rounds_sums else []
+        # A sum is quantized only if it has to travel on to other groups.
+        quantizes_sums = groups.count > 1 and not self._scatter
+        messages = self._message_buffers(index, parts) if quantizes_sums else []
         if shard is not None:
             _, packed = self._regions[index]
             summands = self.residual_N[packed], parts[shard], 1 / divisor
-            if not rounds_sums:
+            if not quantizes_sums:
                 yield from self._reduce_to_owners(*summands, self._next_N[packed])
                 return
             yield from messages[shard].allreduce_with_feedback(
@@ -354,6 +356,7 @@ class QuantizedReducer(QuantizationResidual):
         inside = self._groups.intra_comm
         shard = self._groups.shard_id
         peers = [rank for rank in range(inside.size) if rank != inside.rank]
+        # A rank without a shard only sends.
         arriving = [] if shard is None else [torch.empty_like(parts[shard]) for _ in peers]
         handles = [
             inside.irecv(received.numpy(), rank, _NODE_SCATTER_TAG)

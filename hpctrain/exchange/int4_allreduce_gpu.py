@@ -95,14 +95,15 @@ class GpuQuantizedReducer(QuantizationResidual):
         device = flat.grads_P.device
         levels = context.gather_group_levels(links.local_rank, links.group_index)
         hops = plan_hops(links.n_groups, links.group_index, levels)
+        # Without groups of nodes there is a single hop, which is a plain all-to-all.
         self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
         with links.use_comm_stream():
             int4 = choose_fused_or_torch(self._comm, device) if fused else Int4DeviceCodec(device)
         self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}
         self._summed: tuple[Tensor, Tensor] | None = None
         """This rank's quantized sum that is still to be all-gathered, and its bucket."""
-        bits = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
-        self.algorithm = f"{bits} bits per element, all-to-all and all-gather, by {reducer.name}"
+        widths = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
+        self.algorithm = f"{widths} bits per element, all-to-all and all-gather, by {reducer.name}"
         if self._routes:
             self.algorithm += ", with leaders in groups"
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
@@ -207,6 +208,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         padding = links.group_size * error_PN.numel() - len(bucket)
         padded = torch.cat([bucket, bucket.new_zeros(padding)]) if padding else bucket
         part_PN = links.reduce_scatter(padded).view_as(residual_PN)
+        # The previous bucket's last steps alternate with this one's; see the module's docstring.
         previous = self._summed
         if previous:
             previous_sum_1B, previous_bucket = previous

@@ -35,6 +35,7 @@ class GpuGroupRoutes:
         self._own_among_led = list(inner.sources).index(node)
         earlier_leaders = [leader for leader in outer.sources[node] if leader < node]
         self._own_among_leaders = len(earlier_leaders)
+        # A slice goes to each destination, and a sum returns to each source.
         self.n_messages = sum(
             len(hop.destinations) + sum(map(len, hop.sources.values())) for hop in hops
         )
@@ -50,6 +51,7 @@ class GpuGroupRoutes:
         own = self._own_among_led
         led_L = self._inner.led_L
         outgoing_PB[self._node].zero_()  # that row of the errors holds it unrounded
+        # Sum the L slices that this node leads over the M members of its group.
         received = self._inner.send_to_leaders(outgoing_PB)
         summands_LMN = error_PN.new_empty(
             len(led_L), len(received) // len(led_L), error_PN.shape[1]
@@ -57,7 +59,9 @@ class GpuGroupRoutes:
         codec.decode(received, summands_LMN.view(-1))
         earlier_LN = error_PN[led_L]
         error_LN = torch.empty_like(earlier_LN)
+        # The factor is 1, because the summands have been divided already.
         sums_LB = codec.encode(earlier_LN, summands_LMN.sum(1), 1.0, own, error_LN)
+        # Sum the slice that this node owns over the G groups, and send the sums back.
         received_GB = self._outer.send_to_leaders(sums_LB)
         total_1B = codec.encode_sum(received_GB, self._own_among_leaders, error_LN[own])
         error_PN.index_copy_(0, led_L, error_LN)

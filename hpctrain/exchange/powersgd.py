@@ -60,6 +60,11 @@ if TYPE_CHECKING:
     from hpctrain.exchange.config import PowerSgd
 
 
+# Indices into `bucket_names`, by which the watchdog reports where a job hangs.
+_P_BUCKET = 0
+_Q_BUCKET = 1
+
+
 class PowerSgdExchange(CompressedExchange):
     """Sums gradients across ranks with PowerSGD, by all-reducing two low-rank factors of each.
 
@@ -73,13 +78,13 @@ class PowerSgdExchange(CompressedExchange):
         max_rank = config.matrix_rank
         rate = config.min_compression_rate
         # The rank k of each parameter's factors, which is 0 if it stays uncompressed.
-        columns = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
-        pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
+        factor_ranks = [choose_factor_rank(shape, max_rank, rate) for shape in flat.shapes]
+        pairs = list(zip(flat.views(flat.grads_P), factor_ranks, strict=True))
         grads = [view_weight_as_matrix(grad) for grad, k in pairs if k]
-        ks = [k for k in columns if k]
-        compressed = (position for position, k in enumerate(columns) if k)
+        ks = [k for k in factor_ranks if k]
+        compressed = (position for position, k in enumerate(factor_ranks) if k)
         self._matrix_index = {position: matrix for matrix, position in enumerate(compressed)}
-        regions = list(zip(flat.slices, columns, strict=True))
+        regions = list(zip(flat.slices, factor_ranks, strict=True))
         self._dense = VectorSegmentPacker(part for part, k in regions if not k)
         self._matrices = VectorSegmentPacker(part for part, k in regions if k)
         n_p = sum(grad.shape[0] * k for grad, k in zip(grads, ks, strict=True))
@@ -102,18 +107,18 @@ class PowerSgdExchange(CompressedExchange):
         residual_sq = vector_ops.dot(factors.residual_N, factors.residual_N)
         factors.add_residuals_to_gradients()
         if self._is_uncompressed_step:
-            self._allreduce(0, grads_P)
+            self._allreduce(_P_BUCKET, grads_P)
             return all_finite(grads_P)
         self._dense.pack(grads_P, self._dense_N)
         factors.compute_p_factors()
         # Check explicitly: a matrix product may skip an inf where Q is zero.
         self._p_buffer[NON_FINITE_SLOT] = float(not all_finite(grads_P))
         self._p_buffer[RESIDUAL_SQ_SLOT] = residual_sq
-        self._allreduce(0, self._p_buffer)
+        self._allreduce(_P_BUCKET, self._p_buffer)
         if not self._read_finite_flag_and_norm(self._p_buffer):
             return False
         factors.compute_q_factors()
-        self._allreduce(1, factors.q_sum_N)
+        self._allreduce(_Q_BUCKET, factors.q_sum_N)
         return all_finite(factors.q_sum_N)
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:

@@ -64,6 +64,7 @@ class QuantizeExchange(CompressedExchange):
     def __init__(
         self, config: Quantize, flat: FlatModel, comm: Communicator, seed: int = 0
     ) -> None:
+        # Signs are not random, so they need no seed.
         self._seed = seed if config.scheme == "qsgd" else 0
         self.bucket_names = ["dense parameters", "quantized parameters"]
         super().__init__(config.kind, flat, comm)
@@ -80,6 +81,7 @@ class QuantizeExchange(CompressedExchange):
                 self._packed_slices[position] = slice(offset, offset + region.stop - region.start)
                 offset = self._packed_slices[position].stop
         n = self._quantized.n
+        # Error feedback needs the least-squares scale, or the residual could grow without bound.
         unbiased = not config.feedback
         self._quantizer = Quantizer(n, config.scheme, config.bits, config.chunk, unbiased)
         padded = self._quantizer.padded_length
@@ -141,6 +143,7 @@ class QuantizeExchange(CompressedExchange):
         self._quantized.unpack(self._total, self._flat.grads_P)
         self._dense.unpack(self._dense_buffer[HEADER:], self._flat.grads_P)
         if self._config.feedback:
+            # `finish` has left the rounding error in the accumulator, so the two change roles.
             self._acc, self._residual = self._residual, self._acc
             for position in unreached:  # these keep their previous residual
                 if position in self._packed_slices:

@@ -100,7 +100,8 @@ class ResidualClipping:
         threshold = _OUTLIER_RATIO * usual
         is_outlier = factor < threshold
         exchange.scale_residual(torch.where(is_outlier, factor / usual, 1.0).float())
-        torch.where(is_outlier, threshold, torch.where(factor < 1.0, factor, 1.0), out=usual)
+        capped = torch.where(factor < 1.0, factor, 1.0)  # unlike `clamp`, it also replaces NaN
+        torch.where(is_outlier, threshold, capped, out=usual)
 
     def state(self) -> State:
         """Return the gradient compressor's state and the typical clipping factor to checkpoint.
@@ -182,6 +183,7 @@ def _sampled_gradient_norm(gradient_P: Tensor) -> Tensor:
     """
     sample = gradient_P
     if len(gradient_P) > _SAMPLE_RUNS * _RUN_LENGTH:
+        # An even stride would miss columns of a matrix whose width is a power of two.
         odd_stride = (len(gradient_P) // _SAMPLE_RUNS) | 1
         sample = gradient_P.unfold(0, _RUN_LENGTH, odd_stride)
     norm: Tensor = torch.linalg.vector_norm(sample, dtype=torch.float64)

@@ -94,11 +94,13 @@ class WireDtypeTuner:
         """
         while True:
             for remaining in reversed(range(wait)):
+                # The end of the last waiting step starts the trial's clock.
                 self.is_timing = remaining == 0
                 yield self.chosen_bits
             seconds, steps = yield from self._time_bit_widths()
             fastest_s = min(seconds.values())
             limit_s = _MAX_SLOWDOWN * fastest_s
+            # The formats descend, so this takes the most bits that are fast enough.
             self.chosen_bits = next(bits for bits in seconds if seconds[bits] <= limit_s)
             lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
             wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
@@ -111,12 +113,12 @@ class WireDtypeTuner:
         active = self._formats
         seconds = dict.fromkeys(self._formats, 0.0)
         timings: dict[int, list[float]] = {bits: [] for bits in active}
-        for done in range(_MAX_ROUNDS):
+        for earlier_rounds in range(_MAX_ROUNDS):
             medians = yield from self._time_round({bits: timings[bits] for bits in active})
             seconds.update(zip(active, medians.tolist(), strict=True))
             fastest_s = medians.min()
             # A format is dropped once its steps after the first have lost a whole step's time.
-            lost_s = {bits: done * (seconds[bits] - fastest_s) for bits in active}
+            lost_s = {bits: earlier_rounds * (seconds[bits] - fastest_s) for bits in active}
             active = tuple(bits for bits in active if lost_s[bits] < fastest_s)
             if len(active) == 1:
                 break

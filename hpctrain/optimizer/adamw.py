@@ -39,6 +39,7 @@ class AdamWOptimizer(Optimizer):
         super().__init__(flat, ["exp_avg", "exp_avg_sq"], clip_norm, half_life_batch, shard)
         self._b1, self._b2 = betas
         self._eps = eps
+        # Biases and normalization weights do not decay.
         self._decays = [weight_decay if len(shape) >= 2 else 0.0 for shape in flat.shapes]
         self._groups: list[_FusedAdamWGroup] = []
         self._grouped_missed: np.ndarray | None = None
@@ -56,14 +57,14 @@ class AdamWOptimizer(Optimizer):
                 # b2'^t right, and compensate its effect on 1 - b1^t in the learning rate.
                 t = (self._samples - group.samples_missed) / batch
                 factor = (1.0 - self._b1**t) / (1.0 - self._b1**updates)
-            group.steps_R.fill_(t - 1.0)
+            group.steps_R.fill_(t - 1.0)  # torch adds 1 before it uses the count
             params, grads, exp_avgs, exp_avg_sqs = group.pieces
             adamw(
                 params,
                 grads,
                 exp_avgs,
                 exp_avg_sqs,
-                [],
+                [],  # max_exp_avg_sqs, which only AMSGrad needs
                 group.state_steps,
                 fused=True,
                 amsgrad=False,
@@ -107,7 +108,8 @@ class AdamWOptimizer(Optimizer):
         decays = self._updates - missed
         if self._half_life_batch is not None:
             decays = (self._samples - samples_missed) / self._half_life_batch
-        if decays <= 0 or [in_flat for in_flat, _ in owned] != [region]:
+        owns_whole = any(in_flat == region for in_flat, _ in owned)
+        if decays <= 0 or not owns_whole:
             return None
         ((_, in_state),) = owned
         return SecondMoment(self.vectors["exp_avg_sq"][in_state], 1.0 - self._b2**decays, self._eps)
@@ -130,7 +132,8 @@ class AdamWOptimizer(Optimizer):
         """Group the parameters by weight decay and update count, one fused AdamW call per group."""
         flat = self._flat
         self._grouped_missed = self._missed.copy()
-        keys = list(zip(self._decays, *self._missed.tolist(), strict=True))
+        missed_updates, missed_samples = self._missed.tolist()
+        keys = list(zip(self._decays, missed_updates, missed_samples, strict=True))
         runs = _merge_adjacent_params(flat, keys)
         self._groups = []
         for key in sorted({key for _, key in runs}):

@@ -102,7 +102,9 @@ class Optimizer(ABC):
         if self._half_life_batch is None:
             batch = None
         elif batch is None:
-            raise ValueError("half_life_batch needs the batch of every update: pass step(batch=N)")
+            raise ValueError(
+                "half_life_batch needs the batch size of every update: pass step(batch=N)"
+            )
         self._found_inf = None if mean_sq is None else (~mean_sq.isfinite()).float().squeeze()
         self._updates += 1
         self._samples += batch or 0
@@ -218,6 +220,7 @@ class Optimizer(ABC):
         """
         live = self.state().tensors
         stored = dict(state.tensors)
+        # AdamW's update counts (see its `state`) may be absent, so they are not compared.
         for name in ("counts", "missed"):
             live.pop(name, None)
         counts = stored.pop("counts", None)

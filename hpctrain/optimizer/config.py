@@ -25,7 +25,10 @@ _ADAM_CLASSES = tuple(f"torch.optim:{name}" for name in ("Adam", "AdamW", "NAdam
 def _reject_lr_in_args(args: dict[str, Any]) -> dict[str, Any]:
     """Check that an optimizer's `args` do not set the learning rate, and return them."""
     if "lr" in args:
-        raise ValueError("set the learning rate in [lr]; a group can scale it with `lr_scale`")
+        raise ValueError(
+            "args must not contain lr: set the learning rate in [lr]; a group can scale it with "
+            "`lr_scale`"
+        )
     return args
 
 
@@ -60,14 +63,14 @@ class OptimizerTable(Table):
             if kind not in ("adamw", "muon", "same", *_ADAM_CLASSES):
                 builtin = "adamw" if key == "optimizer.kind" else "muon"
                 raise ValueError(
-                    'batch.metric = "optimizer" divides gradients by Adam\'s denominator, and none '
-                    f'is known of {key} = "{kind}": drop batch.metric, or set {key} = "{builtin}" '
-                    f"or one of {', '.join(_ADAM_CLASSES)}"
+                    'batch.metric = "optimizer" divides gradients by Adam\'s denominator, which '
+                    f'hpctrain cannot read from {key} = "{kind}": drop batch.metric, or set '
+                    f'{key} = "{builtin}" or one of {", ".join(_ADAM_CLASSES)}'
                 )
         if self.sharded:
             raise ValueError(
                 'batch.metric = "optimizer" needs all second moments on every rank, and '
-                "optimizer.sharded = true leaves each a part: drop one of the two"
+                "optimizer.sharded = true splits them among the ranks: drop one of the two"
             )
 
     @abstractmethod
@@ -217,8 +220,8 @@ class AdamW(OptimizerTable):
     def _check_no_sharded_groups(self) -> AdamW:
         if self.group and self.sharded:
             raise ValueError(
-                "sharded = true shards one optimizer, and [[optimizer.group]] adds another: drop "
-                "one of the two"
+                "sharded = true works only with a single optimizer, but [[optimizer.group]] adds "
+                "another: drop one of the two"
             )
         return self
 

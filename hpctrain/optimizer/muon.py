@@ -58,8 +58,10 @@ class MuonOptimizer(Optimizer):
         weight_decay: float,
     ) -> None:
         check_params_suit_muon(flat, positions)
-        shard = ParameterShard([flat.slices[i] for i in positions], None)
-        super().__init__(flat, ["momentum_buffer"], None, None, shard)
+        shard = ParameterShard([flat.slices[i] for i in positions], comm=None)
+        super().__init__(
+            flat, ["momentum_buffer"], clip_norm=None, half_life_batch=None, shard=shard
+        )
         self._lr_scale = lr_scale
         self._momentum = momentum
         self._nesterov = nesterov
@@ -128,6 +130,7 @@ class MuonOptimizer(Optimizer):
             buffer.lerp_(grad, 1 - self._momentum)
             if owner == rank:
                 update = grad.lerp(buffer, self._momentum) if self._nesterov else buffer
+                # This factor matches the RMS of AdamW's updates.
                 size = lr * (0.2 * math.sqrt(max(weight.shape)))
                 apply_muon_update(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
         if self._node_comm:
@@ -166,6 +169,7 @@ def apply_muon_update(weight: Tensor, matrix: Tensor, *, beta: float, alpha: flo
     The orthogonalized matrix has the same singular vectors, and singular values from 0.3 to 1.7.
     Those below 0.003 of the largest stay smaller.
     """
+    # A tall matrix is transposed, which gives the smaller Gram matrix.
     if len(matrix) > matrix.shape[1]:
         weight = weight.T
         matrix = matrix.T
@@ -239,7 +243,7 @@ def check_params_suit_muon(flat: FlatModel, positions: Sequence[int]) -> None:
         if len(invalid) > 3:
             shown += ", ..."
         raise ConfigError(
-            f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "
-            f"parameter(s): {shown}. Let `match` of "
-            "[[optimizer.group]] name the matrices only, and another optimizer take the rest"
+            f"Muon is for the matrices of hidden layers, but got {len(invalid)} parameter(s) that "
+            f"are embeddings or not 2-D: {shown}. Change `match` in [[optimizer.group]] so that "
+            "another optimizer updates them"
         )

@@ -19,6 +19,9 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
+_MAIN_OPTIMIZER = "rest"
+"""The name in checkpoints of the optimizer that the [optimizer] section itself configures."""
+
 
 def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) -> Optimizer:
     """Create the optimizer for a model whose parameters are divided into groups. Local.
@@ -40,11 +43,12 @@ def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) ->
             class_name = group.kind.rpartition(":")[2]
             name = f"{class_name} {number}"
             others[name] = group.build(flat, positions)
+    # With several optimizers, `GroupedOptimizer` clips all gradients together.
     clip_norm = None if others else config.clip_norm
     if isinstance(config, AdamW):
         ungrouped = config.model_copy(update={"group": [], "clip_norm": clip_norm})
-        shard = ParameterShard([flat.slices[i] for i in rest.values()], None)
-        first = {"rest": ungrouped.build(flat, shard)}
+        shard = ParameterShard([flat.slices[i] for i in rest.values()], comm=None)
+        first = {_MAIN_OPTIMIZER: ungrouped.build(flat, shard)}
         return GroupedOptimizer(flat, first | others, config.clip_norm, config.half_life_batch)
     if rest:
         params = [flat.parameters[i] for i in rest.values()]
@@ -53,8 +57,8 @@ def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) ->
         main = build_torch_optimizer("optimizer", config.kind, config.args, groups, flat, clip_norm)
         if not others:
             return main
-        others = {"rest": main} | others
-    return GroupedOptimizer(flat, others, config.clip_norm, None)
+        others = {_MAIN_OPTIMIZER: main} | others
+    return GroupedOptimizer(flat, others, config.clip_norm, half_life_batch=None)
 
 
 def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
@@ -67,7 +71,7 @@ def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     if not matches:
         raise ConfigError(
             f"[[optimizer.group]] match = {group.match} fits none of the parameters that "
-            f"are left: {', '.join(names[:4])}, ..."
+            f"no earlier group has taken; those have names such as {', '.join(names[:4])}, ..."
         )
     return matches
 
@@ -91,7 +95,7 @@ class GroupedOptimizer(Optimizer):
         clip_norm: float | None,
         half_life_batch: int | None,
     ) -> None:
-        super().__init__(flat, [], clip_norm, half_life_batch, None)
+        super().__init__(flat, [], clip_norm, half_life_batch, shard=None)
         self._optimizers = parts
 
     def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
@@ -139,8 +143,8 @@ class GroupedOptimizer(Optimizer):
         stored = {name.partition(".")[0] for name in (*state.tensors, *state.counters)}
         if unknown := sorted(stored - self._optimizers.keys()):
             raise ConfigError(
-                f"the stored optimizer state has {unknown[0]}, and this run has "
-                f"{', '.join(self._optimizers)}; resume with the [optimizer] and "
+                f"the stored optimizer state has {unknown[0]}, which is not among this run's "
+                f"optimizers ({', '.join(self._optimizers)}); resume with the [optimizer] and "
                 "[[optimizer.group]] tables the run was started with"
             )
         for name, optimizer in self._optimizers.items():

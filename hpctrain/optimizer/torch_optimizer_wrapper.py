@@ -84,7 +84,7 @@ class TorchOptimizerWrapper(Optimizer):
     def __init__(
         self, flat: FlatModel, optimizer: torch.optim.Optimizer, clip_norm: float | None
     ) -> None:
-        super().__init__(flat, [], clip_norm, None, None)
+        super().__init__(flat, vectors=[], clip_norm=clip_norm, half_life_batch=None, shard=None)
         self._optimizer = optimizer
         self._initial_state = deepcopy(optimizer.state_dict())
         params = {p for group in optimizer.param_groups for p in group["params"]}
@@ -194,17 +194,20 @@ class TorchOptimizerWrapper(Optimizer):
                 continue
             if owner not in params and owner not in shared:
                 raise ConfigError(
-                    f"the stored optimizer state has {name}, which this model does not; resume "
-                    "with the [optimizer] and [model] tables the run was started with"
+                    f"the stored optimizer state has {name}, which belongs to no parameter or "
+                    "group of this run; resume with the [optimizer] and [model] tables the run "
+                    "was started with"
                 )
             if key.endswith(_AS_PAIRS):
                 key = key.removesuffix(_AS_PAIRS)
                 value = torch.view_as_complex(value)
+            # Real scalars, such as step counts, stay on the host.
             if isinstance(value, Tensor) and (value.dim() or value.is_complex()):
                 value = value.to(self._flat.params_P.device)
             if owner in params:
                 self._optimizer.state[params[owner]][key] = value
             else:
+                # `state` has saved a group's plain numbers as scalar tensors.
                 shared[owner][key] = value if value.dim() else value.item()
         weight_copies.load_copies(self._optimizer, copies)
         match_optimizer_state_strides(self._optimizer)

@@ -83,6 +83,7 @@ def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
     """
     copies = find_weight_copies(optimizers)
     for copy in copies:
+        # A distance that is not finite becomes 0, so that such a copy ends at the new weight.
         copy.tensor.sub_(_weight_beside(copy)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     try:
         yield
@@ -98,6 +99,7 @@ def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
 def find_copies_outside_state(optimizer: Any) -> dict[str, Tensor]:
     """Return the copies that are not in `optimizer.state`, by path, for a checkpoint. Local."""
     copies = [] if is_torch_optimizer(optimizer) else find_weight_copies([optimizer])
+    # A path begins with the optimizer's number, which is 0 for the only one.
     return {copy.path: copy.tensor for copy in copies if not copy.path.startswith("0.state.")}
 
 
@@ -106,7 +108,7 @@ def load_copies(optimizer: Any, saved: Mapping[str, Tensor]) -> None:
     """Overwrite an optimizer's tensors by path, except those that it has not created yet. Local."""
     if not saved:
         return
-    for family in _Search(optimizer, 0).families.values():
+    for family in _Search(optimizer, number=0).families.values():
         for path, tensor, _ in family:
             if path in saved and saved[path].shape == tensor.shape:
                 tensor.copy_(saved[path])
@@ -126,7 +128,7 @@ class _Search:
         self.families: dict[str, list[_Found]] = {}
         self._indices = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._seen = set(self._indices)
-        self._visit(optimizer, str(number), "", None)
+        self._visit(optimizer, path=str(number), name="", owner=None)
 
     def _visit(self, value: Any, path: str, name: str, owner: Tensor | None) -> None:
         if id(value) in self._seen or path.count(".") > _MAX_DEPTH:
@@ -189,6 +191,7 @@ def _match_master_weights(family: list[_Found], parameters: list[Tensor]) -> lis
             return []
         unpaired.pop(parameter, None)
         copies.append(WeightCopy(path, tensor, parameter, is_master=True))
+    # A family of zeros proves nothing: it may be the momentum of weights that are zero.
     return copies if any(copy.tensor.any() for copy in copies) else []
 
 
@@ -208,7 +211,7 @@ def _match_slow_weights(family: list[_Found], parameters: list[Tensor]) -> list[
         sums = [(slow * fast).sum(), slow.square().sum(), fast.square().sum()]
         products += torch.stack(sums).to(products)
     inner, slow_sq, fast_sq = products.tolist()
-    # NaN passes, so that a leader repairs these copies too.
+    # NaN counts as a match, so that these copies are repaired together with diverged weights.
     return [] if inner <= _MIN_OVERLAP * max(slow_sq, fast_sq) else copies
 
 
@@ -219,7 +222,9 @@ def _fits(tensor: Tensor, weight: Tensor) -> bool:
 def _is_rounded(master: Tensor, weight: Tensor) -> Tensor:
     """Return, for each element, whether the weight is the master weight rounded up or down."""
     limits = torch.finfo(weight.dtype)
-    return torch.isclose(master, weight.to(master.dtype), limits.eps, limits.tiny, equal_nan=True)
+    return torch.isclose(
+        master, weight.to(master.dtype), rtol=limits.eps, atol=limits.tiny, equal_nan=True
+    )
 
 
 def _weight_beside(copy: WeightCopy) -> Tensor:

@@ -196,7 +196,8 @@ def _forward_messages(
     comm: Communicator, hops: Sequence[Hop], messages: Sequence[np.ndarray]
 ) -> Iterator[AsyncOpHandle]:
     """Fill each slice's message from its owner, yielding a handle for each hop. Collective."""
-    for tag, hop in enumerate(reversed(hops), len(hops)):
+    # The tags continue after those of the reduce-scatter.
+    for tag, hop in enumerate(reversed(hops), start=len(hops)):
         handles = [comm.irecv(messages[i], leader, tag) for i, leader in hop.destinations.items()]
         sends = [(dest, messages[i]) for i, members in hop.sources.items() for dest in members]
         yield join_handles(handles + _start_sends(comm, tag, sends))

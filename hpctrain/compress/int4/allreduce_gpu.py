@@ -48,6 +48,7 @@ class GpuQuantizedCollectives:
                 held_HN[rows, : part.shape[1]].copy_(part)
             for hop in self._hops:
                 held_HN = self._sum_at_leaders(hop, held_HN)
+            # After the last hop, the only row left is this rank's slice.
             own.copy_(held_HN[0, : len(own)])
 
     def all_gather(self, vector_K: Tensor) -> None:

@@ -99,7 +99,7 @@ def make_int4_codec(max_elements: int) -> Int4Codec:
 class Int4Codec(Codec):
     """The 4-bit codec in torch operations: the fallback, and the reference for the kernels."""
 
-    kernel = "numpy"
+    kernel = "numpy"  # the name of every fallback in `numba_fallback.py`
 
     def message_bytes(self, n: int) -> int:
         return math.ceil(n / CHUNK) * (SCALE_BYTES + CODE_BYTES)
@@ -271,15 +271,18 @@ def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[
     # The upper 16 bits of a float32 are a bfloat16, rounded toward zero.
     scales_C = (scale[:, 0].view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
     scale = scales_C[:, None].float()
+    # An element's level is the number of thresholds that its magnitude exceeds.
     exceeds_TCK = magnitude > scale * thresholds_T[:, None, None]
     level = exceeds_TCK.view(torch.uint8).sum(0, dtype=torch.uint8).float()
     signed = torch.where(x_CK < 0, -level, level)
     low, high = (signed + levels.ZERO_CODE).to(torch.uint8).split(CODE_BYTES, 1)
+    # Subtract the decoded value, d (A + B |d|) * scale.
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))
     return scales_C, low | (high << 4)
 
 
 def dequantize_chunks(scales_C: Tensor, codes_CB: Tensor) -> Tensor:
     """Decode 4-bit codes and their scales into (C, 256) float32 values, on their device."""
+    # The low 4 bits of the bytes hold a chunk's first half, and the high 4 bits its second.
     signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(levels.ZERO_CODE)
     return signed.abs().mul_(B).add_(A).mul_(signed).mul_(scales_C[:, None])

@@ -93,6 +93,7 @@ def _scale_bits(x_K: Any, sums_K: Any) -> Any:
     odd = (sums_K[1] + sums_K[5]) + (sums_K[3] + sums_K[7])
     min_scale = np.int32(largest).view(float32) * _MIN_RATIO
     scale = max((even + odd) / float32(max(count, int32(1))), min_scale)
+    # A message holds only the upper 16 bits.
     return int32(np.float32(scale).view(int32) & ~0xFFFF)
 
 
@@ -114,6 +115,7 @@ def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: A
         levels_K[j] = signed + _ZERO_CODE
     first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
     for j in range(CODE_BYTES):
+        # The factor 16 puts the code from the chunk's second half into the high 4 bits.
         message[first + uintp(j)] = uint8(
             int32(levels_K[j] + float32(16) * levels_K[j + CODE_BYTES])
         )

@@ -51,6 +51,7 @@ def _read_message(messages, row, chunks, n_chunks):
     columns = tl.arange(0, CHUNK)[None, :]
     scale_bits = tl.load(scales, chunks < n_chunks, 0).to(tl.int32) << 16
     packed = tl.load(codes + columns % CODE_BYTES, chunks < n_chunks, 0).to(tl.int32)
+    # The low 4 bits of the bytes hold a chunk's first half, and the high 4 bits its second.
     code = (packed >> (columns // CODE_BYTES * 4)) & 15
     return _value_of(code - ZERO_CODE, scale_bits.to(tl.float32, bitcast=True))
 
@@ -70,9 +71,11 @@ def _write_message(x, messages, row, chunks, n_chunks, ROWS: tl.constexpr):
     scale = (scale_bits << 16).to(tl.float32, bitcast=True)
     level = tl.zeros_like(x).to(tl.int32)
     for d in tl.static_range(ZERO_CODE):
+        # Halfway between the levels d and d + 1.
         threshold = scale * (((B * d + A) * d + (B * (d + 1) + A) * (d + 1)) / 2)
         level += (magnitude > threshold).to(tl.int32)
     signed = tl.where(x < 0, -level, level)
+    # Shift the codes of the chunk's second half by 4 bits, so that adding the halves packs them.
     shifted = (signed + ZERO_CODE) << (tl.arange(0, CHUNK)[None, :] // CODE_BYTES * 4)
     packed = tl.sum(tl.reshape(shifted, (ROWS, 2, CODE_BYTES)), 1)
     scales, codes = _locate_in_message(messages, row, chunks, n_chunks)

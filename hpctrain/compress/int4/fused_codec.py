@@ -50,6 +50,7 @@ class FusedInt4Codec:
     def encode_sum(self, received_PB: Tensor, own: int, error_N: Tensor) -> Tensor:
         n_received, n_bytes = received_PB.shape
         sum_1B = received_PB.new_empty(1, n_bytes)
+        # The kernel reads the own summand from `error_N`, and writes the rounding error there.
         launch("encode_sum", sum_1B.shape, received_PB, n_received, own, error_N, error_N, sum_1B)
         return sum_1B
 
@@ -122,9 +123,11 @@ def _run_on_sample(codec: DeviceCodec, device: torch.device) -> dict[str, Tensor
 
     residual_PN, gradient_PN = _make_sample().to(device)
     error_PN = torch.zeros_like(residual_PN)
-    messages_PB = codec.encode(residual_PN, gradient_PN, 0.25, 1, error_PN)
+    factor = 0.25
+    own = 1  # the middle one of the three slices
+    messages_PB = codec.encode(residual_PN, gradient_PN, factor, own, error_PN)
     results = {"encode": read(messages_PB, error_PN)}
-    results["encode_sum"] = read(codec.encode_sum(messages_PB, 1, error_PN[1]), error_PN[1])
+    results["encode_sum"] = read(codec.encode_sum(messages_PB, own, error_PN[own]), error_PN[own])
     out_L = torch.ones_like(error_PN).view(-1)
     unaligned_L = out_L[1 : -CHUNK - 7]  # the values around it must stay unchanged
     codec.decode(messages_PB, unaligned_L)
@@ -136,12 +139,13 @@ def _make_sample() -> Tensor:
 
     Each element is zero in the first or the last slice, so the order of a sum does not matter.
     """
-    n_chunks = 4 * CHUNKS_PER_PROGRAM + 1
+    n_chunks = 4 * CHUNKS_PER_PROGRAM + 1  # the last program is only partly filled
     sample = torch.empty(2, 3, n_chunks, CHUNK, dtype=torch.float32, device="cpu")
     sample.normal_(generator=torch.Generator().manual_seed(0))
     sample *= torch.logspace(-12, 6, n_chunks, dtype=torch.float32, device="cpu")[:, None]
     sample[:, 0, :, ::2] = 0.0
     sample[:, 2, :, 1::2] = 0.0
+    # Chunk 1 is all zeros. In each of the next four, one gradient element is extreme.
     sample[:, :, 1] = 0.0
     for chunk, value in enumerate((1e4, math.inf, -math.inf, math.nan), start=2):
         sample[1, 0, chunk, 5] = value

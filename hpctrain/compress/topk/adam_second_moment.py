@@ -73,6 +73,7 @@ class AdamSecondMoment:
         """
         b1, b2 = self._scaling.betas
         t_R = self._updates_R + 1.0
+        # Both corrections move into the denominator: d = u / (factor * sqrt(v) + eps / first).
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
         factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
         self._factor_N = self._per_param_to_per_element(factor_R)
@@ -107,7 +108,7 @@ class AdamSecondMoment:
         """
         present = values_R[self._lengths_R > 0]
         if not len(present):
-            return 0.0
+            return 0.0  # the shard is empty, so any value will do
         if (present == present[0]).all():
             return float(present[0])
         return torch.from_numpy(values_R.repeat(self._lengths_R)).to(self.exp_avg_sq_N)

@@ -62,9 +62,9 @@ def select_topk_by_chunk_on_gpu(x_N: Tensor, chunk: int, density: float) -> Tens
 
 def _split_into_whole_chunks(n: int, chunk: int, block: int) -> Iterator[tuple[int, int]]:
     """Yield ranges of about `block` elements with equally long chunks; a short one comes last."""
-    last_chunk = n - n % chunk
+    whole_chunks_end = n - n % chunk
     step = max(block // chunk, 1) * chunk
-    cuts = set(range(0, last_chunk, step)) | {last_chunk, n}
+    cuts = set(range(0, whole_chunks_end, step)) | {whole_chunks_end, n}
     return pairwise(sorted(cuts))
 
 
@@ -137,6 +137,7 @@ def _find_topk_of_rows(magnitudes_CL: np.ndarray, k: int) -> np.ndarray:
     kth_C1 = np.maximum(kth_C1, 1)  # so that no zero is selected
     selected_CL = bits_CL >= kth_C1
     indices = np.flatnonzero(selected_CL)
+    # Ties can give a row more than k elements; its last ones are then dropped.
     surplus_C = np.bincount(indices // length, minlength=len(bits_CL)) - k
     tied_rows = np.flatnonzero(surplus_C > 0)
     for row in tied_rows:

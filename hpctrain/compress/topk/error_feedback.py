@@ -86,7 +86,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     weights: SelectionWeights | None = None
     """The weights of this step's selections; None ranks by magnitude."""
     decay = 1.0
-    """This step's factor on all residuals of the shard. Any other than 1 excludes momentum."""
+    """This step's factor on all residuals of the shard. With momentum, it must be 1."""
     borrowed: BorrowedGradient | None = None
     """This step's gradient, if it has not been copied to `grad_N`."""
 

@@ -229,6 +229,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         vectors = (self.residual_N, self.velocity_N)
         before = [[vector[region].clone() for region in frozen] for vector in vectors]
         if not self._has_residual:
+            # If a checkpoint had brought a residual, this step has sent it.
             self.residual_N = self.residual_N[:0]
         elif sent_all or not self._rule.feedback:
             self.residual_N = self._acc_N.zero_()
@@ -242,6 +243,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
             self.second_moment.commit_second_moment(frozen)
         for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
             for region, values in zip(frozen, parts, strict=True):
+                # The residual may have become empty above; then nothing is restored.
                 vector[region] = values[: len(vector[region])]
         if frozen:
             self._measure_residual_norm()
@@ -269,9 +271,11 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
         """Restore the error-feedback residual and the momentum buffer from a checkpoint."""
+        # The shard may have been sparse in the saved run, for example on more nodes.
         if not self._has_residual and residual_N.any():
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
+        # Log what an uninterrupted run would log.
         unknown = not norm_tracked and bool(self.residual_N.any())
         nan = torch.tensor(math.nan, dtype=torch.float32, device="cpu")
         norm_sq = nan if unknown else _squared_norm(self.residual_N)

@@ -69,7 +69,8 @@ NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), fini
 def _torch_add_rounds_once() -> bool:
     """Return True if `torch.add` with `alpha` is a fused multiply-add, as with AVX2 or AVX-512."""
     factor = 1.0 + 2.0**-12  # its square needs 25 bits
-    step_N = torch.full((127,), factor, dtype=torch.float32, device="cpu")  # vectors and a tail
+    n = 127  # an odd length runs both the SIMD loop and its scalar tail
+    step_N = torch.full((n,), factor, dtype=torch.float32, device="cpu")
     # Two rounded squares would cancel. Only a fused operation leaves the rounding error.
     error_N = torch.add(-step_N * step_N, step_N, alpha=factor)
     return bool(error_N.all())
@@ -86,7 +87,10 @@ class TopkSelector:
 
     def __init__(self, n: int, block: int = BLOCK_ELEMENTS, kernel: Kernel = "auto") -> None:
         if n >= 1 << 32:
-            raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
+            raise ValueError(
+                "top-k selects from at most 2^32 - 1 entries at once, because its indices are "
+                f"uint32; got {n}"
+            )
         self._block = block
         self.kernel = choose_numba_or_numpy(TOPK, n, kernel)
         self._numpy_scan = NumpyThresholdScan(block)  # `find_nonzero` may get more than n elements
@@ -166,6 +170,8 @@ class TopkSelector:
         n = len(x_N)
         if not n:
             return NO_ENTRIES
+        # `prepare` and `terms` are two ways to compute `x_N`, and only one may be used. The numba
+        # kernel adds the terms as it scans, which is allowed only if it rounds as torch does.
         if terms and self.kernel == "numba" and _torch_add_rounds_once():
             prepare = None
         else:
@@ -180,7 +186,9 @@ class TopkSelector:
             scan = functools.partial(self._scan_with_numpy, x_N, weights_N, threshold)
 
         if self.kernel == "numba" and prepare is None:
-            pieces = list(chain.from_iterable(map_over_ranges(scan, n, 1)))
+            # No block has to be prepared in order, so threads can share the vector.
+            pieces_by_thread = map_over_ranges(scan, n_units=n, unit_elements=1)
+            pieces = list(chain.from_iterable(pieces_by_thread))
         else:
             pieces = []
             for start in range(0, n, self._block):

@@ -34,6 +34,7 @@ def find_topk_indices(x_N: Tensor, k: int) -> Tensor:
     magnitudes_N = x_N.abs()
     largest_K, indices_K = torch.topk(magnitudes_N, k, sorted=False)
     cutoff = largest_K.amin(-1, keepdim=True)
+    # Replace the i-th tie that `topk` chose by the i-th tie of the vector.
     dtype = torch.int32 if x_N.shape[-1] < 1 << 31 else torch.int64
     ties_so_far_N = (magnitudes_N == cutoff).cumsum(-1, dtype=dtype)
     is_tie_K = largest_K == cutoff

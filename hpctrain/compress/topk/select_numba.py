@@ -55,6 +55,7 @@ def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
         data = context.make_array(signature.args[0])(context, builder, args[0]).data
         address = builder.bitcast(builder.gep(data, [args[1]]), vector.as_pointer())
         magnitudes = builder.and_(builder.load(address, align=1), vector([MAGNITUDE_BITS] * WORD))
+        # Broadcast the limit to all lanes of a vector.
         first = builder.insert_element(vector(None), args[2], ir.IntType(32)(0))
         limits = builder.shuffle_vector(first, first, vector(None))
         return builder.bitcast(builder.icmp_signed(">", magnitudes, limits), ir.IntType(WORD))
@@ -82,11 +83,11 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
         for _ in range(3):
             indices[end] = first + _trailing_zeros(mask)
             end += uint64(mask != 0)
-            mask &= mask - uint64(1)
+            mask &= mask - uint64(1)  # clears the lowest set bit
         while mask:
             indices[end] = first + _trailing_zeros(mask)
             end += uint64(1)
-            mask &= mask - uint64(1)
+            mask &= mask - uint64(1)  # clears the lowest set bit
     for i in range(tail, stop):
         indices[end] = i
         end += uint64(magnitude_bits(x_N[i]) > limit)
@@ -96,6 +97,7 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
 _TERMS = types.Tuple((FLOATS, FLOATS, int64, types.UniTuple(float32, 3)))
 _WEIGHTS = types.Tuple((FLOATS, int64[:, ::1], int64, int64, int64))
 _FOUND = types.Tuple((INDICES, FLOATS, FLOATS))
+# The kernel has one signature, so empty arrays stand for absent terms and weights.
 _NO_TERMS = (np.empty(0, np.float32), np.empty(0, np.float32), 0, (np.float32(0.0),) * 3)
 _NO_WEIGHTS = (np.empty(0, np.float32), np.empty((4, 0), np.int64), 0, 1, 1)
 
@@ -110,6 +112,7 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
     factors_F, matrices_4M, offset, block, stride = weights
     indices, values, scores = found
     limit = magnitude_bits(threshold)
+    # With weights, each tile's weighted values are searched; without, the vector itself.
     ranked = tile_T if len(factors_F) else x_N
     count = 0
     matrix = 0
@@ -140,6 +143,7 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
             for i in range(uint64(length)):
                 tile_T[i] = x_N[first + i] * (row_factor * factors_F[uint64(column) + i])
 
+        # Where the tile begins in `ranked`.
         place = 0 if len(factors_F) else start
         n_found = find_above(ranked, place, place + length, limit, indices, count)
         for i in range(uint64(count), uint64(n_found)):
@@ -182,7 +186,10 @@ def add_and_find_above(
             span.stride,
         )
     if len(lengths) > 1 or not 0 <= start <= stop <= len(x_N):
-        raise ValueError("the vectors differ in length, or do not contain the range")
+        raise ValueError(
+            f"top-k's vectors differ in length, or do not contain the range [{start}, {stop}); "
+            f"their lengths are {sorted(lengths)}"
+        )
 
     pieces = []
     # If more than one element in 64 is found, the kernel stops and goes on with new buffers.

@@ -35,7 +35,8 @@ class SelectionWeights:
         """Return the (K,) weights of some of the vector's elements, on the CPU."""
         blocks_K, offsets_K = np.divmod(positions_K, self.span.block)
         indices_K = self.span.start + blocks_K * self.span.stride + offsets_K
-        matrices_K = np.searchsorted(self.matrices_4M[0], indices_K, side="right") - 1
+        starts_M = self.matrices_4M[0]
+        matrices_K = np.searchsorted(starts_M, indices_K, side="right") - 1
         starts_K, firsts_K, heights_K, widths_K = self.matrices_4M.take(matrices_K, axis=1)
         rows_K, columns_K = np.divmod(indices_K - starts_K, widths_K)
         factors_F = self.factors_F.numpy()
@@ -60,8 +61,9 @@ class SelectionWeights:
             end = min(self.span.stop - start, height * width)
             if begin >= end:
                 continue
+            first_row = begin // width
             last_row = (end - 1) // width
-            rows_R = self.factors_F[first + begin // width : first + last_row + 1]
+            rows_R = self.factors_F[first + first_row : first + last_row + 1]
             columns_C = self.factors_F.narrow(0, first + height, width)
             whole_rows = torch.outer(rows_R, columns_C).view(-1)
             products.append(whole_rows.narrow(0, begin % width, end - begin))

@@ -44,6 +44,7 @@ SCALE_WORD = 6
 _RESIDUAL_SQ = 7
 
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
+_UINT32_MASK = 0xFFFFFFFF
 BLOCK_BITS = 16
 _VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}
 _INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
@@ -158,7 +159,10 @@ class SparseMessageBuffer:
         else:
             count = len(entries.indices_K)
         if count > self.capacity:
-            raise ValueError(f"{count} entries do not fit a slot of {self.capacity}")
+            raise ValueError(
+                f"a sparse message is too small: {count} entries do not fit a slot of "
+                f"{self.capacity}; select fewer, or give the slot a larger capacity"
+            )
 
         self._encode_indices(entries.indices_K)
         if header.finite and self.coding.value != "none":
@@ -167,7 +171,7 @@ class SparseMessageBuffer:
             scale = 1.0
             sent_K = entries.values_K
 
-        self._header_ints[_STEP] = step & 0xFFFFFFFF
+        self._header_ints[_STEP] = step & _UINT32_MASK
         self._header_ints[_BUCKET] = bucket
         self._header_ints[COUNT_WORD] = count
         self._header_ints[FINITE_WORD] = header.finite
@@ -185,7 +189,7 @@ class SparseMessageBuffer:
         """
         sent_step = int(self._header_ints[_STEP])
         sent_bucket = int(self._header_ints[_BUCKET])
-        if sent_step != (step & 0xFFFFFFFF) or sent_bucket != bucket:
+        if sent_step != (step & _UINT32_MASK) or sent_bucket != bucket:
             raise CorruptMessageError(
                 f"a message of step {sent_step}, bucket {sent_bucket} arrived where step {step}, "
                 f"bucket {bucket} was expected: the ranks are out of step"
@@ -194,8 +198,9 @@ class SparseMessageBuffer:
         checksum = int(self._header_ints[_CHECKSUM])
         if count > self.capacity or checksum != self._compute_checksum():
             raise CorruptMessageError(
-                f"the message of step {step}, bucket {bucket} is damaged (count {count} of at most "
-                f"{self.capacity}, checksum {checksum})"
+                f"the sparse message of step {step}, bucket {bucket} is damaged: its checksum "
+                f"({checksum}) or its count of entries ({count}, of at most {self.capacity}) is "
+                "wrong"
             )
         return SparseMessageHeader(
             finite=bool(self._header_ints[FINITE_WORD]),
@@ -220,6 +225,7 @@ class SparseMessageBuffer:
         elif self.coding.index == "block16":
             first_in_block = indices_K.searchsorted(self._block_starts)
             self._counts[:-1] = first_in_block[1:] - first_in_block[:-1]
+            # The last block has the rest. Slices, unlike indices, also work without any block.
             self._counts[-1:] = count - first_in_block[-1:]
             # The cast keeps the low 16 bits, which are the offset in the block.
             np.copyto(self._indices[:count], indices_K, casting="unsafe")
@@ -289,7 +295,7 @@ class SparseMessageBuffer:
         header_sum = int(self._header_ints.sum(dtype=np.uint64))
         body_sum = int(self._body.sum(dtype=np.uint32))
         stored_checksum = int(self._header_ints[_CHECKSUM])
-        return (header_sum + body_sum - stored_checksum) & 0xFFFFFFFF
+        return (header_sum + body_sum - stored_checksum) & _UINT32_MASK
 
 
 def split_into_slots(
@@ -305,7 +311,7 @@ def seal_messages(
 ) -> None:
     """Complete the headers of (messages, bytes) that `BatchedSparseCodec` has encoded. Local."""
     words = messages_MB.view(np.uint32)
-    words[:, _STEP] = step & 0xFFFFFFFF
+    words[:, _STEP] = step & _UINT32_MASK
     words[:, _BUCKET] = bucket
     words[:, FINITE_WORD] &= header.finite
     words[:, _PROPOSED_K] = header.proposed_k
@@ -326,7 +332,7 @@ def read_headers(
     """
     messages_MB = memory.reshape(-1, coding.message_nbytes(n, capacity))
     words = messages_MB.view(np.uint32)
-    wrong_step = words[:, _STEP] != (step & 0xFFFFFFFF)
+    wrong_step = words[:, _STEP] != (step & _UINT32_MASK)
     wrong_bucket = words[:, _BUCKET] != bucket
     too_long = words[:, COUNT_WORD] > capacity
     wrong_checksum = words[:, _CHECKSUM] != _compute_checksums(words)

@@ -84,10 +84,12 @@ class BatchedSparseCodec:
             end = counts_MJ.shape[1] * _BLOCK
             edges = torch.arange(0, end + 1, _BLOCK, device=messages_MB.device)
             edges = edges.expand(len(messages_MB), -1).contiguous()
+            # Padding is moved past the last block, so that no block counts it.
             firsts = torch.searchsorted(rows.indices_MC.where(rows.valid_MC, end), edges)
             counts_MJ.copy_(firsts.diff())
 
     def _decode_indices(self, messages_MB: Tensor, columns_MC: Tensor) -> Tensor:
+        # The indices are read as signed integers; the masks below make them unsigned again.
         signed_MC = messages_MB[:, self._indices].view(_INDEX_DTYPES[self.coding.index]).long()
         if self.coding.index == "uint32":
             return signed_MC.bitwise_and_(0xFFFFFFFF)

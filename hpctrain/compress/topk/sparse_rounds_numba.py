@@ -86,7 +86,7 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
     """
     n = len(residual_N)
     if not (n == len(center_N) == len(params_N) and len(indices_K) == len(values_K)):
-        raise ValueError("the vectors differ in length")
+        raise ValueError("residual, center and params, or indices and values, differ in length")
     if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != (n + chunk - 1) // chunk:
         raise ValueError("the chunks or their density do not fit the vector")
     found_L = np.empty(min(chunk, n) + 1, np.uint32)
@@ -97,7 +97,7 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         first = count
         k = math.ceil(density * (stop - start))
         if count + k > len(indices_K):
-            raise ValueError("the buffers for the entries are too short")
+            raise ValueError("the output buffers are too short for the selected entries")
         for i in range(uint64(start), uint64(stop)):
             residual_N[i] = residual_N[i] * decay + (center_N[i] - params_N[i])
         x_L = residual_N[start:stop]
@@ -114,6 +114,7 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
             ties -= tied
             found_L[kept] = found_L[i]
             kept += uint64((bits_L[i] > cutoff) | tied)
+        # The selected elements are zeroed only while the norm of the others is taken.
         for index in found_L[:kept]:
             indices_K[count] = index
             values_K[count] = residual_N[index]
@@ -135,7 +136,7 @@ def _find_message_starts(counts_MB, n_entries, n_values):  # type: ignore[no-unt
         for count in counts_MB[m]:
             start += count
     if not start == n_entries == n_values:
-        raise ValueError("the counts do not fit the entries")
+        raise ValueError("the block counts of the sparse messages do not fit the entries received")
     return starts_M
 
 
@@ -146,6 +147,7 @@ def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-
     `sync/sparse_messages.py` describes the entries, of which `counts_MB` lie in each block.
     """
     starts_M = _find_message_starts(counts_MB, len(entries_EW), len(senders_E))
+    # One counter for each 16-bit offset in a block.
     counters = np.empty(1 << 16, np.int16)
     n_distinct = 0
     for block in range(counts_MB.shape[1]):
@@ -173,6 +175,6 @@ def add_entries(counts_MB, entries_EW, values_E, x_N):  # type: ignore[no-untype
                 # An entry's int16 offset counts from the middle of its block of 2^16 elements.
                 index = uint64((block << 16) + (1 << 15) + entries_EW[i, 0])
                 if index >= uint64(len(x_N)):
-                    raise ValueError("an index lies outside the vector")
+                    raise ValueError("an index of a sparse message lies outside the vector")
                 x_N[index] += values_E[i]
             starts_M[m] += counts_MB[m, block]

@@ -86,7 +86,8 @@ class AdamRule:
         n_factors = 0
         for position in positions:
             region = flat.slices[position]
-            # With a single row, as in a table of positions, C would describe single elements.
+            # Leading dimensions of size 1, as in a table of positions, are skipped: with a single
+            # row, C would describe single elements.
             height = next((size for size in flat.shapes[position] if size > 1), 1)
             width = (region.stop - region.start) // height
             rows = slice(n_factors, n_factors + height)
@@ -152,7 +153,8 @@ class AdamRule:
             if position in earlier:
                 counts_R = torch.maximum(counts_R, earlier[position].counts_R)
                 indices_K = None
-            self._received[position] = _Received(counts_R, max(density, 1 / (step + 1)), indices_K)
+            min_rate = max(density, 1 / (step + 1))  # nothing has waited longer than the run
+            self._received[position] = _Received(counts_R, min_rate, indices_K)
 
         fresh_F = torch.cat(fresh).div_(self.loss_scale**2).clamp_(max=_MAX_SQUARE).float()
         decayed_F = self.squares_F * _SQUARES_DECAY
@@ -246,8 +248,8 @@ def _sum_sparse_squares(
     squares_K = np.square(values_K, dtype=np.float64)
     return (
         torch.from_numpy(np.bincount(rows_K, minlength=matrix.height)),
-        torch.from_numpy(np.bincount(rows_K, squares_K, matrix.height)),
-        torch.from_numpy(np.bincount(columns_K, squares_K, matrix.width)),
+        torch.from_numpy(np.bincount(rows_K, weights=squares_K, minlength=matrix.height)),
+        torch.from_numpy(np.bincount(columns_K, weights=squares_K, minlength=matrix.width)),
     )
 
 
@@ -285,8 +287,8 @@ def _adding_dense(
         finite_RC = gradient_RC if found_inf is None else gradient_RC.where(found_inf == 0, 0.0)
         moment_RC.addcmul_(finite_RC, factors_R.unsqueeze(1), value=sign)
 
-    add(shares_R if grad_scale is None else shares_R / grad_scale, 1)
+    add(shares_R if grad_scale is None else shares_R / grad_scale, sign=1)
     try:
         yield
     finally:
-        add(shares_R, -1)  # by now the optimizer has divided the gradient by `grad_scale`
+        add(shares_R, sign=-1)  # by now the optimizer has divided the gradient by `grad_scale`

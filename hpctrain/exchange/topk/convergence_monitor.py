@@ -56,6 +56,7 @@ def exchange_and_measure_error(
     yield from feedback.prefetch_full_accumulator()
     accumulator, _ = feedback.dense_accumulator()
     total = accumulator.copy()
+    # The accumulator without the old residual is this step's lr * d.
     fresh = total - feedback.decay * torch.as_tensor(feedback.residual_N).cpu().numpy()
     for vector in (total, fresh):
         comm.allreduce(vector)

@@ -28,6 +28,8 @@ _TRIAL_STEPS = 3
 _DECISIVE_RATIO = 2.0
 _SPARSE = 0
 _DENSE = 1
+_CHOICES_KEY = "whole"
+"""The checkpoint counter with one character per bucket: "1" for dense and "0" for top-k."""
 
 
 class DenseAllreduceFallback:
@@ -83,6 +85,7 @@ class DenseAllreduceFallback:
                 self._timings = [[], []]
                 self._start_timing_mode(_SPARSE)
             return
+        # One all-reduce carries the time of each bucket, of the step, and of the whole run.
         seconds = np.array([*np.add(exchange_s, apply_s), step_s, self.total_s])
         if profile_marks.distorts_times:
             seconds[:] = math.inf
@@ -103,20 +106,21 @@ class DenseAllreduceFallback:
 
     def choices_for_checkpoint(self) -> dict[str, Counter]:
         """Return each gradient bucket's choice, top-k or dense, for a checkpoint. Local."""
-        return {"whole": "".join("1" if dense else "0" for dense in self._choice)}
+        return {_CHOICES_KEY: "".join("1" if dense else "0" for dense in self._choice)}
 
     def restore_choices(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint which gradient buckets use a dense all-reduce, not top-k.
 
         Nothing is restored if the number of buckets differs. Local.
         """
-        stored = str(counters.get("whole", ""))
+        stored = str(counters.get(_CHOICES_KEY, ""))
         if len(stored) == len(self._choice):
             self._choice = [mark == "1" for mark in stored]
             self.is_dense = list(self._choice)
             self.is_timing = False
 
     def _has_enough_timings(self) -> bool:
+        # Only the first trial takes several steps per mode. It may end after two dense steps.
         if self._has_chosen or len(self._timings[self._trial_mode]) == _TRIAL_STEPS:
             return True
         if len(self._timings[_DENSE]) < 2:
@@ -139,15 +143,16 @@ class DenseAllreduceFallback:
     def _choose_sparse_or_dense(self) -> None:
         sparse, dense = self._median_bucket_seconds()
         hysteresis = self._hysteresis if self._has_chosen else 1.0
+        # The factor favors each bucket's current mode.
         favor = np.where(self._choice, hysteresis, 1 / hysteresis)
-        faster = (dense < favor * sparse).tolist()
+        prefers_dense = (dense < favor * sparse).tolist()
         rounds = len(self._timings[_DENSE]) if self._has_chosen else 1
-        if self._has_chosen and rounds == 1 and faster != self._choice:
+        if self._has_chosen and rounds == 1 and prefers_dense != self._choice:
             # A second round must confirm a switch.
             self._start_timing_mode(_SPARSE)
             return
-        self._choice = faster
-        self.is_dense = list(faster)
+        self._choice = prefers_dense
+        self.is_dense = list(prefers_dense)
         self._has_chosen = True
         self.is_timing = False
         # A round costs at most one step in each mode; compute time only lowers its share.

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 def find_summing_groups(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
     """Return the ranks of each node if some sum their gradients over NCCL, or else none. Local."""
     topology = comm.topology
-    if not config.hierarchy or config.dense_backend != "auto" or topology.n_nodes == comm.size:
+    has_one_rank_per_node = topology.n_nodes == comm.size
+    if not config.hierarchy or config.dense_backend != "auto" or has_one_rank_per_node:
         return []
     return [topology.ranks_on_node(node) for node in range(topology.n_nodes)]
 
@@ -79,6 +80,7 @@ class GpuDenseSums:
         self._device = grads_P.device
         self.stream = torch.cuda.Stream(self._device) if grads_P.is_cuda else None
         """The stream on which the exchange runs beside the backward pass."""
+        # Run each collective once to open its connections. This is not counted as traffic.
         self._counts_bytes = False
         for size in sorted({bucket.stop - bucket.start for bucket in buckets}):
             zeros_N = grads_P.new_zeros(size)
@@ -134,6 +136,7 @@ class GpuDenseSums:
 
         This is one all-reduce of all ranks, so nodes exchange as many bytes as with DDP.
         """
+        # On a single node, the shards already hold the sums of all ranks.
         if self._n_shards == self._comm.size:
             self.all_gather_in_node(bucket_N)
             return

@@ -116,6 +116,7 @@ def guaranteed_loss_decrease(
         magnitudes: (m,) |g_j| in decreasing order, not all zero.
         counts: (c,) numbers T of sent elements in (0, m]; a fractional T sends part of an element.
     """
+    # The result does not depend on the scale, so the largest magnitude is made 1.
     g = np.asarray(magnitudes, np.float64) / float(magnitudes[0])
     grid = np.arange(len(g) + 1.0)
     squares = np.concatenate(([0.0], np.cumsum(g * g)))
@@ -130,12 +131,12 @@ def guaranteed_loss_decrease(
     # The first s probabilities are 1 once (T - s) g_{s+1} > R_s, the sum of all later magnitudes.
     g = g[: np.count_nonzero(g)]
     rest = np.cumsum(g[::-1])[::-1]
-    turns = np.maximum.accumulate(np.arange(len(g)) + rest / g)
-    certain = np.searchsorted(turns, counts, side="left")
-    in_part = certain < len(g)
-    s = certain[in_part]
-    noise: FloatArray = squares[certain]
-    noise[in_part] += rest[s] ** 2 / (counts[in_part] - s)
+    breakpoints = np.maximum.accumulate(np.arange(len(g)) + rest / g)
+    n_certain = np.searchsorted(breakpoints, counts, side="left")
+    is_random = n_certain < len(g)
+    s = n_certain[is_random]
+    noise: FloatArray = squares[n_certain]
+    noise[is_random] += rest[s] ** 2 / (counts[is_random] - s)
     return total / noise
 
 
@@ -226,5 +227,6 @@ def _candidate_k_values(lowest: int, highest: int) -> FloatArray:
     if highest - lowest < MAX_SAMPLES:
         return np.arange(lowest, highest + 1.0)
     first = np.arange(lowest, lowest + 1024.0)
-    later = np.geomspace(first[-1], highest, int(200 * np.log(highest / first[-1])) + 2)
+    n_later = int(200 * np.log(highest / first[-1])) + 2  # 1 / 200 = 0.5 %, plus both ends
+    later = np.geomspace(first[-1], highest, n_later)
     return np.unique(np.concatenate((first, np.round(later))))

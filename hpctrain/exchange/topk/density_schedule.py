@@ -56,8 +56,16 @@ class DensityTuner:
         """
         low = math.ceil(self.lowest * n)
         high = math.ceil(self.highest * n)
-        bits = self.index_bits, self.value_bits
-        return best_topk_count(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
+        return best_topk_count(
+            sample_magnitudes,
+            n,
+            self.compressor,
+            self.cost,
+            lowest=low,
+            highest=high,
+            index_bits=self.index_bits,
+            value_bits=self.value_bits,
+        )
 
 
 @dataclass(frozen=True)
@@ -88,7 +96,8 @@ class DensityWarmup:
         densities = []
         density = WARMUP_STAGE_RATIO
         while self.steps and density > self.target:
-            densities.append(density if self.volume(density) < 1.0 else 1.0)
+            sends_less_than_dense = self.volume(density) < 1.0
+            densities.append(density if sends_less_than_dense else 1.0)
             density *= WARMUP_STAGE_RATIO
         return densities
 

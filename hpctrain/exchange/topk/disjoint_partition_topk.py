@@ -66,6 +66,7 @@ class DisjointPartitionTopk(SparseCollective):
         Message headers are not counted.
         """
         values = SparseEncoding("none", coding.value).bytes_per_element()
+        # An index is sent once and a value twice: to be summed, and as the sum.
         return k * (size - 1) / size * (coding.bytes_per_element() + values)
 
     def set_count(self, k: int) -> None:
@@ -99,6 +100,7 @@ class DisjointPartitionTopk(SparseCollective):
         size = self._size
         n = self._n
         k_part = self._k
+        # Round 1: all-gather the indices that each group selects in its partition.
         start, stop = self._bounds[(self._rank + step) % size]
         yield from feedback.prefetch_topk(k_part, start, stop)
         finite = feedback.compute_accumulator()
@@ -111,6 +113,7 @@ class DisjointPartitionTopk(SparseCollective):
         outcome = CombinedHeader.combine([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
+        # Round 2: send each group this one's values at the indices that it has selected.
         starts = [self._selection_partition_offset(group, step) for group in range(size)]
         chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
         all_indices = np.concatenate(chosen)
@@ -122,6 +125,7 @@ class DisjointPartitionTopk(SparseCollective):
             entries = SparseEntries(indices, values_K)
             feedback.subtract_sent_values(indices, slot.encode(step, bucket, entries, header))
         yield phases[1].ialltoall(self._values, self._received)
+        # Round 3: all-gather the sums, and keep their rounding error in the residual.
         total = np.zeros(len(chosen[self._rank]), np.float32)
         for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
             _, _, summand = slot.decode(step, bucket)

@@ -436,7 +436,9 @@ class TopkGradientShards:
 
         groups = self.groups
         all_spans = (*spans, *owner_spans)
-        residual_layout = FlatVectorLayout(groups.index, groups.count, all_spans, len(owner_spans))
+        residual_layout = FlatVectorLayout(
+            groups.index, groups.count, all_spans, spare=len(owner_spans)
+        )
         all_residuals = _concatenate(residuals + owner_residuals)
         placed = {"residual": Placed(all_residuals, "pieces", "sum", residual_layout, is_copy=True)}
 
@@ -518,6 +520,7 @@ class TopkGradientShards:
     def _all_gather_residuals(self, sums: GpuDenseSums) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield the residual of the node's GPUs, one bucket at a time. Collective over the node."""
         for shards, own in zip(self.by_bucket, self.local, strict=True):
+            # An always dense bucket has no residual.
             if not shards[0].layout.max_k:
                 continue
             start = shards[0].layout.start

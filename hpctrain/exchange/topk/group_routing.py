@@ -40,6 +40,7 @@ class GroupRouting:
         self.counters: dict[str, int] = {}
         scopes = context.scopes
         self._warns = scopes is not None and scopes.rank == 0
+        # There is nothing to route if each node is a group, or the exchange stays in one group.
         if scopes is None or scopes.groups == "node" or config.scope == "group":
             return
         try:
@@ -55,6 +56,7 @@ class GroupRouting:
         sizes = list(Counter(group_of_sender.values()).values())
         members = "nodes" if senders.by_node else "ranks"
         groups = f"{'+'.join(map(str, sizes))} {members}, {scopes.describe_source()}"
+        # Leaders need several groups, of which at least one has several members.
         has_leaders = 1 < len(sizes) < senders.count
         # Counters are equal on all ranks of the job, and another replica may have leaders.
         if has_leaders or config.scope != "world":

@@ -66,6 +66,7 @@ class SliceLeaders:
 
     def sent_bytes(self, size: int, coding: SparseEncoding, k: int) -> float:
         """Return the mean bytes that one of `size` nodes sends per step, without headers."""
+        # Inside a group, each other member sends a leader one message and gets all results.
         within_groups = (size - self.n_groups) * (1 + self.results_per_slice)
         return (within_groups + self._crossings) / size * k * coding.bytes_per_element()
 
@@ -78,6 +79,7 @@ class SliceLeaders:
     @property
     def _crossings(self) -> int:
         """The number of messages between groups for one slice."""
+        # With "owner", one message goes to the owner and one comes back.
         per_other_group = self.n_groups if self.gathers else 2
         return per_other_group * (self.n_groups - 1)
 

@@ -323,6 +323,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         """Return each owner's message, and subtract what it holds from the accumulator."""
         rows = self._select_by_owner(feedback.device_accumulator(), feedback.device_scores())
         block = self._partition.block
+        # Messages hold positions within the owner's part; this inverts `_to_indices`.
         cycles_MC = rows.indices_MC // (block * self._size)
         offsets_MC = rows.indices_MC & (block - 1)  # the block's length is a power of two
         positions_MC = offsets_MC.add_(cycles_MC, alpha=block)
@@ -334,10 +335,13 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         """Return the top k in one row per owner. A row that overflows keeps its largest."""
         indices_K = find_topk_indices(scores_N, self._k).sort().values
         owners_K = indices_K // self._partition.block % self._size
-        # Magnitudes are ordered as their bits are. The keys of owner m lie in (m - 1, m] * 2^32.
-        keys_K = (owners_K << 32).sub_(scores_N[indices_K].view(torch.int32) & 0x7FFFFFFF)
+        # One sort orders by owner, and then by falling magnitude. Magnitudes are ordered as their
+        # bits are, so the keys of owner m lie in (m - 1, m] * 2^32.
+        magnitude_bits_K = scores_N[indices_K].view(torch.int32) & 0x7FFFFFFF  # without the sign
+        keys_K = (owners_K << 32).sub_(magnitude_bits_K)
         keys_K, order_K = keys_K.sort(stable=True)
         edges = torch.arange(-1, self._size, device=self._device) << 32
+        # Owner m's elements are at the sorted places firsts[m] to firsts[m + 1] - 1.
         firsts = torch.searchsorted(keys_K, edges, right=True).unsqueeze(1)
         places_MC = firsts[:-1] + torch.arange(self._scatter.capacity, device=self._device)
         is_owned_MC = places_MC < firsts[1:]
@@ -361,6 +365,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         rows = self._decode(self._gather, inboxes)
         indices_SMC = self._to_indices(self._group_indices(), self._by_shard(rows.indices_MC))
+        # Padding may point beyond the shard. Its values are 0, so any valid index will do.
         return indices_SMC.clamp_(max=self._n - 1), self._by_shard(rows.values_MC)
 
     def _to_indices(self, owners: int | Tensor, positions: Tensor) -> Tensor:
@@ -407,6 +412,7 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         total_1C = self._decode(codec, [received]).values_MC.sum(0, keepdim=True)
         sums = SparseRows(indices_MC[own], total_1C, chosen.valid_MC[own])
         message_1B, rounded_1C = codec.encode(sums)
+        # This keeps the sum's rounding error in the residual.
         feedback.subtract_sent_rows(sums, rounded_1C - total_1C)
         inbox = self._messages_in(self._inbox[self._sums_start :], codec)
         return (yield from rounds.send(phases[2].iallgather, codec, message_1B, inbox))
@@ -416,7 +422,7 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         assert self._rank is not None
         codec = self._index_codec
         start, stop = shard_bounds(self._n, (self._rank + step) % self._size, self._size)
-        scores_N = pad(feedback.device_scores(start, stop), (0, codec.n - stop + start))
+        scores_N = pad(feedback.device_scores(start, stop), (0, codec.n - (stop - start)))
         row = select_topk_row(scores_N, codec.capacity)
         # The values only decide whether the message is finite, which must cover all partitions.
         largest_11 = torch.linalg.vector_norm(feedback.device_accumulator(), torch.inf).view(1, 1)
@@ -432,6 +438,7 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         """Convert positions within each group's partition of this step to indices of the shard."""
         length, n_longer = divmod(self._n, self._size)
         parts_M1 = (self._group_indices() + step) % self._size
+        # As in `shard_bounds`, the first `n_longer` parts have one more element.
         starts_M1 = parts_M1.clamp(max=n_longer).add_(parts_M1, alpha=length)
         return (positions_MC + starts_M1).clamp_(max=self._n - 1)
 

@@ -48,7 +48,7 @@ def measure_network_cost_model(
         compute_s: Step time that communication does not overlap; the maximum over ranks is used.
     """
     if comm.size == 1:
-        return StepTimeCostModel(0.0, 0.0, compute_s)
+        return StepTimeCostModel(latency_s=0.0, seconds_per_bit=0.0, compute_s=compute_s)
     # A tiny message costs only latency. What a large one takes longer is the transfer of its bytes.
     tiny_s = _time_allgather(comm, 8)
     large_s = _time_allgather(comm, _PROBE_BYTES)
@@ -116,6 +116,7 @@ class SparseOrDenseSelector:
 
         The next backward pass overwrites that memory, so the node's ranks must synchronize first.
         """
+        # Only a bucket that is usually sparse, but dense in this step, puts its sum there.
         return self.is_dense != self._always_dense
 
     def choose_k_and_modes(self, step: int) -> None:

@@ -46,6 +46,7 @@ class SparseReduceScatter(SparseCollective):
 
     def _partition_among_groups(self) -> None:
         self.partition = BlockCyclicPartition(self._n, self._size)
+        # Messages are sized for the first part, which is the longest.
         self._n = self.partition.part_length(0)
         n_owned = 0 if self._rank is None else self.partition.part_length(self._rank)
         self.owner_residual_N = np.zeros(n_owned, np.float32)
@@ -242,7 +243,9 @@ class SparseReduceScatter(SparseCollective):
 
 def scatter_capacity(n: int, size: int, k: int) -> int:
     """Return how many of the top k fit in a message to one of `size` owners of `n` indices each."""
-    return min(n, k, int(np.ceil(k / size + 4 * np.sqrt(k / size))))
+    mean = k / size
+    margin = 4 * np.sqrt(mean)  # four standard deviations of a Poisson count
+    return min(n, k, int(np.ceil(mean + margin)))
 
 
 def _revert_changes(pending_N: np.ndarray, changes: list[tuple[np.ndarray, np.ndarray]]) -> None:
@@ -263,7 +266,9 @@ class BlockCyclicPartition:
 
     def __init__(self, n: int, parts: int) -> None:
         # Aim at 16 or more blocks per partition, of at most 1024 elements each.
-        self._bits = max(0, min(10, (n // (16 * parts)).bit_length() - 1))
+        ideal_block = n // (16 * parts)
+        log2_block = ideal_block.bit_length() - 1
+        self._bits = max(0, min(10, log2_block))
         self.n = n
         self.parts = parts
         self.block = 1 << self._bits
@@ -292,9 +297,11 @@ class BlockCyclicPartition:
         The indices must ascend. Those of one block are then adjacent, so only blocks are reordered.
         """
         rounds = math.ceil(self.n / (self.block * self.parts))
+        # Count the indices in each block, as a matrix of R rounds by P parts.
         counts_RP = np.bincount(indices_K >> self._bits, minlength=rounds * self.parts)
         counts_RP = counts_RP.reshape(rounds, self.parts)
         first_RP = np.cumsum(counts_RP).reshape(counts_RP.shape) - counts_RP
+        # Transposing lists the blocks part by part. Each then expands to its run of positions.
         counts = counts_RP.T.ravel()
         first = first_RP.T.ravel()
         first_when_sorted = np.cumsum(counts) - counts

@@ -186,10 +186,11 @@ class TopkExchange(Exchange):
         shapes = enumerate(self._flat.shapes)
         compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
         # Without the overdue momentum, the rule's other parts gain little or nothing.
-        if missing := [position for position in compressed if position not in positions]:
+        missing = [position for position in compressed if position not in positions]
+        if missing:
             self.parameter_without_adam = self._flat.names[missing[0]] if self._selects else ""
             return
-        if not positions:  # nothing is compressed, and the optimizer is another
+        if not positions:  # nothing is compressed, and the optimizer is not Adam
             return
         self.adam_rule = AdamRule(self._flat, compressed, self._selector)
         if self._selects:
@@ -251,7 +252,7 @@ class TopkExchange(Exchange):
         The result is False if any rank's gradient contained inf or NaN.
         """
         if not self._armed:
-            raise RuntimeError("finish() without arm(lr): this step's lr is unknown")
+            raise RuntimeError("finish() needs this step's learning rate; call arm(lr) first")
         self._armed = False
         began = time.perf_counter()
         self._bucket_hooks.finish()
@@ -388,14 +389,19 @@ class TopkExchange(Exchange):
         Raises:
             ConfigError: the state was saved by another exchange or with another parameter order.
         """
-        for name in ("gives", "layout", "optimiser"):
+        labels = {
+            "gives": "exchange.gives",
+            "layout": "the order of the parameters",
+            "optimiser": "the optimizer that top-k applies",
+        }
+        for name, label in labels.items():
             saved = state.counters.get(name)
             value = self._fingerprint.get(name)
             if saved != value:
                 raise ConfigError(
-                    f"the checkpoint holds no residuals for this exchange: {name} is {saved}, not "
-                    f"{value}. Resume with the [exchange], [optimizer] and [model] tables the run "
-                    "was started with"
+                    f"the checkpoint holds no residuals for this exchange: {label} is {saved} in "
+                    f"the checkpoint and {value} in this run. Resume with the [exchange], "
+                    "[optimizer] and [model] tables the run was started with"
                 )
         self._routing.warn_if_regrouped(state)
         self.drop_residual_snapshot()
@@ -535,6 +541,7 @@ class TopkExchange(Exchange):
             rule = None if self._policy.is_dense[bucket] else self.adam_rule
             layout = shard.layout
             shard.feedback.weights = rule.weights(layout.start, layout.stop) if rule else None
+            # The residual decays once per optimizer step, not once per accumulated pass.
             shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
             if isinstance(shard.feedback, ErrorFeedback):
                 shard.feedback.borrowed = self._find_borrowed(bucket)
@@ -634,6 +641,7 @@ class TopkExchange(Exchange):
         """Write one bucket's sum to `target`, from wherever its collective has left it. Local."""
         is_dense = self._policy.is_dense[bucket]
         if borrowed := self._find_borrowed(bucket):
+            # Only a rank that is alone in its group borrows, so there is one shard.
             assert shards[0].sparse is not None
             borrowed.overwrite(shards[0].sparse.results(self._step, bucket))
             return

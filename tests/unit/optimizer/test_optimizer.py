@@ -172,7 +172,7 @@ def test_a_half_life_has_no_effect_at_its_reference_batch_size(config, plain):
         loss_of(flat.module, step).backward()
         optimiser.step(lr, 64)
     assert torch.equal(flat.params_P, train(plain, RATES)[0].params_P)
-    with pytest.raises(ValueError, match="batch of every update"):
+    with pytest.raises(ValueError, match="batch size of every update"):
         optimiser.step(0.1)
 
 
