@@ -119,6 +119,7 @@ def attach(
     reshard_fsdp2_parameters(model)
     manual_updates = optimizer is None
     if optimizer is None:
+        # A stand-in that changes nothing, because the hooks and checkpoints need an optimizer.
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     optimizer = as_single_optimizer(optimizer)
     check_model_and_optimizer(model, optimizer)
@@ -156,7 +157,7 @@ def attach(
         record.checkpoint_blockers.append(lambda: reducer.is_accumulating)
         record.pending_checks.append(reducer.poll_pending_grads)
         reducer.manual_updates = manual_updates
-        reducer.broadcast_model_state(0)
+        reducer.broadcast_model_state(root=0)
         if sync_batchnorm:
             record.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
         elif comm.rank == 0:
@@ -255,8 +256,9 @@ def _check_model_can_be_attached(
     earlier_loss = "sum" if coordinator.sums_grads else "mean"
     if loss != earlier_loss:
         raise UsageError(
-            "one backward pass may reach several attached models, so their losses are all means or "
-            'all sums: give every hpctrain.attach the same loss="mean" or loss="sum"'
+            f'this model has loss="{loss}", but an earlier one has loss="{earlier_loss}". One '
+            "backward pass may reach both, so the losses must be all means or all sums: give "
+            'every hpctrain.attach the same loss="mean" or loss="sum"'
         )
     attached = {id(p) for other in coordinator.reducers for p in other.user_model.parameters()}
     if attached & {id(p) for p in model.parameters()}:

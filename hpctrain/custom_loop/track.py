@@ -171,7 +171,7 @@ def track(
         model,
         combined,
         comm,
-        lambda: not getattr(gradient_state, "sync_gradients", True),
+        lambda: not getattr(gradient_state, "sync_gradients", True),  # Accelerate is accumulating
         methods,
         find_grad_scaler(objects.values()),
     ) as handle:
@@ -248,7 +248,7 @@ def open_loop_handle(
     with record.closed_on_error():
         record.checkpoint_blockers.append(is_accumulating)
         record.watch_unapplied_gradients()
-        kind = LoopHandle
+        handle_class = LoopHandle
         if methods and has_sharded_replicas:
             from hpctrain.custom_loop.handles.ddp_handle import DdpReplicaHandle
             from hpctrain.custom_loop.handles.replica_setup import add_rules_without_ddp
@@ -256,19 +256,19 @@ def open_loop_handle(
 
             methods.check_scaler(scaler)
             add_rules_without_ddp(record, FsdpShards(inner), methods.rules, methods.groups, ranks)
-            kind = DdpReplicaHandle
+            handle_class = DdpReplicaHandle
         elif methods and _can_use_methods(inner, ddp, ranks):
             from hpctrain.custom_loop.ddp.setup import add_ddp_methods
             from hpctrain.custom_loop.handles.ddp_handle import DdpReplicaHandle
 
             add_ddp_methods(record, methods, ranks)
-            kind = DdpReplicaHandle if methods.rules else LoopHandle
+            handle_class = DdpReplicaHandle if methods.rules else LoopHandle
         if record.synchronizer:  # a wrapper, such as Lookahead, may keep a copy of the weights
             for member in optimizers:
                 for link in _optimizer_wrapper_chain(member):
                     if hasattr(link, "param_groups") and not _is_accelerate_wrapper(link):
                         record.synchronizer.rules.guard.add_optimizer(link)
-        handle = kind(ranks, record)
+        handle = handle_class(ranks, record)
     try:
         handle.called_model = model
         warn_about_idle_cores(ranks)
@@ -327,8 +327,9 @@ def _check_optimizers_are_local(optimizers: Sequence[Any]) -> None:
     for wrapper in (link for member in optimizers for link in _optimizer_wrapper_chain(member)):
         if type(wrapper).__module__.startswith("torch.distributed.optim"):
             raise UsageError(
-                f"{type(wrapper).__name__} sends parameters between all ranks, so the replicas of "
-                "sync= would overwrite each other. Use the plain optimizer, or exchange= alone"
+                f"{type(wrapper).__name__} cannot be used with sync=. It sends parameters between "
+                "all ranks, so model copies that must train independently would overwrite each "
+                "other. Use the plain optimizer, or exchange= alone"
             )
 
 

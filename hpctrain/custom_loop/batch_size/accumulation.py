@@ -164,6 +164,7 @@ class GradientAccumulator:
     def _divide(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor, ...] | None:
         """Divide a new gradient by the number of passes, if the earlier ones are still there."""
         self._gradients.on_gradient()
+        # After an update's first pass, nothing but autograd may change the gradients.
         if self.passes_done and self._gradients.changed:
             changed, self._gradients.changed = self._gradients.changed, set()
             if not changed.isdisjoint(optimizer_params(self._optimizer)):
@@ -195,7 +196,9 @@ class GradientAccumulator:
                 group["lr"] = lr * self.last_lr_factor
 
     def _restore_lr(self, step: OptimizerStep) -> None:
-        while step.is_given and self._script_lrs:
+        if not step.is_given:
+            return
+        while self._script_lrs:
             group, lr = self._script_lrs.pop()
             group["lr"] = lr
 

@@ -136,7 +136,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
     def _script_lr(self) -> float:
         """The learning rate of the first parameter group that is not held still by a rate of 0."""
         rates = (float(group["lr"]) for group in self._loop.model.optimizer.param_groups)
-        return next(filter(None, rates), 0.0)
+        return next((rate for rate in rates if rate != 0), 0.0)
 
     def _build_controller(self, policy: BatchTable) -> BatchController:
         reference = max(self._reference_batch // self._n_replicas, 1)
@@ -165,13 +165,22 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     def _begin_update(self) -> None:
         """Ask the policy for the next update's batch size, and prepare its passes. Collective."""
+        # After a start or a restore no pass is done, and the present decision still holds.
         if self.accumulator.passes_done == self.accumulator.passes:
             self._decide()
         assert self._controller.decision is not None
         decision = self._round_to_passes(self._controller.decision)
         batch = decision.batch_global
         per_replica = decision.batch_global // self._n_replicas
-        lr_factor = self._lr.lr_at(0, 1, 1, batch, per_replica, gain=decision.gain)
+        # The schedule is constant with a base of 1, so it gives the factor at any position.
+        lr_factor = self._lr.lr_at(
+            samples_seen=0,
+            total_samples=1,
+            samples_per_epoch=1,
+            batch_global=batch,
+            batch_update=per_replica,
+            gain=decision.gain,
+        )
         self.accumulator.begin_update(batch // self._per_pass, lr_factor)
         super()._begin_update()
 
@@ -203,7 +212,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
 
 def _weigh_batch(loaders: list[PositionTrackingLoader]) -> float:
-    """Return the share of a full batch that the current one has; 1 but for a loader's last.
+    """Return the share of a full batch that the current one has. Only the last can be short.
 
     If the loop reads several loaders at once, the first of them counts, as for the batch size.
     """

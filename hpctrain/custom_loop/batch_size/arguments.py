@@ -142,11 +142,15 @@ def _choose_lr_scaling(policy: BatchTable, requested: Any, optimizer: Optimizer)
     if policy.follows_schedule:
         if requested not in (None, "none"):
             raise UsageError(
+                f'lr_scaling="{requested}" cannot be used with this policy, because '
                 f"{type(policy).__name__} scales the learning rate itself; leave lr_scaling= out"
             )
         return "none"
     if requested == "adascale" and policy.measure == "off":
-        raise UsageError('lr_scaling="adascale" needs the gradient noise; leave measure="off" out')
+        raise UsageError(
+            'lr_scaling="adascale" needs the gradient noise, but the policy in batch= turns its '
+            'measurement off; leave measure="off" out'
+        )
     if isinstance(policy, Diversity):
         return requested or "sqrt"
     is_sgd = all(isinstance(member, torch.optim.SGD) for member in unwrap_optimizers(optimizer))
@@ -164,9 +168,10 @@ def _check_optimizer_metric(optimizer: Optimizer, *, is_sharded: bool) -> None:
         )
     for member in unwrap_optimizers(optimizer):
         name = type(member).__name__
+        # Adamax has no second moment, and 8-bit variants store it quantized.
         is_adam = "Adam" in name and "Adamax" not in name and "8bit" not in name
         if not is_adam and "Muon" not in name:
             raise UsageError(
-                f'the metric "optimizer" divides gradients by the denominator of Adam or Muon, and '
-                f"the optimizer is {name}. Use the Euclidean metric, which is the default"
+                'the metric "optimizer" works only with Adam or Muon, but the optimizer is '
+                f"{name}. Use the Euclidean metric, which is the default"
             )

@@ -288,6 +288,7 @@ class LoopDiversityMonitor(NoiseHistory):
         """Restart the sketches of the optimizers whose gradients the loop has discarded."""
         for part in self._parts:
             is_dropped = self._is_sharded or part.seen <= parameters
+            # Gradients that a step has applied still count after `zero_grad`.
             if self._seed is not None and part.seen and is_dropped and not part.is_applied:
                 part.restart(self._seed)
                 self._on_discard()

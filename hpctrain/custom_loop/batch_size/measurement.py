@@ -131,8 +131,9 @@ class DiversityMeasurement:
         metrics: dict[str, Any] = self._monitor.collect_metrics()
         times = self._time_model.step_times
         if metrics and times:
-            b_s = metrics["bs_bound"] or metrics["bs_low"]
-            metrics["batch_suggested"] = max(round(optimal_batch_size(b_s, times)), 1)
+            # Without an estimate of the bound, the lower end of its interval stands in.
+            batch_bound = metrics["bs_bound"] or metrics["bs_low"]
+            metrics["batch_suggested"] = max(round(optimal_batch_size(batch_bound, times)), 1)
         return metrics
 
     def state(self) -> State:

@@ -56,15 +56,18 @@ class ScheduleFollower:
             epoch: The number of finished passes over the loader.
             after_update: True if the previous batch has ended an update.
         """
+        # At the first batch there are no positions yet, and the loop below is empty.
         known = zip(self._schedulers, self._positions or (), self._advances, strict=False)
         for scheduler, position, advances in known:
             advance = scheduler.last_epoch - position
             if after_update and epoch == self._epoch:
-                if not advances and advance == scheduler.last_epoch:  # the first update's batches
+                is_first_update = not advances and advance == scheduler.last_epoch
+                if is_first_update:  # its other batches passed before the advance was known
                     _step_scheduler(scheduler, advance * (self._n_batches - 1))
                 advances.append(advance)
                 del advances[:-2]  # keep the last two
             elif not after_update and not advance:
+                # The minimum is 0 unless the scheduler has advanced after each recent update.
                 _step_scheduler(scheduler, min(advances, default=0))
         self._positions = [scheduler.last_epoch for scheduler in self._schedulers]
         self._epoch = epoch

@@ -45,7 +45,8 @@ def plan_measurement(
         )
     if model.flat is None and model.ddp is None and loop.comm.size > 1:
         raise UsageError(
-            "batch= must know who averages the gradients. Give track the model with its "
+            "batch= must turn gradient averaging off while it accumulates, and cannot tell who "
+            "averages the gradients of this model. Give track the model with its "
             "DistributedDataParallel wrapper, or use hpctrain.attach and its track(batch=...)"
         )
     return partial(AdaptiveBatchSize, loop, options)

@@ -133,7 +133,7 @@ class CarriedNumbersCheck:
             parts = {ast.unparse(part) for part in ast.walk(variable)}
             if parts & harmless or self._reads_saved_state(variable, frame):
                 continue
-            if self._loaders and _only_numbers_passes(name, loop):
+            if self._loaders and _is_only_epoch_counter(name, loop):
                 continue  # a tracked loader corrects that number after a resume
             value = look_up_variable(variable, frame, _UNKNOWN)
             if _is_number(value) or (value is None and _is_used_as_number(name, loop)):
@@ -208,13 +208,14 @@ def _may_be_time(name: str, frame: FrameType) -> bool:
     return isinstance(value, Real | Tensor | datetime | timedelta | None)
 
 
-def _only_numbers_passes(name: str, loop: Loop) -> bool:
+def _is_only_epoch_counter(name: str, loop: Loop) -> bool:
     """Return True if a loop restarts an iterator, and uses a variable only for `set_epoch`."""
     source = ast.unparse(loop)
     if "iter(" not in source or "set_epoch(" not in source:
         return False
     uses = re.findall(rf".*\b{re.escape(name)}(?!\w).*", source)
     others = [line.strip() for line in uses if "set_epoch(" not in line]
+    # Apart from the calls of `set_epoch`, the only use must be the increment.
     return len(uses) > 1 and others == [f"{name} += 1"]
 
 
@@ -227,10 +228,12 @@ def _is_number(value: object) -> bool:
 def _is_used_as_number(name: str, loop: Loop) -> bool:
     """Return True if the loop compares or scales a variable, such as a best loss that is None."""
     variable = re.escape(name)
+    # This matches the variable on either side of <, > or *, as in `loss < best`.
     return bool(re.search(rf"[<>*]=? {variable}(?!\w)|\b{variable} [<>*]", ast.unparse(loop)))
 
 
 def _format_warning(names: list[str]) -> str:
+    # The suggested key is the last word of the variable: "step" for `self.step`.
     keys = [re.findall(r"\w+", name)[-1] for name in names]
     entries = ", ".join(f'"{key}": ...' for key in keys)
     return (

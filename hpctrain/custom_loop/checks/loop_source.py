@@ -133,6 +133,7 @@ class _ReadBeforeWriteAnalysis:
             defined = defined | assigned
             if isinstance(statement, ast.If):
                 in_body = self.analyze_statements(statement.body, defined)
+                # A variable is certainly assigned only if both branches assign it.
                 defined = in_body & self.analyze_statements(statement.orelse, defined)
                 continue
             for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
@@ -157,5 +158,6 @@ def read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:
             read |= inner_read
             assigned |= inner_assigned
     if isinstance(node, _COMPREHENSIONS):
+        # A comprehension's variables exist only inside it.
         return read - assigned, set()
     return read, assigned

@@ -149,6 +149,7 @@ def _describe_restart(
         start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
         is_fixed = all(isinstance(arg, ast.Constant) for arg in start)
         if is_fixed and _counter_affects_training(target.elts[0], loop):
+            # The advice keeps a start other than 0, as in enumerate(loader, 1).
             offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
@@ -160,6 +161,7 @@ def _describe_restart(
             f"{text} takes its full number of batches again after a resume inside an epoch. "
             f"Subtract {first_batch} from that number"
         )
+    # A range over all batches ends with the loader, so only the use of its index matters.
     per_batch = text.startswith("range(len(")
     is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
     if _is_range_with_constant_start(call) and not is_harmless:
@@ -306,7 +308,9 @@ def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
                 return ast.unparse(node) + next(iter(paths))
     variables = {**frame.f_globals, **read_variables(frame)}
     names = [name for name, value in variables.items() if is_tracked(value)]
-    return "track" if "track" in names or len(names) != 1 else names[0]
+    if len(names) == 1:
+        return names[0]
+    return "track"
 
 
 def _format_location(frame: FrameType) -> str:

@@ -51,10 +51,11 @@ def warn_on_prefetched_batches(
     names = _loop_carried_variables(loop) if loop else None
     iterators = _find_sequence_iterators(loop, frame) if loop else None
     for done, step in enumerate(steps):
-        if done == 1 and iterators:
+        is_after_first_step = done == 1  # only then do the variables show what a step leaves
+        if is_after_first_step and iterators:
             _warn_of_kept_iterators(iterators, frame, warn)
             iterators.clear()  # they would keep their data alive
-        if done == 1 and names and (data := _select_batches(names, frame)):
+        if is_after_first_step and names and (data := _select_batches(names, frame)):
             warn(
                 "data",
                 f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "

@@ -50,6 +50,7 @@ def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) 
             "earlier ones, as with a shard counter, a resumed run gets other samples. Set "
             f"persistent_workers=False and {_REMEDY}",
         )
+    # A summary is None if reading it has failed. Nothing is reported then.
     before = _summarize_attributes(stream) or {}
     yield
     after = _summarize_attributes(stream) or before
@@ -65,6 +66,7 @@ def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) 
 def _summarize_attributes(stream: Any) -> dict[str, object]:
     """Return small, comparable values for a dataset's counters, lists and generators, by name."""
     summary: dict[str, object] = {}
+    # Class attributes count too. Those of subclasses and of the instance override earlier ones.
     for owner in (*reversed(type(stream).__mro__), stream):
         for name, value in vars(owner).items():
             if isinstance(value, int | str):

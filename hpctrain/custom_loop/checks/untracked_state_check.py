@@ -85,6 +85,7 @@ class UnsavedStateChecker:
         """Notice the update of an `AveragedModel`, which ends with `self.n_averaged += 1`."""
         if name != "n_averaged" or torch.compiler.is_compiling():
             return
+        # The constructor sets the buffer too, but the attribute does not exist yet at that time.
         is_update = isinstance(module, swa_utils.AveragedModel) and hasattr(module, name)
         if is_update and threading.get_ident() == self._thread:
             self.on_averaged_model_update(module)
@@ -190,6 +191,7 @@ class UnsavedStateChecker:
         """Return True if an object is missing from checkpoints and has not been checked before."""
         if value in self._checked:
             return False
+        # Schedulers inside this one, as in a SequentialLR, need no warning of their own.
         self._checked |= list(filter(_is_scheduler, _nested_stateful_objects([value]).values()))
         self._checked.add(value)
         return not self._is_saved(value)

@@ -173,7 +173,8 @@ def load_received_state_dict(target: Any, state: Any) -> None:
             load_received_state_dict(member, state[str(index)])
     elif isinstance(target, Optimizer):
         # Newer torch warns of its casts unless they are requested; they are undone right below.
-        with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        preserve_dtypes = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+        with preserve_dtypes(False):
             target.load_state_dict(state)
         _restore_state_dtypes(target, state)
         match_optimizer_state_strides(target)

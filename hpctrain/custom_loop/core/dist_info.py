@@ -93,8 +93,9 @@ def node_mesh() -> DeviceMesh:
 
     if dist.is_initialized():
         raise UsageError(
-            "torch.distributed runs already; make the mesh of its ranks on this node with "
-            "torch.distributed.device_mesh.DeviceMesh, or leave init_process_group out"
+            "hpctrain.node_mesh() initializes torch.distributed itself, but torch.distributed "
+            "runs already. Leave init_process_group out, or make the mesh of this node's ranks "
+            "with torch.distributed.device_mesh.DeviceMesh"
         )
     kind = device().type
     node = world_communicator().node()

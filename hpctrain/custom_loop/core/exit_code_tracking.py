@@ -29,6 +29,7 @@ class _ExitCodeRecorder:
     def __del__(self) -> None:
         if sys.is_finalizing() or recorded_exit_code() != self.code:
             return
+        # If the script's code is still running, it has caught the exception.
         if sys._getframe().f_back is not None and threading.main_thread().is_alive():
             record_exit_code(0)
 
@@ -50,6 +51,7 @@ def record_system_exit() -> None:
     The loop's generator must call this when Python closes it during unwinding. The exception cannot
     be found any more once the atexit handlers run.
     """
+    # Find the script's frame, which is the first caller outside this package.
     frame = sys._getframe(1)
     package = __name__.partition(".")[0]
     while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] == package:

@@ -40,6 +40,7 @@ def separate_saved_objects(objects: dict[str, Any], **arguments: Any) -> dict[st
     """
     methods = {}
     for name, value in arguments.items():
+        # A class or a plain value cannot be restored in place, so it must be meant as a method.
         is_plain = type(value) in (bool, int, float, str, list, tuple)
         if is_plain or isinstance(value, (Table, type)):
             methods[name] = value

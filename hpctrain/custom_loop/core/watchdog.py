@@ -96,6 +96,7 @@ class TrainingLoopWatchdog(Watchdog):
         self._abort_s = abort_s or self._abort_s
         limits = (self._report_from_s, self._abort_s, self._group_timeout_s)
         self._warn_s = min(limit for limit in limits if limit)
+        # At least four heartbeats must fit into the shortest limit.
         self._heartbeat_s = min(self._heartbeat_s, self._warn_s / 4)
         if self._abort_s and self._comm.size == 1 and self._thread is None:
             self._start_thread()
@@ -172,6 +173,7 @@ class TrainingLoopWatchdog(Watchdog):
         if self._abort_s and stall.duration_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
         statuses = [status for status, _ in self._routes.statuses]
+        # The shortest wait is the time for which all ranks have been waiting.
         all_wait_s = min(status.wait_s if status else 0.0 for status in statuses)
         if timeout_s := self._group_timeout_s:
             # Without hpctrain, a rank at the script's end would have exited instead of waiting.

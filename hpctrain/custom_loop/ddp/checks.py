@@ -35,8 +35,9 @@ def check_ddp_wrapper(
         )
     if dist.get_world_size(ddp.process_group) != world_size:
         raise UsageError(
-            f"DDP averages over {dist.get_world_size(ddp.process_group)} of {world_size} ranks. "
-            'Leave its process_group out, and give the exchange a scope, such as scope="node"'
+            "exchange= and sync= need a DDP wrapper over all ranks, but DDP averages over "
+            f"{dist.get_world_size(ddp.process_group)} of {world_size} ranks. Leave its "
+            'process_group out, and give the exchange a scope, such as scope="node"'
         )
     embeddings = (nn.Embedding, nn.EmbeddingBag)
     for name, layer in ddp.module.named_modules():
@@ -76,7 +77,8 @@ def list_ineffective_methods(
         yield from topology_warnings.ineffective_exchange_warnings(
             exchange, topology, replica_of, on_cpu=on_cpu
         )
-    if methods.rules and max(replica_of) == 0:
+    has_one_replica = max(replica_of) == 0
+    if methods.rules and has_one_replica:
         yield (
             f"sync= does nothing here: gradients are summed over a {exchange.scope}, which holds "
             "all ranks. Use more nodes, or make each rank a replica with exchange=NoExchange() "

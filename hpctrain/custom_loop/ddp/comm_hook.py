@@ -176,6 +176,7 @@ class DdpGradientReducer(LoopExchange):
 
     def _finish_exchange(self) -> None:
         """Wait for the exchange, and hand its result to DDP. Collective."""
+        # This is a bool, or a flag on the GPU. Comparing it with `is` avoids a wait for the GPU.
         finite = self._finish_sums()
         unused = self._agree_on_unused_parameters()
         unused = sorted({*unused, *self._find_positions(self._overflowed)})

@@ -46,6 +46,7 @@ class DdpFlatModel(FlatModel):
         """The gradient vector. On a CPU, its zeros take neither time nor memory until written."""
         if self.device.type != "cpu" or not self.n_params:
             return super().grads_P
+        # The file descriptor -1 asks for anonymous pages, which the kernel zeroes on first use.
         pages = mmap.mmap(-1, self.n_params * self.dtype.itemsize, mmap.MAP_PRIVATE)
         return torch.frombuffer(pages, dtype=self.dtype)
 

@@ -169,6 +169,7 @@ def _choose_exchange(
     if not methods.rules or has_scope or config.scope == "rank":
         return config
     if methods.exchange is None and scopes("node") == scopes("rank"):
+        # Each node has one rank, so there is nothing to sum within it.
         return NoExchange()
     return config.model_copy(update={"scope": "node"})
 

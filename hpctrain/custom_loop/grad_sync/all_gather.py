@@ -52,6 +52,7 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
     # MPI cannot sum half precision, booleans or small integer types.
     narrowest = torch.float32 if local.is_floating_point() else torch.int64
     sum_dtype = torch.promote_types(local.dtype, narrowest)
+    # Each rank puts zeros in place of the others' rows, so the sum over ranks concatenates them.
     before = sum(counts[: comm.rank])
     after = sum(counts[comm.rank + 1 :])
     zeros = local.new_zeros(before + after, *local.shape[1:])

@@ -114,6 +114,7 @@ class BackwardCoordinator:
             self.in_backward = True
             is_early = self.num_reductions < _CHECKED_PASSES
             if is_early and not self.data_is_split and not gradient.is_sparse and gradient.any():
+                # Three bytes, so that the sum of the ranks' squares fits into int64.
                 self._grad_hash = int.from_bytes(hash_tensors([gradient])[:3], "little")
             self._heartbeat(self.num_reductions, "backward()")
             check_loss = self.checks_loss and is_early
@@ -161,8 +162,8 @@ class BackwardCoordinator:
         """
         if self.sums_grads:
             raise UsageError(
-                'sync.backward(loss, samples=n) is for means, and hpctrain.attach(..., loss="sum") '
-                "adds gradients up as they are: call loss.backward()"
+                "sync.backward(loss, samples=n) is for means, but this model has a summed loss, "
+                'from hpctrain.attach(..., loss="sum"): call loss.backward() instead'
             )
         self._samples = samples + (self._samples or 0)
         self._latest_samples = samples
@@ -238,6 +239,7 @@ class BackwardCoordinator:
         """
         if any(reducer.is_accumulating for reducer in self.reducers):
             self.sync_ranks_at(SyncPoint.BACKWARD)  # reduce gradients left by accumulate()
+        # Repeat for as long as any rank arrives from a backward pass.
         while self.sync_ranks_at(SyncPoint.STEP)[SyncPoint.BACKWARD]:
             pass
 
@@ -250,6 +252,7 @@ class BackwardCoordinator:
             The number of rendezvous in which other ranks were still training.
         """
         missed = 0
+        # Repeat until all ranks arrive from `join`.
         while self.sync_ranks_at(SyncPoint.JOIN)[SyncPoint.JOIN] < self._comm.size:
             missed += 1
         return missed
@@ -276,6 +279,7 @@ class BackwardCoordinator:
         reached = []
         rest = iter(flags)
         for reducer in self.reducers:
+            # Each model has one flag for itself, followed by one for each parameter.
             has_grads, *ranks = islice(rest, 1 + len(reducer.parameters))
             if has_grads:
                 reducer.reduce_gradients(totals, local_counts, ranks)
@@ -310,7 +314,8 @@ class BackwardCoordinator:
         are_equal = size * squares == hash_sum**2
         if size > 1 and hash_sum > 0 and are_equal:
             self._identical_passes += 1
-        always_equal = self._identical_passes == _CHECKED_PASSES == self.num_reductions
+        is_last_check = self.num_reductions == _CHECKED_PASSES
+        always_equal = is_last_check and self._identical_passes == _CHECKED_PASSES
         if always_equal and self._comm.rank == 0:
             warn_user(
                 f"all ranks had the same gradients in the first {_CHECKED_PASSES} passes. Do they "
@@ -323,6 +328,8 @@ class BackwardCoordinator:
         joined = int(message[SyncPoint.JOIN])
         in_autograd = SyncPoint.GATHER_BACKWARD, SyncPoint.DOUBLE_BACKWARD
         unanimous = SyncPoint.COLLECTIVE, SyncPoint.NEXT_BATCH, *in_autograd
+        # Each slot counts the ranks at one point. These points need all ranks or none, and the
+        # parameter check needs all that are still training.
         mismatch = any(0 < message[place] < size for place in unanimous)
         if mismatch or 0 < message[SyncPoint.PARAM_CHECK] < size - joined:
             points = self._comm.allgather_bytes(bytes([point]))

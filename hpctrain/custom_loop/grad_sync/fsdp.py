@@ -71,6 +71,7 @@ def build_fsdp_communicators(module: nn.Module, comm: Communicator) -> FsdpCommu
             "fully_shard shards this model over a mesh of several dimensions; use fully_shard("
             "module, mesh=hpctrain.node_mesh()), and hpctrain synchronizes between the nodes"
         )
+    # The lowest rank of each mesh identifies its copy of the model.
     first = torch.tensor(comm.rank, device=sharded[0].device)
     dist.all_reduce(first, dist.ReduceOp.MIN, mesh.get_group())
     shard_comm = comm.split(int(first), comm.rank)
@@ -255,6 +256,7 @@ class FsdpGradientReducer(GradientReducer):
         """
         if not self._coordinator.in_backward and not self._coordinator.accumulating:
             torch_compat.queue_post_backward_callback(self._shards.take_grads_from_fsdp)
+        # The result is not needed, since `_ScaleGradient` applies the weight.
         with torch.no_grad():
             self._accumulate_grad_pre_hook((gradient,))
 

@@ -31,7 +31,8 @@ class GradientOrderObserver:
         Parameters that no rank has reached come last, so that they delay no other bucket.
         """
         comm.allreduce(self._times, "max")
-        self._times[self._times == 0] = self._times.max() + 1
+        is_unreached = self._times == 0  # the clock starts at 1
+        self._times[is_unreached] = self._times.max() + 1
         self._flat.arrival_order = self._times.tolist()
 
     def close(self) -> None:

@@ -245,6 +245,7 @@ class GradientReducer(LoopExchange):
             if not parameter.requires_grad or index in without_grad:
                 parameter.grad = None
         self._count_request = None
+        # The stashed gradients are a mean over fewer samples, and keep only their share.
         self._restore_stashed_grads(before / divisor if samples else 1.0)
         if samples:
             self._samples = divisor
@@ -423,6 +424,7 @@ class GradientReducer(LoopExchange):
         The current gradients and the error-feedback residual of gradient compression are kept.
         Collective.
         """
+        # Two versions move: `settled` lacks the pending gradients, in case the loop discards them.
         settled = residuals = {}
         if self.has_residual:
             self._settle_residual()

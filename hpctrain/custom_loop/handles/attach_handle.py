@@ -218,9 +218,10 @@ class GradSyncHandle(LoopHandle):
             NonFinite: a GPU has skipped the last update.
         """
         missed = self._coordinator.join()
-        behind = [int(text) for text in self._reducer.comm.allgather_bytes(str(missed).encode())]
-        if any(behind):
-            last_to_finish = behind.index(min(behind))
+        texts = self._reducer.comm.allgather_bytes(str(missed).encode())
+        missed_by_rank = [int(text) for text in texts]
+        if any(missed_by_rank):
+            last_to_finish = missed_by_rank.index(min(missed_by_rank))
             self._reducer.broadcast_model_state(last_to_finish)
         self._finite_guard.raise_if_last_step_skipped()
 
@@ -256,7 +257,7 @@ class GradSyncHandle(LoopHandle):
             else:
                 step.loss = self.mean(loss, weight)
         searches_line = step.optimizer.defaults.get("line_search_fn") and step.evaluations > 1
-        if not searches_line:  # that rejects a trial point whose loss overflows
+        if not searches_line:  # a line search itself rejects a trial point whose loss overflows
             self._finite_guard.before_step(step)
 
     def _check_params_in_sync(self) -> None:

@@ -286,6 +286,7 @@ class LoopHandle:
                 script cannot use the `batch` or `diversity` argument.
         """
         check_no_ddp_methods(objects)
+        # A script may also use these keywords as names of objects to save.
         compact = separate_saved_objects(objects, compact=compact).get("compact", False)
         arguments = separate_saved_objects(
             objects, batch=batch, lr_scaling=lr_scaling, diversity=diversity
@@ -473,7 +474,7 @@ class LoopHandle:
         from hpctrain.custom_loop.checks.prefetched_batch_warning import warn_on_prefetched_batches
 
         numbers = manager.resumable_range(start, end, stops=True)
-        if self.rank:
+        if self.rank != 0:  # only rank 0 warns
             return numbers
         return warn_on_prefetched_batches(numbers, sys._getframe(1), manager.warnings.warn)
 
@@ -557,7 +558,8 @@ class LoopHandle:
         try:
             if not self._is_joined:
                 self._wait_for_all_ranks()
-            if context.resume_manager and context.handles == [self]:
+            is_last_handle = context.handles == [self]
+            if context.resume_manager and is_last_handle:
                 context.resume_manager.checkpoint_at_loop_end()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)

@@ -170,7 +170,8 @@ class ReplicaHandle(LoopHandle):
         self._sync.after_step(step.optimizer)
         self._is_averaged = False
         if self.scaler is not None:
-            self._is_postponed |= step.scaler is not self.scaler
+            if step.scaler is not self.scaler:  # so its `update` may never be called
+                self._is_postponed = True
         elif self._counter.is_counted(step.optimizer):
             self._counter.after_step(step)
         else:
@@ -178,7 +179,8 @@ class ReplicaHandle(LoopHandle):
 
     def _on_step_skipped(self, step: OptimizerStep) -> None:
         self._check_scaler(step)
-        self._is_postponed |= step.scaler not in (None, self.scaler)
+        if step.scaler not in (None, self.scaler):  # another scaler's `update` is not reported
+            self._is_postponed = True
 
     def _on_scaler_updated(self, _: object) -> None:
         self._is_postponed = True
@@ -222,6 +224,7 @@ class ReplicaHandle(LoopHandle):
             self._new_losses = 0.0, 0
             self._updates_without_loss = 0
         period = self._sync.election_period
+        # One update may always lack a loss, since a loop may record it only after the step.
         if period and self._updates_without_loss >= max(period, 2):
             raise UsageError(
                 "a rule such as Leader reads the training loss, which only the loop knows, and the "

@@ -209,6 +209,7 @@ class PositionTrackingLoader(ABC):
         """
         if self.on_batch_boundary is None or not torch.is_grad_enabled():
             return
+        # Frame 1 is `__iter__`, and frame 2 is the code that has called it.
         self.on_iter(sys._getframe(2), loader)
         if sys.exc_info()[0] is StopIteration:
             # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
@@ -311,7 +312,8 @@ class PositionTrackingLoader(ABC):
         The next iteration over the loader then starts from the beginning.
         """
         if self._consumed and not self.is_iterating and not self._is_resuming:
-            if self.batch <= 1 + self.lookahead.depth:
+            was_peek = self.batch <= 1 + self.lookahead.depth  # the loop got only one batch
+            if was_peek:
                 self._peek_size = max(self._peek_size, self.batch)
                 if self._peek_ranges and self._peek_ranges[-1] == self.num_passes:
                     self._peek_ranges.pop()  # this peek extends the last range
@@ -393,9 +395,9 @@ class PositionTrackingLoader(ABC):
         is_inside_pass = self.is_iterating or self._is_resuming
         state = {
             "passes": self.num_passes,
-            "done": self.passes_in_iteration,
-            "taken": max(self._consumed - untrained, 0),
-            "looks": self._peek_ranges,
+            "done": self.passes_in_iteration,  # passes of the current `epochs` or `steps` iteration
+            "taken": max(self._consumed - untrained, 0),  # batches trained on in this pass
+            "looks": self._peek_ranges,  # stored keys call a peek a "look"
             "batches": self.batches,
             "samples": self.samples,
             "fingerprint": self._fingerprint.state(),

@@ -104,6 +104,7 @@ class DeliveryProbe:
     @property
     def counts(self) -> list[int]:
         """The number of batches that had been fetched at each delivery to the loop."""
+        # Other functions that received batches are wrappers on the way to the loop.
         return self._counts.get(self._loop, []) if self._loop else []
 
     def record_fetch(self, batch: Any, frame: FrameType) -> None:

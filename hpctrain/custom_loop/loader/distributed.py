@@ -101,6 +101,7 @@ class DistributedLoader(PositionTrackingLoader):
         self._loss_weight = 1.0
         self.per_rank = per_rank
         self._batches_per_step = comm.size if per_rank else 1
+        # The modulo makes the seed fit into int64.
         self._seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         self._rank_sampler = sampler = per_rank_loader.RankBatchSampler()
         self._overrides_iter = per_rank_loader.has_custom_iter_method(loader)
@@ -123,6 +124,7 @@ class DistributedLoader(PositionTrackingLoader):
         return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
+        # `self._wrapped` would call this method again while that attribute is missing.
         return getattr(self.__dict__["_wrapped"], name)
 
     def __iter__(self) -> Iterator[Any]:
@@ -191,14 +193,14 @@ class DistributedLoader(PositionTrackingLoader):
         self._rank_sampler.batches = requests
         self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
         for batch in per_rank_loader.iter_with_signal_safe_workers(self._loader):
-            self._check_subclass_batches(bool(infos))
+            self._check_subclass_batches(counts_match=bool(infos))
             num_local, num_global, last = infos.popleft()
             if is_tracked:
                 self._fingerprint.last_batch = last
             if training:
                 self._set_batch_loss_weight(num_local * self._comm.size / num_global)
             yield batch, num_global
-        self._check_subclass_batches(not infos)
+        self._check_subclass_batches(counts_match=not infos)
         if training:
             self._set_batch_loss_weight(1.0)
 
@@ -239,6 +241,7 @@ class DistributedLoader(PositionTrackingLoader):
         # They store only the number of peeks before the first loop.
         peeks = state.get("looks", 0)
         if isinstance(peeks, int):
+            # One range of passes, given by its start and its stop.
             peeks = [0, peeks] if peeks else []
         super().load_state_dict(older | state | {"looks": peeks})
         self._seed = state["seed"]
@@ -268,8 +271,8 @@ class DistributedLoader(PositionTrackingLoader):
             infos.append((stop - start, len(batch), fingerprint))
             # A rank without samples gets one padding sample of weight 0, to join all collectives.
             local = slice(start, stop) if start < stop else slice(0, 1)
-            bits = per_sample_seeds(RngPurpose.AUGMENT, self._seed, self.num_passes, places[local])
-            yield list(zip(batch[local], bits.tolist(), strict=True))
+            seeds = per_sample_seeds(RngPurpose.AUGMENT, self._seed, self.num_passes, places[local])
+            yield list(zip(batch[local], seeds.tolist(), strict=True))
 
     def _broadcast_batch_indices(self, training: bool) -> Iterator[list[Any]]:
         """Yield the index batches that rank 0's sampler draws, on all ranks. Collective.
@@ -285,7 +288,7 @@ class DistributedLoader(PositionTrackingLoader):
         batches = self._draw_batch_indices()
         blocks = draw_batches_in_seeded_chunks(batches, size, self._seed, self.num_passes)
         while not is_last:
-            block = [] if self._comm.rank else next(blocks)
+            block = next(blocks) if self._comm.rank == 0 else []
             message = [len(block) < size, block]
             is_last, block = broadcast_object(self._comm, message, "a sampler's index")
             yield from block

@@ -71,6 +71,7 @@ class LoaderChangeDetector:
             consumed: The number of batches that the previous attempt consumed in this pass.
         """
         now = self._sizes
+        # A size that is unknown in either job is not compared.
         changed = [key for key in now if saved[key] and now[key] and saved[key] != now[key]]
         if not changed:
             self.last_batch = saved["last"]
@@ -94,6 +95,7 @@ class LoaderChangeDetector:
                 f"The epoch continues after {consumed} batches of the new order, so it may repeat "
                 "some samples and leave out others"
             )
+        # Another world size explains other batches, but not another dataset length.
         if saved["ranks"] == self.ranks or "samples" in changed:
             values = [f"the {_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed]
             changes = "; ".join(values)

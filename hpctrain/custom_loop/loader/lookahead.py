@@ -77,6 +77,7 @@ class Lookahead:
         """Return True if all batches that the wrapper holds are known, and of the current pass."""
         if not self.depth or self._idle_steps > self.depth + _MAX_IDLE_STEPS:
             return True
+        # It takes two deliveries to tell fetching ahead from delivering several batches at once.
         is_known = not self._is_measuring or len(self._probe.counts) > 1
         return is_known and not self._draining_steps and self._fetched_in_pass > self.depth
 
@@ -117,6 +118,7 @@ class Lookahead:
 
     def before_fetch(self) -> bool:
         """Record or restore the random state of the next batch; True if that is a repeated one."""
+        # A loop that reads its loader directly needs no random states.
         if not (self._is_measuring or self._depth or self._to_repeat or self._loop_state):
             return False
         self.restore_loop_rng()
@@ -193,6 +195,6 @@ class Lookahead:
 
     def _set_random_state(self, state: dict[str, Any]) -> None:
         assert self.rng is not None
-        self.rng.restore(State({name: Placed(t) for name, t in state["global"].items()}), 0)
+        self.rng.restore(State({name: Placed(t) for name, t in state["global"].items()}), samples=0)
         for name in state["own"].keys() & self.generators.keys():
             restore_object_state(self.generators[name], state["own"][name])

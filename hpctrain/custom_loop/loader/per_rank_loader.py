@@ -44,6 +44,7 @@ def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
         iterator = iter(loader)
         # A generator starts the workers only when its first batch is requested.
         first = [next(iterator, _END)] if isinstance(iterator, Generator) else []
+    # `pop` leaves no reference that would keep the first batch in memory for the whole pass.
     batch = first.pop() if first else next(iterator, _END)
     while batch is not _END:
         yield batch
@@ -107,9 +108,10 @@ class _SeededDataset(Dataset[Any]):
             with temporary_seed(first_seed):
                 return self._load_samples([index for index, _ in requests])
         samples = []
-        with temporary_seed(0) as seed:
-            for index, bits in requests:
-                seed(bits)
+        # The block restores the generators at its end. Each sample replaces the seed 0.
+        with temporary_seed(0) as set_seed:
+            for index, seed in requests:
+                set_seed(seed)
                 samples += self._load_samples([index])
         return samples
 

@@ -29,6 +29,15 @@ from hpctrain.errors import warn_user
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
+# These keys are stored in checkpoints, so their values must stay.
+_EPOCH_START_KEY = "began"
+_TRANSFORM_SEED_KEY = "bits"
+_ORDER_SEED_KEY = "order bits"
+_ATTRIBUTES_KEY = "numbers"
+_YIELDS_ALL_KEY = "each"
+_YIELDS_ALL_KNOWN_KEY = "known"
+_LOADER_STATE_KEY = "left"
+
 _END = object()
 _SCALAR_TYPES = (int, float, bool, str)
 _SET_CLASS = object.__dict__["__class__"].__set__
@@ -81,7 +90,7 @@ class ResumableLoader(PositionTrackingLoader):
 
     def __len__(self) -> int:
         if self._is_stream:
-            raise TypeError("a stream's length is a guess")
+            raise TypeError("a loader over an IterableDataset has no reliable length")
         return len(self._loader)
 
     @property
@@ -146,7 +155,7 @@ class ResumableLoader(PositionTrackingLoader):
         resuming = self._pass_start is not None
         loop_rng = self._random.state()
         if resuming:
-            self._attributes.restore_attributes(self._pass_start["numbers"])
+            self._attributes.restore_attributes(self._pass_start[_ATTRIBUTES_KEY])
             tensors = {name: Placed(tensor) for name, tensor in self._pass_start["random"].items()}
             self._random.restore(State(tensors), self.samples)
         else:
@@ -154,8 +163,8 @@ class ResumableLoader(PositionTrackingLoader):
         replayed = start if self._must_replay else 0
         self._recreates_iterator = self._source.persistent_workers and self.num_passes > 0
         sampler_pass = ResumableSamplerIterator(
-            self._pass_start["bits"],
-            self._pass_start["order bits"],
+            self._pass_start[_TRANSFORM_SEED_KEY],
+            self._pass_start[_ORDER_SEED_KEY],
             start,
             skip_consumed=not replayed and self._saved_state is None,
             has_workers=self._source.num_workers > 0,
@@ -164,7 +173,8 @@ class ResumableLoader(PositionTrackingLoader):
             check=self._fingerprint.verify_sample_order if self._saved_state is None else iter,
         )
         if self._saved_state is not None:
-            self._recreates_iterator |= not resuming
+            if not resuming:
+                self._recreates_iterator = True
             self._loader.load_state_dict(self._saved_state)
             self._saved_state = None
         restore_rng = partial(self._random.restore, loop_rng, self.samples)
@@ -176,7 +186,7 @@ class ResumableLoader(PositionTrackingLoader):
             self._print_on_rank_zero(f"reads {replayed} batches once more, to find its place")
             for index in range(replayed):
                 batch = self._fetch_batch(batches, sampler_pass)
-                if self._is_stream and not index:
+                if self._is_stream and index == 0:
                     self._fingerprint.check_first_batch(batch)
             restore_rng()
         self._must_replay = False
@@ -216,9 +226,11 @@ class ResumableLoader(PositionTrackingLoader):
         """
         order = torch.default_generator if ACTIVE_RNG.shared is None else ACTIVE_RNG.shared.torch
         return {
-            "bits": _peek_random_int(self._source.generator or torch.default_generator),
-            "order bits": _peek_random_int(order),
-            "numbers": self._attributes.changed_attributes(),
+            _TRANSFORM_SEED_KEY: _peek_random_int(
+                self._source.generator or torch.default_generator
+            ),
+            _ORDER_SEED_KEY: _peek_random_int(order),
+            _ATTRIBUTES_KEY: self._attributes.changed_attributes(),
             "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
 
@@ -249,27 +261,30 @@ class ResumableLoader(PositionTrackingLoader):
         return super().state_dict() | {
             "ranks": self._size,
             "length": self.length,
-            "each": self._yields_all,
-            "known": self._yields_all_known,
-            "began": self._pass_start or {"numbers": self._attributes.changed_attributes()},
-            "left": loader_state,
+            _YIELDS_ALL_KEY: self._yields_all,
+            _YIELDS_ALL_KNOWN_KEY: self._yields_all_known,
+            _EPOCH_START_KEY: (
+                self._pass_start or {_ATTRIBUTES_KEY: self._attributes.changed_attributes()}
+            ),
+            _LOADER_STATE_KEY: loader_state,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
         super().load_state_dict(state)
-        self._yields_all = state["each"]
-        self._yields_all_known = state["known"]
+        self._yields_all = state[_YIELDS_ALL_KEY]
+        self._yields_all_known = state[_YIELDS_ALL_KNOWN_KEY]
         self._must_replay = self._is_stream or not self._yields_all
         if state["ranks"] != self._size:
             self._resume_at_new_world_size(state)
             return
         self._adapt_to_changed_sizes(state)
-        began = state["began"]
-        self._pass_start = began if "bits" in began else None
-        self._attributes.restore_attributes(began["numbers"])
+        pass_start = state[_EPOCH_START_KEY]
+        # A checkpoint between two passes has no seeds, only the attributes.
+        self._pass_start = pass_start if _TRANSFORM_SEED_KEY in pass_start else None
+        self._attributes.restore_attributes(pass_start[_ATTRIBUTES_KEY])
         # A dataset's own state lies after the batches that a wrapper had fetched ahead.
-        if _has_dataset_state(state["left"]) and "ahead" in state:
+        if _has_dataset_state(state[_LOADER_STATE_KEY]) and "ahead" in state:
             self.warn_by_name(
                 "data",
                 f"has a dataset with its own state, so the {len(state['ahead'])} batch(es) that "
@@ -277,8 +292,8 @@ class ResumableLoader(PositionTrackingLoader):
             )
             self._consumed += len(state["ahead"])
             self.lookahead.repeat([])
-        if _has_dataset_state(state["left"]):
-            self._saved_state = state["left"]
+        if _has_dataset_state(state[_LOADER_STATE_KEY]):
+            self._saved_state = state[_LOADER_STATE_KEY]
             self._must_replay = False
 
     def _resume_at_new_world_size(self, state: dict[str, Any]) -> None:
@@ -286,7 +301,7 @@ class ResumableLoader(PositionTrackingLoader):
 
         The estimate uses the position that rank 0 saved.
         """
-        attributes = state["began"]["numbers"].items()
+        attributes = state[_EPOCH_START_KEY][_ATTRIBUTES_KEY].items()
         scalars = {name: value for name, value in attributes if type(value) in _SCALAR_TYPES}
         # Accelerate nests its samplers differently on one rank, and sets their epoch itself.
         scalars = {key: value for key, value in scalars.items() if self._attributes.has_owner(key)}

@@ -69,7 +69,7 @@ class SamplerAttributeState:
         for key, value in (changed | to_reset).items():
             path, _, name = key.rpartition(".")
             owner = self._owners[path]
-            if isinstance(value, dict):
+            if isinstance(value, dict):  # `_copy_attribute` saves a generator as {kind: state}
                 ((kind, state),) = value.items()
                 rng = getattr(owner, name, None) or _create_rng(kind, state)
                 value = restore_object_state(rng, state)

@@ -35,7 +35,7 @@ class SamplerEpochTracker:
         """Call `set_epoch` with the values from a checkpoint, before the script sets its own."""
         self.current_epochs = saved
         for name, epoch in self._read_epoch_attributes().items():
-            if saved.get(name, epoch) != epoch:
+            if name in saved and saved[name] != epoch:
                 self._owners[name].set_epoch(saved[name])
 
     def on_epoch_start(self, *, endless: bool) -> None:

@@ -54,6 +54,8 @@ class UnevenLoaderLengthCheck:
             UsageError: Some rank has none. The message gives the lengths and the remedy.
         """
         if loader in self._uneven:
-            length, shortest, text = self._uneven[loader]
-            if loader.batch >= shortest and loader.length == length:
+            initial_length, shortest, text = self._uneven[loader]
+            # The script may have resized the loader since, and `shortest` is then out of date.
+            is_unchanged = loader.length == initial_length
+            if loader.batch >= shortest and is_unchanged:
                 raise UsageError(f"{text}, so the ranks would wait for each other. {_FIX}")

@@ -24,6 +24,7 @@ def is_iterable_wrapper(value: Any) -> bool:
 
 def find_members(wrapper: Any, matches: Callable[[Any], bool]) -> dict[str, Any]:
     """Return the matching objects in a wrapper and in nested ones, by a path such as ".loader"."""
+    # An object that several paths lead to is returned once, under the first.
     first_paths: dict[int, tuple[str, Any]] = {}
     for path, member in _walk(wrapper, matches, _MAX_NESTING):
         first_paths.setdefault(id(member), (path, member))

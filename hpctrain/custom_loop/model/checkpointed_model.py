@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 def fsdp2_modules(module: nn.Module) -> list[nn.Module]:
     """Return all parts of a model to which `fully_shard` was applied. Local."""
+    # If the script has not imported FSDP, this is the empty tuple, of which nothing is an instance.
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     return [part for part in module.modules() if isinstance(part, kind)]
 

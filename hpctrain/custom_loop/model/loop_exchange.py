@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from hpctrain.exchange.topk.adam_rule import AdamRule
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
+_LOSS_SCALE_KEY = "scaled"
+"""A counter of checkpoints: the loss scale in which the residual is expressed."""
 _BFLOAT16_KEY = "bfloat16_model"
 """A counter of checkpoints. Runs that began up to 0.7.0 lack it, and go on sending float32."""
 
@@ -74,8 +76,8 @@ def choose_exchange_config(
         )
     if config.gives == "update":
         raise UsageError(
-            'the script\'s optimizer applies the update, but this exchange gives "update"; leave '
-            'gives out, or set gives = "gradient"'
+            'this exchange has gives="update", but a script\'s optimizer computes the update '
+            'itself and needs gradients; leave gives out, or set gives = "gradient"'
         )
     return config
 
@@ -397,6 +399,7 @@ class LoopExchange:
 
     def _check_scaler(self, step: OptimizerStep) -> None:
         known = self._update_hooks.scaler
+        # `attach` takes any object with `get_scale`, which may hold the scaler of this step.
         may_wrap_it = not isinstance(known, GradScaler | None)
         if self.has_residual and step.scaler not in (None, known) and not may_wrap_it:
             raise UsageError(
@@ -419,7 +422,7 @@ class LoopExchange:
             state.counters |= self._scopes.counters
         if self._is_bfloat16_model:
             state.counters |= {_BFLOAT16_KEY: True}
-        return State(state.tensors, state.counters | {"scaled": self._residual_scale})
+        return State(state.tensors, state.counters | {_LOSS_SCALE_KEY: self._residual_scale})
 
     def load_error_feedback_state(self, state: State) -> None:
         """Restore the gradient compression's error-feedback residual from a checkpoint. Local.
@@ -431,4 +434,4 @@ class LoopExchange:
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self._adam_rule is not None
-        self._residual_scale = float(state.counters.get("scaled") or self._residual_scale)
+        self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

@@ -58,6 +58,7 @@ class ResidualRollback:
 
     def settle(self) -> None:
         """Keep or roll back the state as the loop has decided. Call it before each exchange."""
+        # The snapshot alone is enough only if the loop has discarded all gradients.
         if self._discarded and not (self.has_applied or self.pending):
             self._exchange.roll_back_residual()
         elif self._discarded or self.has_applied:
@@ -85,7 +86,7 @@ class ResidualRollback:
         self._exchange.load_state(state)
         for position, parts in self._saved.items():
             for (name, _), part in zip(self._locations[position], parts, strict=True):
-                if state.tensors[name].pieces:
+                if state.tensors[name].pieces:  # only residuals are stored in pieces
                     part.mul_(factor)
 
     def without_unapplied(self, snapshot: State) -> State:

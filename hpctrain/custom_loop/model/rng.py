@@ -65,7 +65,7 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
         ACTIVE_RNG.shared = None
         unpatch()
         if collective:
-            rng = RngState(0, comm.rank)
+            rng = RngState(seed=0, rank=comm.rank)  # it only copies states, and seeds nothing
             tensors = {name: placed.tensor for name, placed in rng.state().tensors.items()}
             received = broadcast_object(comm, tensors, "the random state")
             rng.load_state(State({name: Placed(t) for name, t in received.items()}))
@@ -86,8 +86,8 @@ def broadcast_new_parameters(comm: Communicator, parameters: list[nn.Parameter])
     shapes = [(str(p.dtype), tuple(p.shape)) for p in parameters]
     if not equal_on_all_ranks(comm, str(shapes).encode()):
         raise UsageError(
-            f"the ranks have added different layers to the model (this one {len(parameters)} "
-            "parameter(s) at once); all must add the same at the same step"
+            "the ranks have added different layers to the model (this rank has added "
+            f"{len(parameters)} parameter(s)); all must add the same at the same step"
         )
     if equal_on_all_ranks(comm, hash_tensors(parameters)):
         return
@@ -172,6 +172,7 @@ class LoopRngState(RngState):
         `RandomReplay` then makes those equal again that were equal on all ranks.
         """
         shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
+        # A rank's own states are loaded only at the world size that saved them.
         same_size = "torch" in state.tensors
         # Turn the shared RNG off, or the seeding below would reseed it too.
         shared_rng = ACTIVE_RNG.shared

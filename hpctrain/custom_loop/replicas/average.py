@@ -75,6 +75,7 @@ class ModelAverager:
         self._share = 1.0 / (replicas.n_replicas * replicas.replica_comm.size)
         largest = max((dtensor.local_shard(p).numel() for p in trained), default=0)
         self._chunk = min(max(largest, _MIN_CHUNK), _MAX_CHUNK)
+        # All ranks are in group 0.
         self._everyone = ReplicaGroup(
             comm, replicas.replica_of_rank, (0,) * comm.size, self._chunk, pool
         )
@@ -134,6 +135,7 @@ class ModelAverager:
             have_same_layout = equal_on_all_ranks(inside, hash_tensors([], layouts))
             if have_same_layout:
                 for p in self._trained:
+                    # With its channels moved to the end, a channels-last tensor is contiguous.
                     values = p.data.movedim(1, -1) if is_channels_last(p) else p.data
                     if p not in unequal and values.is_contiguous():
                         shared[p] = values.view(-1)
@@ -214,6 +216,7 @@ def find_unequal(comm: Communicator, tensors: list[Tensor]) -> list[Tensor]:
         values_N = _values(tensor).contiguous().view(-1)
         if not values_N.numel():
             continue
+        # Read the bits as integers of the element's size, but of at most four bytes.
         word = {1: torch.uint8, 2: torch.int16}.get(values_N.element_size(), torch.int32)
         factors = factors.to(values_N.device)
         total = factors.new_zeros(())
@@ -321,6 +324,7 @@ def _broadcast_extra_state(comm: Communicator, model: nn.Module, undo: ExitStack
             if undo is None and comm.rank == 0:
                 warn_user(f"warning: each rank keeps its own version of {label}: {error}")
         digests = comm.allgather_bytes(digest)
+        # An empty digest means that a rank could not serialize its state.
         if all(digests) and len(set(digests)) > 1:
             if undo is not None:
                 undo.callback(module.set_extra_state, copy.deepcopy(own))

@@ -29,6 +29,7 @@ class ReplicaBackup:
     def __init__(self, replica: TensorCollectives) -> None:
         self._replica = replica
         self._comm = replica.comm.duplicate()
+        # For each block that has ended: its barrier, and each tensor's shards with the saved one.
         self._pending: list[tuple[AsyncOpHandle, list[tuple[list[Tensor], Tensor]]]] = []
 
     @contextmanager
@@ -59,6 +60,6 @@ class ReplicaBackup:
                     self._replica.broadcast(part, owner)
 
     def _announce_end(self, saved: list[tuple[list[Tensor], Tensor]]) -> AsyncOpHandle:
-        arrival = self._comm.iallreduce(np.zeros(1))
+        arrival = self._comm.iallreduce(np.zeros(1))  # a barrier that does not block
         self._pending.append((arrival, saved))
         return arrival

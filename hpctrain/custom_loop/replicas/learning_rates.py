@@ -36,7 +36,7 @@ class ReplicaLearningRates:
         self._optimizer = optimizer
         self._positions = positions
         peaks = [_peak_lr(group) for group in optimizer.param_groups]
-        self.base = next(filter(None, peaks), 0.0)
+        self.base = next((peak for peak in peaks if peak != 0), 0.0)
         """The peak learning rate of the first group for which it is not 0."""
         self._scales = [1.0] * len(positions)
         for group, peak in zip(optimizer.param_groups, peaks, strict=True):
@@ -57,7 +57,8 @@ class ReplicaLearningRates:
             rates.update({i: lr * self._scales[i] for i in self._positions_in(group)})
         self._steady_updates = self._steady_updates + 1 if total == self._total else 0
         self._total = total
-        first = next(filter(None, rates.values()), 0.0)
+        first = next((rate for rate in rates.values() if rate != 0), 0.0)
+        # Rates that differ only by the rounding of the rescaling are made exactly equal.
         if all(math.isclose(lr, first, rel_tol=1e-6) for lr in set(rates.values())):
             return first, (first,) * len(self._scales)
         each = (rates.get(position, first) for position in range(len(self._scales)))

@@ -104,8 +104,8 @@ class ReplicaSynchronizer:
                 flat,
                 NoOpOptimizer(),
                 context,
-                None,
-                shard_comm,
+                make_probe=None,
+                shard_comm=shard_comm,
             )
             chain.after_outermost_round = self._rates.compare
             chain.borrow_parameters = flat.borrow_parameters
@@ -128,6 +128,7 @@ class ReplicaSynchronizer:
         self._averager = ModelAverager(
             model, self._positions, comm, replicas, pool, shard_comm, own_buffers=own_buffers
         )
+        # A script's rules have no schedule by epochs, so the period at epoch 0 always holds.
         periods = [rule.period(0.0) for rule in rules if rule.reads_loss]
         self.election_period = min(periods, default=0)
         """The shortest period of a rule that reads the loss, like `Leader`; 0 if there is none."""
@@ -319,6 +320,7 @@ class ReplicaSynchronizer:
         all_have_set = all(self._comm.allgather_json(bool(initial)))
         agreed = all_have_set and not find_unequal(self._comm, initial)
         agreed_by_shard = self._shard_comm.allgather_json(agreed) if self._shard_comm else [agreed]
+        # The block below is collective over the shards, so all of them enter it, or none.
         if not any(agreed_by_shard):
             return
         with self.temporarily_averaged(), self._flat.borrow_parameters():  # for equal buffers

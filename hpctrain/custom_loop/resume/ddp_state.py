@@ -130,6 +130,7 @@ def register_unfrozen_parameters(
             "and hpctrain cannot rebuild one with a hook or its own process group. On a resume, "
             "unfreeze them before the model is wrapped"
         )
+    # DDP builds a new reducer when it is unpickled, from the parameters that are trainable then.
     state = ddp.__getstate__()
     torch_compat.remove_ddp_hooks(ddp)
     ddp.__setstate__(state)

@@ -15,7 +15,7 @@ class DeclaredSchedule:
         self.members = torch_compat.nested_schedulers(scheduler)
         self.lengths = torch_compat.schedule_lengths(scheduler)
         if self.step > 0:  # the script's own resume code has replaced what it declared
-            self.lengths = [0]
+            self.lengths = [0]  # 0 stands for an unknown length
         self._declared = self._read(torch_compat.SCHEDULE_SETTINGS)
         self._start = self._read(torch_compat.SCHEDULE_PROGRESS)
         group = scheduler.optimizer.param_groups[0]

@@ -46,12 +46,13 @@ class EpochScale:
     ) -> str:
         """Compare this job with a checkpoint of `old_ranks`, and describe that. Collective."""
         self.stretch = Fraction(old_ranks, comm.size)
-        if "ends" not in record:  # all iterations were epochs
+        if "ends" not in record:  # no loop over `steps`, so all finished iterations were epochs
             self.epochs = record.get("done", 0)
         elif not loaders:
             ends = json.loads(record["ends"])
             self.assumed_epoch_steps = max(min(ends.values()), MIN_RESOLUTION)
-            last_loop = len(record["numbers"].split()) - 1
+            loop_indices = record["numbers"].split()
+            last_loop = len(loop_indices) - 1
             self.loop_decides = str(last_loop) in ends
         changes = self._compare_loader(loaders, old_ranks, comm.size)
         self._broadcast_comparison(comm)
@@ -77,6 +78,7 @@ class EpochScale:
         scale = Fraction(new_length, old_length)
         # A length that was rounded up overstates the steps of the interrupted epoch.
         excess = max(step * (scale - self.stretch), Fraction(0))
+        # That rounding is at most one old step or one new step, whichever is longer.
         margin = min(excess, max(scale, Fraction(1)))
         return max(int(step * scale - margin - self.repeated), 0)
 
@@ -119,7 +121,8 @@ def _loader_sizes(
     """Return a loader state's batch, batches per epoch and global batch size; 0 if unknown."""
     length = state["fingerprint"]["batches"] or 0
     size = state["fingerprint"]["batch size"] or 0
+    consumed = state["taken"]
     if not isinstance(loader, DistributedLoader):
-        return state["taken"], length, size * ranks
+        return consumed, length, size * ranks
     merged = ranks if loader.per_rank else 1  # its state counts the wrapped loader's batches
-    return state["taken"] // merged, math.ceil(Fraction(length, merged)), size * merged
+    return consumed // merged, math.ceil(Fraction(length, merged)), size * merged

@@ -68,7 +68,7 @@ def get_state(generator: Any) -> bytes:
     """Return a generator's state."""
     if isinstance(generator, torch.device):
         return torch.cuda.get_rng_state(generator).numpy().tobytes()
-    if hasattr(generator, "manual_seed"):
+    if hasattr(generator, "manual_seed"):  # a torch generator
         return bytes(generator.get_state().numpy())
     return json.dumps(stateful_objects.get_object_state(generator)).encode()
 
@@ -77,7 +77,7 @@ def set_state(generator: Any, state: bytes) -> None:
     """Load a state from `get_state`."""
     if isinstance(generator, torch.device):
         torch.cuda.set_rng_state(as_tensor(state), generator)
-    elif hasattr(generator, "manual_seed"):
+    elif hasattr(generator, "manual_seed"):  # a torch generator
         generator.set_state(as_tensor(state))
     elif isinstance(generator, random.Random):
         version, words, gauss = json.loads(state)
@@ -93,13 +93,13 @@ def branch_off(generator: Any, key: str) -> None:
     if isinstance(generator, torch.device):
         seeded = torch.Generator(generator).manual_seed(seed)
         torch.cuda.set_rng_state(seeded.get_state(), generator)
-    elif hasattr(generator, "manual_seed"):
+    elif hasattr(generator, "manual_seed"):  # a torch generator
         generator.manual_seed(seed % 2**32)  # scripts pass `initial_seed()` on to NumPy
     elif isinstance(generator, random.Random):
         generator.seed(seed)
     elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    else:
+    else:  # NumPy's legacy RandomState
         kind = getattr(np.random, generator.get_state(legacy=False)["bit_generator"])
         generator.set_state(kind(seed).state)
 

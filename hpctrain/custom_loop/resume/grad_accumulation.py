@@ -79,7 +79,8 @@ class GradAccumulationMonitor:
         self._checksums = []
         if any(model.is_accumulating for model in self._models):
             return True
-        # All of them: in a GAN one model's backward pass leaves gradients in the other.
+        # Wait only if all models have gradients: in a GAN, one always leaves some in the other.
+        # It is a list, not a generator, so that every model is polled.
         if not self._models or not all([model.poll_pending_grads() for model in self._models]):
             return False
         sample = [p for model in self._models for p in evenly_spaced_parameters(model.optimizer)]
@@ -88,7 +89,7 @@ class GradAccumulationMonitor:
         most_have_changed = 2 * changed > len(previous)
         if most_have_changed and not has_updated:
             return False  # the loop updates the parameters by hand
-        if has_updated and previous:
+        if has_updated and previous:  # the previous poll has found gradients too
             self._waited_updates += 1
         return True
 

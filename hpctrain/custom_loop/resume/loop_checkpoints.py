@@ -105,6 +105,7 @@ class LoopCheckpoints:
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if not checkpoint:
             return
+        # Optional components must not count as differences between the script and the checkpoint.
         if MEASUREMENT in stored:
             current.setdefault(MEASUREMENT, State())
         for name in {*self._components, _RANDOM_MARKS} - stored.keys():
@@ -214,6 +215,7 @@ class LoopCheckpoints:
             _, restored_checksum = joined
             has_changed = restored_checksum != self._checksum()
         changes = self._comm.allgather_json(has_changed)
+        # Undo the changes only if no rank has trained, and some rank has any.
         if joined is None or None in changes or not any(changes):
             return False
         parts, _ = joined
@@ -295,6 +297,7 @@ class LoopCheckpoints:
             self._state.rescaler.compare_sizes(checkpoint.size, self._record)
         self._state.rescale_schedules(parts)
         for name, component in self._components.items():
+            # A newly added measurement starts afresh. The others accept an empty state.
             if name in parts or name != MEASUREMENT:
                 component.load_state(parts.get(name, State()))
         self._rng.restore(parts["random"], self._position.samples)

@@ -158,6 +158,7 @@ class ResumableLoopCounters:
         After a resume, each loader skips the epochs that it had completed before the checkpoint.
         """
         self.next_loop = loop + 1
+        # Any iteration but the checkpoint's own is new, and ends the resume.
         if loop > self._resume_loop or self._indices[loop] != index:
             self._indices[loop:] = [index]  # this also forgets the loops inside the last iteration
             self._resume_loop = -1

@@ -50,18 +50,21 @@ class LoopIndexConverter:
         steps_per_epoch = (
             old_end if is_nested else max(self._scale.steps_per_epoch(index), MIN_RESOLUTION)
         )
-        follows = old_end > 0 and self._scale.follows_world_size(old_end, end, steps_per_epoch)
+        end_has_scaled = old_end > 0 and self._scale.follows_world_size(
+            old_end, end, steps_per_epoch
+        )
+        # A finished loop with a later end is then extended, even if the factor happens to fit.
         if may_be_extended and not is_nested and old_end <= index < end:
-            follows = False
+            end_has_scaled = False
         schedules_follow = self._schedules.do_all_follow
         moved = index
-        if follows and index >= old_end:
+        if end_has_scaled and index >= old_end:
             moved = end
-        elif follows and is_nested and self._has_loader:
+        elif end_has_scaled and is_nested and self._has_loader:
             # Rounding up keeps the loop from running past its loader's end.
             fraction_done = Fraction(index, old_end) - self._scale.repeated_epochs
             moved = max(math.ceil(fraction_done * end), 0)
-        elif follows and (is_nested or schedules_follow):
+        elif end_has_scaled and (is_nested or schedules_follow):
             # An outer loop moves only with its schedule, or the two would end apart.
             moved = self._scale.convert_step(index, old_end, end)
         if moved != index:
@@ -69,7 +72,7 @@ class LoopIndexConverter:
                 f"track.steps had made {index} of {old_end} steps, which now count as {moved} of "
                 f"{end}. The script's own counters are not converted"
             )
-        if not (follows and schedules_follow):
+        if not (end_has_scaled and schedules_follow):
             self._warnings.warn(
                 "changed",
                 f"track.steps continues at {moved} of {end} on another world size. If its end "

@@ -100,7 +100,7 @@ class MetricLogger:
         self._synchronous = synchronous
         self._on_gpu = on_gpu
         self._trigger = IntervalTrigger(every)
-        self._trigger.should_fire(progress.step)
+        self._trigger.should_fire(progress.step)  # skips the intervals before a resume
         self._names = list(_TOP_LEVEL_METRICS)
         """The metric names that all ranks know, in the order of the all-reduce message."""
         self._local_names = MetricNameFilter()
@@ -113,6 +113,7 @@ class MetricLogger:
         self._epoch: object = None
         self._closed_window: _MetricsWindow | None = None
         self._in_flight: tuple[_MetricsWindow, np.ndarray, AsyncOpHandle] | None = None
+        # The step and the means of the row that was written last.
         self._last_row: tuple[int, dict[str, float]] = -1, {}
         self._first_step = progress.step + 1
         self._window_start_step = progress.step
@@ -196,6 +197,7 @@ class MetricLogger:
         self._batch = max(self._batch, progress.samples - self._samples)
         self._samples = progress.samples
         snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
+        # The message has a fixed size, so the extra steps of a longer window share its last row.
         index = min(progress.step - self._window_start_step, self._every)
         row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
         row.progress = snapshot
@@ -321,7 +323,8 @@ class MetricLogger:
         for index, sums in [*enumerate(known), *new]:
             weighted = {name: (total, weight) for name, (total, weight) in sums.items() if weight}
             _add_weighted_sums(reduced.get(index, reduced[last]), weighted)
-        names_by_step = [set(sums) for index, sums in reduced.items() if index]
+        # Row 0 is no step of this window: it has late values of the previous one.
+        names_by_step = [set(sums) for index, sums in reduced.items() if index != 0]
         at_every_step = set.intersection(*names_by_step) if names_by_step else set()
         intra, inter = (round(count / window.n_steps) for count in message[_BYTES_ROW])
         fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields

@@ -66,7 +66,8 @@ def reorder_state_dict(state: Any, optimizer: Any, positions: Sequence[int]) -> 
     Raises:
         ConfigError: The state has a form of its own, or a parameter would get other settings.
     """
-    if list(positions) == sorted(positions):
+    has_same_order = list(positions) == sorted(positions)
+    if has_same_order:
         return state
     if not (isinstance(state, dict) and state.keys() == {"state", "param_groups"}):
         raise ConfigError(

@@ -100,6 +100,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         named = self._named_parameters()
         for optimizer, names in self._missing_param_groups(state):
             optimizer.add_param_group({"params": [named[name] for name in names]})
+        # The settings that each group needs. The state of another optimizer class lacks some.
         needed = [
             [getattr(opt, "defaults", {}).keys() & group.keys() for group in opt.param_groups]
             for opt in self.optimizers

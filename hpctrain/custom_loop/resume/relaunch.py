@@ -93,7 +93,9 @@ def _read_command_and_checksum(folder: RunFolder, step: int) -> tuple[list[str] 
     try:
         environment = json.loads(read_with_size_limit(folder.env_json_path))
         earlier = environment.get("completed_by", {})
-        command = (earlier if earlier.get("step") == step else environment)["command"]
+        # A relaunch that trained nothing has kept the earlier command under "completed_by".
+        last_training = earlier if earlier.get("step") == step else environment
+        command = last_training["command"]
         return list(command), environment.get("script_checksum")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None, None

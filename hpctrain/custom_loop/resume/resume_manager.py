@@ -101,6 +101,7 @@ class ResumeManager:
     ) -> None:
         self.warnings = ResumeWarnings(options.ignored_warnings, comm.rank)
         walltime_s = options.shorter_walltime_s(os.environ.get(WALLTIME_VAR))
+        # The modulo makes the seed fit into int64.
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
         rng = LoopRngState(seed, comm)
         self.state = state = ScriptCheckpointState(comm, models, objects, rng, self.warnings)
@@ -151,7 +152,7 @@ class ResumeManager:
     def _step_if_training(self, thread: int) -> int | None:
         """Return the step, or None if no further one is expected. Local, in any thread."""
         position = self.position
-        if position.step == self._last_step or position.next_batch_is_last(None):
+        if position.step == self._last_step or position.next_batch_is_last(loader=None):
             return None
         # A plain loop and a `break` do not announce the end.
         has_trained = self._has_warmed_up or self.checkpoints.phase is Phase.REPLAY_TO_LOOP_END
@@ -228,8 +229,8 @@ class ResumeManager:
         Args:
             start: The first index, unless the checkpoint has one for this loop.
             end: The index after the last one.
-            stops: If True, the script may be stopped before each iteration, even if it has a
-                tracked loader.
+            stops: True for a loop over `steps`, which may be stopped before each iteration even
+                if it has a tracked loader. False for a loop over `epochs`.
         """
         if not stops and not self.position.loops.depth:
             self.position.counts_epochs = True
@@ -269,7 +270,8 @@ class ResumeManager:
                 has_inner_loop = True
             needs_mark = has_inner_loop or not stops
             if self.loaders and not stops:
-                self._record_epoch_end(idle=n_boundaries == self._stops.n_polls)
+                has_read_no_batch = self._stops.n_polls == n_boundaries  # each batch polls once
+                self._record_epoch_end(idle=has_read_no_batch)
         replay.visit_loop_end(loop)
         if not self.position.loops.depth:
             self._end_outer_loop()

@@ -49,39 +49,39 @@ class RunDirectoryLock:
         keeper: TensorKeeper | None = None,
     ) -> None:
         # The launcher's choice wins over `out`: job scripts watch the directory that they name.
-        root = os.environ.get(RUN_DIR_VAR)
-        own = None if out is None else os.fspath(out)
+        launcher_out = os.environ.get(RUN_DIR_VAR)
+        script_out = None if out is None else os.fspath(out)
         used = _USED_FOLDERS.setdefault(comm, [])
         interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
-        earlier = [name for launcher_folder, name in used if launcher_folder == root]
-        has_trained_before = bool(earlier) if root else bool(used)
-        lacks_name = own is None and has_trained_before
-        if (lacks_name or own in earlier) and not interactive:
+        earlier = [name for launcher_folder, name in used if launcher_folder == launcher_out]
+        has_trained_before = bool(earlier) if launcher_out else bool(used)
+        lacks_name = script_out is None and has_trained_before
+        if (lacks_name or script_out in earlier) and not interactive:
             raise UsageError(
                 "this script trains several times, and a run folder holds one training. Name a "
                 "folder for each: track(..., out=...)"
             )
         self.script_name = Path(sys.argv[0]).stem or "python"
-        self.is_named = own is not None
+        self.is_named = script_out is not None
         self.exit_stack = ExitStack()
         start = get_initial_working_dir(interactive=interactive)
         name = make_run_name(self.script_name, start / RUNS_DIR)
-        requested = root or own
+        requested = launcher_out or script_out
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _find_legacy_run_dir(name, folder, start) or folder
-            if root and folder and not interactive:
+            if launcher_out and folder and not interactive:
                 outs = [given or "" for given in earlier]
                 first = outs[0] if outs else None
                 with sharing_errors(comm):  # the others wait in `open_and_lock_run_folder`
-                    folder = choose_training_folder(folder, own or "", first, outs)
+                    folder = choose_training_folder(folder, script_out or "", first, outs)
         if folder is not None:
             folder = relative_to_cwd(folder)
         runs_dir = relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper)
         self.run = self.exit_stack.enter_context(locked_run)
         self._n_earlier = len(used)
-        used.append((root, own))
+        used.append((launcher_out, script_out))
         self._used = used
 
     def release_unused(self) -> None:

@@ -68,7 +68,8 @@ class RunReporter:
     def finish_step(self, *, complete: bool) -> None:
         """End a step's metrics; `complete` is False after an epoch's last batch. Collective."""
         position = self._position
-        passes = next((first.num_passes for first in position.loaders.values()), 0)
+        first_loader = next(iter(position.loaders.values()), None)
+        passes = 0 if first_loader is None else first_loader.num_passes
         loop_epoch = position.loops.first_loop_index if position.counts_epochs else 0
         epoch = (loop_epoch, passes)  # a change of either begins a new epoch
         self.metrics.finish_step_metrics(position, self._last_lr, epoch, complete=complete)

@@ -54,6 +54,7 @@ class ScheduleMover:
         """Move the schedulers to their new steps, which the first call computes."""
         if self._scale.stretch != 1 and not self._is_prepared:
             self._is_prepared = True
+            # The first member is the scheduler itself. The others move together with it.
             nested = [inner for outer in self._schedules.values() for inner in outer.members[1:]]
             for name, schedule in self._schedules.items():
                 counts_epochs = 0 < schedule.step <= self._scale.epochs
@@ -70,6 +71,7 @@ class ScheduleMover:
         saved = torch_compat.schedule_lengths(schedule.scheduler)
         pairs = zip(saved, schedule.lengths, strict=False)
         changed = [(old, new) for old, new in pairs if old and new and old != new]
+        # Of the lengths that have changed, the longest stands for the whole schedule.
         old, new = max(changed, default=(saved[0], saved[0]))
         if changed:
             follows = self._scale.follows_world_size(old, new, self._scale.steps_per_epoch(step))
@@ -81,14 +83,15 @@ class ScheduleMover:
             new_step = self._scale.convert_step(step, old, new)
             if step == old and not is_one_cycle:  # it has ended, as that of an earlier stage has
                 new_step = new
-            schedule.prepare_move(new_step, is_running=step not in (0, old))
+            is_running = step not in (0, old)  # neither at its start nor at its end
+            schedule.prepare_move(new_step, is_running=is_running)
             self._report(
                 f"{name} was at step {step} of {old}, and continues at step {new_step} of {new}"
             )
         has_unexplained_change = bool(changed) and not follows
         if step and (has_unexplained_change or not knows_lengths):
             self._has_unmoved_schedule = True
-            if self._scale.loop_decides:
+            if self._scale.loop_decides:  # `LoopIndexConverter` warns if that is needed
                 return
             self._warnings.warn(
                 "changed",

@@ -48,6 +48,6 @@ def remove_markers() -> None:
 
 
 def _remove_markers_after_success() -> None:
-    has_raised = hasattr(sys, "last_value")
+    has_raised = hasattr(sys, "last_value")  # Python sets it after an uncaught exception
     if not has_raised and not recorded_exit_code():
         remove_markers()

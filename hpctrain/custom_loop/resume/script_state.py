@@ -139,9 +139,9 @@ class ScriptCheckpointState:
         if is_mutable or any(value is state for state in self.comm_hook_states()):
             return state_adapters.AttributesAsStateful(value)
         raise UsageError(
-            f"{name}: no state_dict() and load_state_dict(); put numbers, tensors and lists of "
-            "your own into a dictionary. In place of a prefetcher that holds only an iterator, "
-            "give track the DataLoader, and create the prefetcher afterwards"
+            f"track cannot save {name}: no state_dict() and load_state_dict(); put numbers, "
+            "tensors and lists of your own into a dictionary. In place of a prefetcher that holds "
+            "only an iterator, give track the DataLoader, and create the prefetcher afterwards"
         )
 
     def _build_adapter(self, name: str, value: Any, sharded: list[Any]) -> StateDictCheckpointer:
@@ -224,12 +224,14 @@ class ScriptCheckpointState:
         """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
         sharded = self._trained_names()
+        # A loader from `share` has the same state on all ranks, unless it holds the random states
+        # of prefetched batches. All other objects may differ by rank.
         expectations = {
             name: RankConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
             if name not in self.loaders
             or isinstance(adapter.obj, ResumableLoader)
-            or adapter.obj.lookahead.states_to_repeat(0)
+            or adapter.obj.lookahead.states_to_repeat(in_use=0)
         }
         for number, model in enumerate(self.models):
             equal: list[str] = []

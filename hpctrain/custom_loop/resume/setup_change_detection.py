@@ -114,7 +114,8 @@ class InitialSettingsSnapshot:
         default = _default_key(key)
         if default in first and now.get(default) != first[default]:
             return True  # the warning names the default instead
-        return bool(now.get(default) == first[key] or now[key] == restored.get(key))
+        declares_first_value = now.get(default) == first[key]
+        return bool(declares_first_value or now[key] == restored.get(key))
 
     def restore_from_checkpoint(self, record: LoopRecord) -> None:
         """Restore which layers were frozen, and the order of DDP's gradient buckets. Collective."""

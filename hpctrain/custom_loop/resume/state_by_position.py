@@ -48,6 +48,7 @@ def _is_by_position(name: str, state: State, parameters: Mapping[str, Tensor]) -
         shapes = [p.shape for key, p in state.tensors.items() if key.startswith("param.")]
         return any(None in names for names in optimizers) and _are_weights(shapes, parameters)
     content = str(state.counters.get(CONTENT, ""))
+    # An object whose state mentions a parameter's name, without "MODULE/", is restored by name.
     has_names = any(key.partition("/")[2] in content for key in parameters)
     shapes = [placed.shape for placed in state.tensors.values()]
     return bool(content) and not has_names and _are_weights(shapes, parameters)

@@ -20,6 +20,7 @@ _LOOP_ENDED_CODE = 100
 _LONG_PAUSE_S = 30.0
 """SLURM's default time between SIGTERM and SIGKILL (`KillWait`)."""
 _LONG_PAUSE_WITH_SIGNAL_S = 5.0
+_WARMUP_POLLS = 2
 
 
 class StopCoordinator:
@@ -61,7 +62,7 @@ class StopCoordinator:
         stop = self._run_manager.stop
         limit_s = _LONG_PAUSE_WITH_SIGNAL_S if stop.is_signaled else _LONG_PAUSE_S
         # A loop's first steps may be slow because they compile, and they put little at risk.
-        if self.n_polls > self._n_saved_polls + 2 and stop.pause_s > limit_s:
+        if self.n_polls > self._n_saved_polls + _WARMUP_POLLS and stop.pause_s > limit_s:
             self._warnings.warn(
                 "pause",
                 "the loop makes a long pause between two training batches, as for a validation, "

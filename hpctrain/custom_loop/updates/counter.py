@@ -42,6 +42,7 @@ class UpdateCounter:
         self._has_ended_in_batch = False
         """True if an update has ended in this batch, so that an unexpected step can join it."""
         self._keys: WeakKeyDictionary[Optimizer, int | None] = WeakKeyDictionary()
+        # The given optimizers have the keys -1, -2, ... (see `_find_key`).
         given_keys = {member: -number for number, member in enumerate(hooks.given, start=1)}
         self._keys.update(given_keys)
         self._update = 0
@@ -58,7 +59,8 @@ class UpdateCounter:
             return
         last, _ = self._history.get(key, (0, 0))
         joins = self.is_in_update or (self._has_ended_in_batch and not self.counts_every_step)
-        if last == self._update or not joins:
+        steps_again = last == self._update
+        if steps_again or not joins:
             self.end_update()
             self._on_begin()
             self._update += 1
@@ -72,7 +74,7 @@ class UpdateCounter:
         if last != self._update:  # else it wraps the optimizer that has just stepped
             interval = self._update - last if last else 1
             self._history[key] = (self._update, interval)
-        expected_updates = map(sum, self._history.values())  # the last update plus the interval
+        expected_updates = (update + gap for update, gap in self._history.values())
         if self.counts_every_step or self._update not in expected_updates:
             self.end_update()
 

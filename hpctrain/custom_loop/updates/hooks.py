@@ -202,6 +202,7 @@ class UpdateHooks:
             _move_hook(pre_hook, last=True)
             _move_hook(post_hook, last=False)
         n_params = sum(len(group["params"]) for group in optimizer.param_groups)
+        # An optimizer is examined again only if it has gained or lost parameters.
         if self._n_params.get(optimizer) == n_params:
             return
         self._n_params[optimizer] = n_params

@@ -53,8 +53,9 @@ class PendingGradients:
 
     def __init__(self, model: nn.Module, on_discard: Callable[[set[Tensor]], None]) -> None:
         self._on_discard = on_discard
-        self._groups: list[list[Tensor]] = [list(model.parameters())]
-        """The parameters of no known optimizer, followed by those of each optimizer."""
+        self._without_optimizer: list[Tensor] = list(model.parameters())
+        """The parameters that no known optimizer holds."""
+        self._by_optimizer: list[list[Tensor]] = []
         self._pending: dict[Tensor, GradientStamp] = {}
         self._reached: set[Tensor] = set()
         """Parameters that autograd has differentiated for, perhaps without assigning `.grad`."""
@@ -67,10 +68,11 @@ class PendingGradients:
 
     def add_optimizer(self, parameters: Iterable[Tensor]) -> None:
         """Note the parameters of an optimizer, whose gradients the loop clears together."""
-        taken = {p for group in self._groups[1:] for p in group}
-        if new := dict.fromkeys(p for p in parameters if p not in taken):
-            self._groups[0] = [p for p in self._groups[0] if p not in new]
-            self._groups.append(list(new))
+        taken = {p for group in self._by_optimizer for p in group}
+        new = dict.fromkeys(p for p in parameters if p not in taken)  # a set that keeps the order
+        if new:
+            self._without_optimizer = [p for p in self._without_optimizer if p not in new]
+            self._by_optimizer.append(list(new))
 
     def on_gradient(self, parameter: Tensor | None = None) -> None:
         """Look for discarded gradients if a backward pass is beginning.
@@ -92,9 +94,14 @@ class PendingGradients:
             self._reached.add(parameter)
 
     def record(self) -> None:
-        """Take all present gradients as pending, and no missing one as discarded."""
+        """Mark all present gradients as pending, without reporting any that are missing."""
         self._reached.clear()
         self._stamp_gradients()
+
+    @property
+    def _groups(self) -> list[list[Tensor]]:
+        """All parameters, in the groups whose gradients the loop clears together."""
+        return [self._without_optimizer, *self._by_optimizer]
 
     def _stamp_gradients(self) -> None:
         self._is_in_pass = False
@@ -113,6 +120,7 @@ class PendingGradients:
         for group in self._groups:
             pending = [p for p in group if p in stamps]
             is_touched = not all(stamps[p].matches(p.grad) for p in pending)
+            # Reading values waits for a GPU, so a group is read only if the loop has touched it.
             if pending and (all_are_zero or (is_touched and have_zero_gradients(pending))):
                 discarded.update(group)
         self._discard(discarded)

@@ -57,6 +57,7 @@ class UnappliedGradDetector:
         """
         self._gradients.find_discarded()
         self._gradient_hook.close()
+        # A loop that has discarded such gradients before is taken to do so after every step.
         is_leftover = self._was_discarded and self._has_stepped
         self._has_stepped = False
         self._watched = None
@@ -120,6 +121,7 @@ def evenly_spaced_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
 def _fsdp2_root_modules(module: nn.Module) -> list[nn.Module]:
     """Return the outermost modules to which `fully_shard` was applied."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
+    # If the script has not imported FSDP, the empty tuple matches no module.
     if isinstance(module, getattr(fsdp, "FSDPModule", ())):
         return [module]
     children = module.children() if fsdp else ()
