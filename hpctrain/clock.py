@@ -93,11 +93,12 @@ class TrainingClock:
             legacy_total = train.steps * batch_global
             return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
         if train.samples is not None:
-            return cls(samples_per_epoch, train.samples, None)
+            return cls(samples_per_epoch, train.samples, total_steps=None)
         if train.budget is not None:
-            return cls(samples_per_epoch, UNBOUNDED_SAMPLES, None, budget_used=0.0)
+            return cls(samples_per_epoch, UNBOUNDED_SAMPLES, total_steps=None, budget_used=0.0)
         assert train.epochs is not None
-        return cls(samples_per_epoch, max(1, round(train.epochs * samples_per_epoch)), None)
+        samples = max(1, round(train.epochs * samples_per_epoch))
+        return cls(samples_per_epoch, samples, total_steps=None)
 
     @property
     def epoch(self) -> float:
@@ -177,6 +178,7 @@ class TrainingClock:
         """Restore the step and sample counters from a checkpoint of any release. Local."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
+        # "as_released" is this flag's stored name. Checkpoints of release 0.1.0 lack it.
         self.legacy_schedule = bool(state.counters.get("as_released", True))
         if self.legacy_schedule and self.legacy_total is not None:
             self.total_samples = self.legacy_total

@@ -193,11 +193,14 @@ class Evaluate(Table):
     @model_validator(mode="after")
     def _check_patience(self) -> Evaluate:
         if self.patience and not self.keep_best:
-            raise ValueError('patience needs keep_best, such as "loss"')
+            raise ValueError(
+                'patience needs keep_best, such as "loss", to name the metric to watch'
+            )
         return self
 
     def batch_for(self, sample_values: int) -> int:
         """Return the batch size for samples of this many input and target values. Local."""
+        # Only the default shrinks. A size that the user has chosen stays.
         if self.batch != type(self).model_fields["batch"].default:
             return self.batch
         max_values = 2**26  # 256 MiB in float32
@@ -318,6 +321,7 @@ def import_user_object(setting: str, kind: str) -> Any:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         package, _, attribute = (error.name or "").rpartition(".")
+        # True if the named module or a parent of it is missing, and not something that it imports.
         is_missing = f"{module_name}.".startswith(f"{error.name}.")
         if is_missing and package in sys.modules and hasattr(sys.modules[package], attribute):
             path = f"{module_name.removeprefix(f'{package}.')}.{name}"
@@ -331,6 +335,7 @@ def import_user_object(setting: str, kind: str) -> Any:
         ) from error
     try:
         target: Any = module
+        # Each step is checked, or "mine:os.system" would reach the standard library.
         for part in name.split("."):
             if target is not module and _is_stdlib_object(target):
                 raise _stdlib_forbidden_error(setting)
@@ -340,7 +345,7 @@ def import_user_object(setting: str, kind: str) -> Any:
             raise ConfigError(
                 f"{setting}: a notebook or script defines {name}, and this is another process, "
                 "which cannot import it (nor can data.workers). Put it into a file, such as "
-                f'mine.py, import mine, and give mine.{name}, or "mine:{name}"'
+                f'mine.py, import mine, and pass mine.{name} or "mine:{name}"'
             ) from None
         raise ConfigError(
             f'{setting}: {error}. Write "package.module:name" with a function or class that the '
@@ -427,6 +432,7 @@ class TaggedConfigUnion:
             raise PydanticKnownError("union_tag_invalid", context)
         if ".py:" in kind and re.fullmatch(IMPORT_PATH_RE, kind):
             message = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
+            # "own" is the type of errors whose text hpctrain writes, and "{why}" is the template.
             raise PydanticCustomError("own", "{why}", {"why": message})
         function = next(filter(_names_user_function, members), None)
         base = next(filter(_is_user_config_class, members), None)
@@ -447,6 +453,7 @@ class TaggedConfigUnion:
         try:
             target = import_user_object(setting, kind)
         except ConfigError as error:
+            # A section without keys of its own may well name a function, and not a class.
             if function and function.model_fields.keys() >= value.keys():
                 return function  # the import fails again, and is reported, when training starts
             raise PydanticCustomError("own", "{why}", {"why": str(error)}) from None
@@ -560,6 +567,7 @@ def _dotted_kind_key(table: str) -> str:
 def _add_cwd_to_sys_path() -> None:
     """Append the working directory to `sys.path`, unless it is a shared folder such as /tmp."""
     mode = os.stat(".").st_mode
+    # In a sticky, world-writable folder, anybody could place a module that would be imported.
     is_shared = mode & stat.S_ISVTX and mode & stat.S_IWOTH
     if not is_shared and os.getcwd() not in sys.path and "" not in sys.path:
         sys.path.append(os.getcwd())

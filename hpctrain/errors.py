@@ -213,6 +213,7 @@ def _read_recorded_hpctrain_version(path: Path) -> str | None:
 
     The version is read from the env.json of the training output folder that contains the file.
     """
+    # The file may lie two folders below env.json, as a checkpoint's files do.
     for folder in path.parents[:3]:
         try:
             release = json.loads((folder / "env.json").read_bytes())["versions"]["hpctrain"]

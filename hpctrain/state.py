@@ -92,11 +92,13 @@ class StridedRange:
     @staticmethod
     def contiguous(start: int, stop: int) -> StridedRange:
         """Return the range that covers every index in [start, stop)."""
-        return StridedRange(start, stop, max(stop - start, 1), max(stop - start, 1))
+        length = max(stop - start, 1)  # even an empty range needs a stride to divide by
+        return StridedRange(start, stop, block=length, stride=length)
 
     def count_below(self, index: int) -> int:
         """Return how many indices of this range are less than `index`. Local."""
-        blocks, rest = divmod(max(min(index, self.stop) - self.start, 0), self.stride)
+        distance = max(min(index, self.stop) - self.start, 0)
+        blocks, rest = divmod(distance, self.stride)
         return blocks * self.block + min(rest, self.block)
 
     def indices(self) -> torch.Tensor:

@@ -72,6 +72,7 @@ def parse_duration_s(value: object) -> float:
     text = str(value).strip()  # TOML parses an unquoted 01:30:00 as a datetime.time
     if match := re.fullmatch(r"(\d{1,12}(?:\.\d+)?)([smhd]?)", text):
         return float(match[1]) * _SUFFIX_SECONDS[match[2]]
+    # The form [D-]HH:MM:SS.
     if re.fullmatch(r"(\d{1,9}-)?\d{1,9}:\d{2}:\d{2}", text):
         return float(parse_walltime(text))
     limit = " of at most 12 digits" if re.match(r"\d{13}", text) else ""
@@ -100,7 +101,7 @@ def parse_duration_arg(argument: str, value: str | float | None) -> float | None
         duration_s = parse_duration_s(value)
     except ValueError as error:
         raise UsageError(f"{call}: {error}") from None
-    if not duration_s > 0:
+    if not duration_s > 0:  # also true for NaN
         raise UsageError(f"{call}: must be more than 0 seconds, e.g. 10m")
     return duration_s
 
@@ -159,4 +160,5 @@ def _format_with_unit(unit: str, value: float) -> str:
     """Format a value and its unit with three significant digits, or as an integer from 100 on."""
     if isnan(value):
         return UNKNOWN
+    # From 99.95 on, three digits round to 100.
     return f"{value:,.0f} {unit}" if value >= 99.95 else f"{value:.3g} {unit}"

@@ -60,8 +60,8 @@ class Source(Table):
     def _check_partition_and_alpha(self) -> Source:
         if self.partition == "dirichlet" and not self._has_class_labels():
             raise ValueError(
-                'partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
-                '"iid"'
+                'partition = "dirichlet" needs class labels, and these data have none; use "shard" '
+                'or "iid"'
             )
         needs_alpha = self.partition == "dirichlet"
         has_alpha = self.alpha is not None
@@ -572,7 +572,10 @@ class NamedColumns(Source):
         if self.test and self.test_fraction is not None:
             raise ValueError("give test or test_fraction, not both")
         if len(self.mean) != len(self.std) or len(self.target_mean) != len(self.target_std):
-            raise ValueError("give mean and std for the same columns")
+            raise ValueError(
+                "give mean and std for the same columns: the two lists must be equally long, and "
+                "so must target_mean and target_std"
+            )
         return self
 
     def _has_class_labels(self) -> bool:
@@ -634,10 +637,10 @@ class Text(OnDisk):
         if self.has_token_ids:
             has_size = self.vocabulary_size is not None
             has_tokenizer = self.tokenizer is not None
-            if has_size == has_tokenizer:
+            if has_size == has_tokenizer:  # both or neither
                 raise ValueError(
                     f'tokens = "{self.tokens}" needs either vocabulary_size, such as 50257, or the '
-                    "tokenizer that made the ids"
+                    "tokenizer that made the ids, but not both"
                 )
             return self
         if self.vocabulary_size is not None:
@@ -750,7 +753,7 @@ class Synthetic(Source):
     @model_validator(mode="after")
     def _check_task_options(self) -> Synthetic:
         if self.task != "linear" and self.outputs < 2:
-            raise ValueError(f'task = "{self.task}" has at least 2 classes; got outputs = 1')
+            raise ValueError(f'task = "{self.task}" needs at least 2 classes; got outputs = 1')
         if self.task != "mlp" and self.hidden is not None:
             raise ValueError(f'hidden applies only to task = "mlp"; got task = "{self.task}"')
         return self

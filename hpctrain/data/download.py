@@ -51,6 +51,7 @@ def resolve_download_url(file: DownloadableFile, mirror: str | None) -> str:
 def _is_valid_mirror_url(text: str) -> bool:
     try:
         parts = urllib.parse.urlsplit(text)
+        # Reading `parts.port` raises ValueError for an invalid port.
         remote = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
     except ValueError:
         return False
@@ -149,6 +150,7 @@ def _stream_and_verify_url(file: DownloadableFile, url: str) -> Generator[bytes,
                 yield block
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise DataError(_format_download_error(url, error)) from None
+    # A short answer that has arrived in full is another file, which the checksum reports below.
     if received < file.size_bytes and announced != str(received):
         raise DataError(
             f"{url}: the connection ended after {received:,} of {file.size_bytes:,} bytes. "

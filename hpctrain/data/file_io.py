@@ -163,7 +163,7 @@ def detect_compression(path: Path) -> str:
     """Return the extension of a file's compression, from its magic bytes; "" if none. Local."""
     check_regular_file(path)
     with open(path, "rb") as file:
-        start = file.read(6)
+        start = file.read(6)  # the length of the longest magic bytes, those of xz
     kinds = [ending for first, ending in _MAGIC_BYTES.items() if start.startswith(first)]
     return kinds[0] if kinds else ""
 
@@ -276,6 +276,7 @@ def walk_following_links(folder: Path) -> Iterator[tuple[str, list[str], list[st
         return stat.st_dev, stat.st_ino
 
     above = {identity(p) for p in (*folder.absolute().parents, *folder.resolve().parents)}
+    # For each folder that is yet to be visited: the identities of its ancestors, and its own.
     inside = {os.fspath(folder): (frozenset(above), identity(folder))}
     for path, folders, names in os.walk(folder, onerror=raise_unreadable, followlinks=True):
         ancestors, inode = inside.pop(path)

@@ -32,4 +32,5 @@ def list_matches(path: Path) -> list[str]:
 
 def _natural_order(name: str) -> tuple[list[str | int], str]:
     parts = re.split(r"(\d+)", name)
+    # The name itself breaks a tie, as between part1 and part01.
     return [int(part) if part.isdecimal() else part for part in parts], name

@@ -145,6 +145,7 @@ def _fingerprint_folder(files: Sequence[str]) -> _Fingerprint:
     shared_folder = os.path.commonpath([os.path.dirname(files[0]), os.path.dirname(files[-1])])
     names = "\0".join(file[len(shared_folder) :] for file in files)
     count = min(len(files), _FILES_PER_FOLDER)
+    # Evenly spaced files.
     chosen = (Path(files[index * len(files) // count]) for index in range(count))
     n_blocks = min(_BLOCKS_PER_FOLDER // count, _BLOCKS_PER_FILE)
     hashes = [_hash_blocks(file, n_blocks) for file in chosen]

@@ -89,6 +89,7 @@ def diagnose_regression_targets(values: Any) -> str:
     """
     width = max(1, np.asarray(_to_numpy_compatible(values[:1])).size)
     max_rows = max(1, _MAX_INSPECTED // width)
+    # A few rows clear most targets. More are read only if those look suspicious.
     for count in (min(_FIRST_PASS_ROWS, max_rows), max_rows):
         part = np.asarray(_to_numpy_compatible(values[:count]))
         if part.dtype.kind != "f":

@@ -79,8 +79,8 @@ def _copy_to_stage_dir(source: Path, stage: Path, log: Callable[[str], None]) ->
     """
     if source.resolve() in (stage.resolve(), *stage.resolve().parents):
         raise ConfigError(
-            f"data.stage: {stage} lies in {source}, which would hold its own copy; name a folder "
-            "outside of it"
+            f"data.stage: {stage} is inside the data folder {source}, so the data would be copied "
+            "into themselves; set data.stage to a folder outside of it"
         )
     digest = hashlib.sha256(os.fsencode(source.absolute())).hexdigest()[:12]
     try:

@@ -65,8 +65,8 @@ def partition_dirichlet(labels_N: np.ndarray | None, size: int, alpha: float, se
     """
     if labels_N is None:
         raise ConfigError(
-            'data.partition = "dirichlet" mixes classes, and these data have none; use "shard" or '
-            '"iid"'
+            'data.partition = "dirichlet" needs class labels, and these data have none; use '
+            '"shard" or "iid"'
         )
     rng = make_seeded_generator(RngPurpose.PARTITION, seed)
     parts: list[list[np.ndarray]] = [[] for _ in range(size)]

@@ -41,8 +41,8 @@ def check_equal_sample_counts(data: DataSets, comm: Communicator) -> None:
     if len(hosts) > 1:
         text = "; ".join(f"{counts} on {host}" for counts, host in hosts.items())
         raise DataError(
-            f"nodes hold different data: {text}. Make their copies equal, or let data.stage make "
-            "them"
+            f"nodes hold different data: {text}. Make their copies equal, or set data.stage to "
+            "copy one shared dataset to all nodes"
         )
 
 
@@ -102,7 +102,7 @@ def _cgroup_free_bytes(root: Path) -> Iterator[int]:
         return
     for row in rows:
         _, kind, path = row.split(":", 2)
-        if kind not in ("", "memory"):
+        if kind not in ("", "memory"):  # cgroup v2 names no controller
             continue
         top = root / "sys/fs/cgroup" / kind
         is_v1 = kind == "memory"
@@ -117,6 +117,7 @@ def _cgroup_free_bytes(root: Path) -> Iterator[int]:
                 pairs = (line.split() for line in (folder / "memory.stat").read_text().splitlines())
                 stats = {name: int(value) for name, value in pairs}
                 limit, usage = ((folder / name).read_text() for name in (maximum, used))
+                # The page cache includes shared memory, which cannot be dropped.
                 yield int(limit) - int(usage) + stats[cached] - stats[shared]
             except (OSError, ValueError, KeyError):
                 continue  # no limit ("max"), or not visible from inside a container
@@ -134,7 +135,7 @@ def load_into_shared_memory(
         DataError: `make_plan` or its `fill` raised it, or the node has too little memory.
         BackendError: The shared memory cannot be allocated.
     """
-    plans: list[ArrayLoadPlan] = []
+    plans: list[ArrayLoadPlan] = []  # holds the one plan on rank 0, and stays empty elsewhere
 
     def plan_and_describe() -> dict[str, Any]:
         plan = make_plan()

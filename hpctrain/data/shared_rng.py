@@ -34,6 +34,7 @@ from hpctrain.compat import torch_compat
 
 _MASK = 2**24 - 1
 """Limits checksums to 24 bits, so that their squares sum exactly over all ranks."""
+_PYTHON_STATE_VERSION = 3
 _FIRST_ARG_NAMES = ("n", "tensor", "x", "population")
 
 
@@ -50,7 +51,8 @@ class TorchPythonNumpyRngs:
     def state(self) -> dict[str, Tensor]:
         """Return the states of the torch, Python and NumPy RNGs as tensors."""
         version, mt_state, gauss = self.python.getstate()
-        assert version == 3
+        assert version == _PYTHON_STATE_VERSION
+        # Python may hold a spare normal deviate. It is stored as [is there one, its value].
         python_gauss = [0.0 if gauss is None else 1.0, gauss or 0.0]
         legacy: Any = self.numpy.get_state(legacy=True)
         _, numpy_keys, *position_and_gauss = legacy
@@ -67,7 +69,7 @@ class TorchPythonNumpyRngs:
         self.torch.set_state(tensors["torch"])
         has_gauss, gauss = tensors["python_gauss"].tolist()
         mt_state = tuple(int(word) for word in tensors["python"].tolist())
-        self.python.setstate((3, mt_state, gauss if has_gauss else None))
+        self.python.setstate((_PYTHON_STATE_VERSION, mt_state, gauss if has_gauss else None))
         position, has_gauss, gauss = tensors["numpy_rest"].tolist()
         keys = tensors["numpy"].numpy().astype(np.uint32)
         self.numpy.set_state(("MT19937", keys, int(position), int(has_gauss), gauss))
@@ -131,6 +133,7 @@ class RankSyncedRng(TorchPythonNumpyRngs):
         all_equal = [ranks * squares == total**2 for total, squares in pairs]
         same_state, same_length, same_prior = all_equal
         if not same_state:
+            # The sum of the checksums is a number that all ranks have.
             self.seed(sums[0])
             self._checksum = sums[0] & _MASK
         self._last_shuffle = 0, 0
@@ -217,6 +220,7 @@ def _find_modules_with_rng_functions() -> Iterator[Any]:
 @functools.cache
 def _build_replacements() -> list[tuple[Any, Any]]:
     """Return each function that `patch_rng_functions` replaces, with its replacement."""
+    # The public in-place initializers, such as `normal_`, that draw random numbers.
     fills = [fill for name, fill in vars(nn.init).items() if name.endswith("_") and name[0] != "_"]
     fills = [fill for fill in fills if "generator" in inspect.signature(fill).parameters]
     numpy: Any = np.random
@@ -267,6 +271,7 @@ def _wrap_torch_rng_function(original: Any) -> Any:
         tensor = arg if isinstance(arg, Tensor) else kwargs.get("out")
         device = kwargs.get("device") or torch.get_default_device()
         device = torch.device(device) if tensor is None else tensor.device
+        # The first argument is the tensor for an initializer, and the length for `randperm`.
         size = tensor.numel() if arg is tensor else int(arg)
         shared.add_draw_to_checksum(size, order=arg is not tensor)
         return original(*args, **kwargs | {"generator": shared.generator_for_device(device)})
@@ -278,7 +283,7 @@ def _wrap_shuffle_function(original: Any, library: str) -> Any:
     """Wrap a shuffle function of `random` or `numpy.random` to give equal results on all ranks."""
 
     def applies(*args: Any, **kwargs: Any) -> bool:
-        k = kwargs.get("k", args[1] if len(args) > 1 else None)
+        k = kwargs.get("k", args[1] if len(args) > 1 else None)  # as in random.sample(items, k)
         # A partial sample is a batch, which may differ between ranks.
         return k is None or k == len(_first_argument(args, kwargs))
 
@@ -332,7 +337,7 @@ def _in_forward_or_backward() -> bool:
     """Return True if called from a module's forward pass or from a backward pass."""
     if torch_compat.backward_pass_id() is not None:
         return True
-    frame = sys._getframe(2)
+    frame = sys._getframe(2)  # the caller of the patched function
     while (frame := frame.f_back) is not None:  # type: ignore[assignment]
         if frame.f_code is torch_compat.MODULE_CALL_CODE:
             return True

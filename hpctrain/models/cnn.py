@@ -28,8 +28,8 @@ def make_cnn(config: Cnn, spec: Spec) -> nn.Module:
     channels_in, height, width = spec.input_shape
     if min(height, width) < 2 ** len(config.channels):
         raise ConfigError(
-            f"model.channels has {len(config.channels)} entries, each halves the image, but the "
-            f"images have {height}x{width} pixels. Give fewer channels."
+            f"model.channels has {len(config.channels)} entries, and each halves the image, but "
+            f"the images have only {height}x{width} pixels. Remove entries from the list."
         )
     layers: OrderedDict[str, nn.Module] = OrderedDict(layout=ChannelsLast())
     for block, channels_out in enumerate(config.channels, start=1):

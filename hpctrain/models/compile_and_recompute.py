@@ -37,7 +37,7 @@ def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
     if fixed_shapes:
         # The limit is per function, and ResNet-50 needs more than the default of 8.
         torch_compat.increase_recompile_limit(_RECOMPILE_LIMIT)
-    dynamic = False if fixed_shapes else None
+    dynamic = False if fixed_shapes else None  # None lets torch decide
     for layer in iter_model_blocks(module):
         if type(layer).forward.__module__.startswith("torch."):
             # Dynamo silently skips frames of torch's own modules, such as nn.Sequential's.
@@ -155,6 +155,7 @@ def _find_layer_blocks(module: nn.Module) -> Iterator[nn.Module]:
     """
     is_container = _is_block_container(module)
     for child in filter(_has_submodules, module.children()):
+        # A block in a container stays whole. Any other child may be a mere wrapper around blocks.
         has_containers = not is_container and any(map(_is_block_container, child.modules()))
         descend = has_containers or isinstance(child, _CONTAINER_TYPES)
         if descend and (inner := list(_find_layer_blocks(child))):

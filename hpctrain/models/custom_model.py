@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 _SETTING_TYPES = (bool, int, float, str, list, tuple)
+"""A parameter of such a type is meant for a value of `model.args`, and not for `spec`."""
 
 
 def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> nn.Module:
@@ -75,6 +76,7 @@ def _takes_spec(build: Any, args: dict[str, Any]) -> bool:
     if first.name == "spec" or first.kind == first.POSITIONAL_ONLY:
         return True
     if first.kind == first.VAR_POSITIONAL:
+        # `*args` takes `spec`, unless it would land in a parameter that `model.args` sets.
         return not inspect.isclass(build) or _find_forwarded_parameter(build) not in args
     annotated_type = get_origin(first.annotation) or first.annotation
     is_setting = type(first.default) in _SETTING_TYPES or annotated_type in _SETTING_TYPES
@@ -84,6 +86,7 @@ def _takes_spec(build: Any, args: dict[str, Any]) -> bool:
 def _find_forwarded_parameter(model_class: Any) -> str:
     """Return the first parameter of the `__init__` to which a class passes its `*args`, or ""."""
     for base in model_class.__mro__:
-        if names := inspect.getfullargspec(inspect.unwrap(base.__init__)).args[1:]:
+        names = inspect.getfullargspec(inspect.unwrap(base.__init__)).args[1:]  # without self
+        if names:
             return names[0]
     return ""

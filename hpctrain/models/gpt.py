@@ -56,7 +56,7 @@ class _TransformerBlock(nn.Module):
     def forward(self, x_BTD: Tensor) -> Tensor:
         b, t, d = x_BTD.shape
         qkv = self.qkv(self.norm1(x_BTD)).view(b, t, 3, self.n_head, d // self.n_head)
-        query, key, value = qkv.permute(2, 0, 3, 1, 4)
+        query, key, value = qkv.permute(2, 0, 3, 1, 4)  # each (B, heads, T, D / heads)
         heads = F.scaled_dot_product_attention(query, key, value, is_causal=True)
         joined = heads.transpose(1, 2).reshape(b, t, d)
         x_BTD = x_BTD + self.dropout(self.attention_out(joined))
@@ -86,8 +86,9 @@ class _GptModule(nn.Module):
         context = self.position.num_embeddings
         if length > context:
             raise ConfigError(
-                f'model.kind = "gpt" has {context} positions, as many as the first item, but a '
-                f"batch has {length}; let data.collate pad all items to one length"
+                f'the sequence length is too large: model.kind = "gpt" was built for {context} '
+                f"positions, the length of the first training item, but a batch has {length}; "
+                "let data.collate pad all items to one length"
             )
         positions_T = torch.arange(length, device=tokens_BT.device)
         x_BTD = self.dropout(self.token(tokens_BT) + self.position(positions_T))

@@ -49,6 +49,7 @@ def set_class_names(module: Any, classes: Sequence[str]) -> str:
         return ""
     names = dict(enumerate(map(str, classes)))
     own = config.id2label
+    # The outputs whose name is neither the data's nor the default of transformers.
     renamed = [index for index in own if own[index] not in (names.get(index), f"LABEL_{index}")]
     warning = ""
     if renamed and own.keys() == names.keys():

@@ -107,7 +107,8 @@ def per_sample_loss(
         error_BK = outputs - targets.to(dtype).reshape(outputs.shape)
         if spec.has_gaps:
             error_BK = error_BK.masked_fill(targets.isnan().reshape(outputs.shape), 0)
-        return error_BK.square().sum(1) / 2, torch.full_like(error_BK[:, 0].detach(), torch.nan)
+        loss_B = error_BK.square().sum(1) / 2
+        return loss_B, torch.full_like(error_BK[:, 0].detach(), torch.nan)  # there is no accuracy
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
         logit_B = outputs[:, 0]
         loss_B = F.binary_cross_entropy_with_logits(logit_B, targets.to(dtype), reduction="none")
@@ -200,6 +201,7 @@ def regression_rmse(
         return {}
     unit = spec.target_std[0] if len(spec.target_std) == 1 else 1.0
     n_values = spec.n_outputs - gaps
+    # The factor 2 undoes the ½ in the loss.
     return {"rmse": unit * math.sqrt(2 * loss / n_values) if n_values else math.nan}
 
 

@@ -66,6 +66,7 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
     Returns None if the module fails on that input, or does not give the same finite output twice.
     """
     shapes = [spec.input_shape]
+    # Tuples compare by their first entries, so this tests the length of the context.
     if spec.task == "language" and spec.input_shape > (_SHORT_CONTEXT,):
         shapes.insert(0, (_SHORT_CONTEXT, *spec.input_shape[1:]))
     tolerance = _CPU_TOLERANCE if _is_on_cpu(module) else _GPU_TOLERANCE
@@ -76,7 +77,7 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
             with _preserve_module(module), force_eager_mode(), index_check:
                 first = _compute_outputs(module, shape, spec.input_dtype)
                 second = _compute_outputs(module, shape, spec.input_dtype)
-        except Exception as error:  # the user's code, which owes this input nothing
+        except Exception as error:  # a user's model need not accept a made-up input
             _log.info("the model takes no probe input of shape %s: %r", shape, error)
             continue
         # Not bitwise, because some GPU kernels add in a varying order.
@@ -96,6 +97,7 @@ class _IndexCheck(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         tensors: list[Tensor] = []
+        # Collect the tensors among the nested arguments.
         torch_compat.tree_map_only(Tensor, tensors.append, (args, kwargs))
         if any(tensor.dtype in (torch.int32, torch.int64) for tensor in tensors):
             cpu_args, cpu_kwargs = torch_compat.tree_map_only(

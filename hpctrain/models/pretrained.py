@@ -65,6 +65,7 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
         n_embeddings = _count_embeddings(model)
         if n_embeddings == spec.n_outputs:
             continue
+        # A model of bytes or characters has some spare embeddings, but not many times as many.
         is_similar = spec.n_outputs < n_embeddings <= max(_MAX_BYTE_VOCABULARY, 2 * spec.n_outputs)
         if is_similar and not _has_subword_tokenizer(model):
             _warn(
@@ -226,6 +227,7 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     lacks_head = package_of(model) == "transformers" and not model.can_generate()
     if model.config.is_encoder_decoder or lacks_head:
         return False
+    # Two sequences that differ only in their second token.
     token = n_embeddings // 2
     inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
     if model.dtype != torch.float64:

@@ -60,14 +60,15 @@ class _BasicBlock(nn.Module):
         super().__init__()
         self.stride = 1 if channels_in == channels_out else 2
         self.pad = (channels_out - channels_in) // 2
-        self.conv1 = nn.Conv2d(channels_in, channels_out, 3, self.stride, 1, bias=False)
+        self.conv1 = nn.Conv2d(channels_in, channels_out, 3, self.stride, padding=1, bias=False)
         self.norm1 = _make_norm_layer(norm, channels_out)
-        self.conv2 = nn.Conv2d(channels_out, channels_out, 3, 1, 1, bias=False)
+        self.conv2 = nn.Conv2d(channels_out, channels_out, 3, padding=1, bias=False)
         self.norm2 = _make_norm_layer(norm, channels_out)
 
     def forward(self, x: Tensor) -> Tensor:
         y = self.norm2(self.conv2(F.relu(self.norm1(self.conv1(x)), inplace=True)))
         if self.stride == 2:
+            # The shortcut takes every second pixel, and gets zero channels on both sides.
             x = F.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, self.pad, self.pad))
         return F.relu(y + x, inplace=True)
 
@@ -78,8 +79,9 @@ class _ResNet(nn.Module):
     def __init__(self, channels: int, n_outputs: int, norm: str) -> None:
         super().__init__()
         self.layout = ChannelsLast()
-        self.conv = nn.Conv2d(channels, 16, 3, 1, 1, bias=False)
+        self.conv = nn.Conv2d(channels, 16, 3, padding=1, bias=False)
         self.norm = _make_norm_layer(norm, 16)
+        # The channels after the stem, and after each block.
         widths = [16, 16, 16, 16, 32, 32, 32, 64, 64, 64]
         self.blocks = nn.Sequential(*(_BasicBlock(*pair, norm) for pair in pairwise(widths)))
         self.head = nn.Linear(64, n_outputs)

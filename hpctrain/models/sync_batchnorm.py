@@ -57,6 +57,7 @@ def convert_to_sync_batchnorm(
             original = type(layer)
             changed.append((layer, original))
             attributes = {"comm": comm, "weights": weights}
+            # A subclass of the same name, in which the mixin's `forward` takes precedence.
             layer.__class__ = type(original.__name__, (_SyncBatchNorm, original), attributes)
 
     def undo() -> None:
@@ -95,6 +96,7 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
         torch_compat.check_batchnorm_input(self, input)
         inputs = input.float() if input.dtype in (torch.float16, torch.bfloat16) else input
         axes = [axis for axis in range(inputs.dim()) if axis != 1]
+        # The number of values per channel. A batch that is only padding counts for nothing.
         count = inputs.numel() / inputs.shape[1] if self.weights.loss_weight else 0.0
         var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
         mean_C = mean_C.double()
@@ -177,4 +179,5 @@ class DifferentiableAllreduce(torch.autograd.Function):
         scale = ctx.weights.grad_scale
         weighted = gradients[0].contiguous() * scale
         total = DifferentiableAllreduce.apply(weighted, ctx.comm, ctx.weights)
+        # With a weight of 0, this rank's gradients are zeroed later, so any divisor will do.
         return total / (scale or 1.0), None, None, None

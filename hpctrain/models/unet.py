@@ -21,11 +21,12 @@ class UnetModule(nn.Module):
     def __init__(self, channels: list[int], spec: Spec) -> None:
         super().__init__()
         class_axis = (spec.n_outputs,) if spec.many_labels else ()
+        # The shape of one pixel's outputs: all axes before height and width.
         self.pixel_shape = class_axis + spec.target_shape[:-2]
         self.layout = ChannelsLast()
         self.encoder = nn.ModuleList()
         self.decoder = nn.ModuleList()
-        channels_in = math.prod(spec.input_shape[:-2])
+        channels_in = math.prod(spec.input_shape[:-2])  # 1 for a plain field (H, W)
         for channels_out in channels:
             self.encoder.append(_make_block(channels_in, channels_out))
             channels_in = channels_out

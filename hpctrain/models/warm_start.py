@@ -35,7 +35,11 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     entries = unwrapped_state_dict(module)
     state = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
     plain = {strip_wrapper_prefixes(n): value for n, value in _read_weights_file(path).items()}
-    saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
+    saved: dict[str, Tensor] = {}
+    for name, value in plain.items():
+        # DDP's prefix is removed, unless the model really has a submodule called "module".
+        name_in_model = name if name in state else name.removeprefix("module.")
+        saved[name_in_model] = value
     for name in saved.keys() & state.keys():
         if state[name].is_complex() and saved[name].shape == (*state[name].shape, 2):
             state[name] = torch.view_as_real(state[name])  # complex128 is exported as real pairs

@@ -50,6 +50,7 @@ class ChannelArray:
         # An array with more axes than a field has channels of its own, such as pressure levels.
         self._field_axes = max(axes) - 1 if steps.channels_last else min(axes)
         try:
+            # Stacking zero rows gives the shape and the type without reading anything.
             empty = self._stack([np.empty((0, *v.shape), v.dtype) for v in variables])
         except ValueError:
             shapes = ", ".join(f"{a.name} has {a.variable.shape}" for a in self.arrays)
@@ -90,6 +91,7 @@ class ChannelArray:
         if not steps.fill and not steps.std:
             return values
         values = values.astype(float_dtype(values.dtype), copy=False)
+        # Whichever of the two lists is set has one entry for each channel.
         values_BCN = values.reshape(len(rows), len(steps.fill or steps.std), -1)
         if steps.fill and (is_gap := np.isnan(values_BCN)).any():
             np.copyto(values_BCN, np.array(steps.fill, values.dtype)[:, None], where=is_gap)

@@ -88,6 +88,7 @@ class _NumpyFile(ArrayFile):
 
         def read(rows: Any) -> np.ndarray:
             check_memmap_not_truncated(array)
+            # A slice gives a view, which must be copied. Indices give a copy already.
             return np.array(array[rows]) if isinstance(rows, slice) else np.asarray(array[rows])
 
         return StoredArray(label, array.shape, array.dtype, read)
@@ -111,6 +112,7 @@ class _Hdf5File(ArrayFile):
     def list_dimensions(self, name: str) -> list[str]:
         axes = self._content[name].dims
         try:
+            # An axis is named after its first dimension scale, or else by its label.
             return [(axis[0].name or "") if len(axis) else axis.label for axis in axes]
         except (RuntimeError, OSError):  # a copied dataset may refer to scales that stayed behind
             return []

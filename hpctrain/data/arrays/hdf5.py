@@ -15,6 +15,7 @@ from hpctrain.data.arrays.stored_array import import_reader
 from hpctrain.errors import BackendError, DataError
 
 _OTHER_OPEN_FILES = 128
+"""The file descriptors that are left for everything but a virtual dataset's sources."""
 
 
 def open_hdf5(path: Path) -> Any:
@@ -30,6 +31,7 @@ def read_by_chunk(dataset: Any, rows_per_chunk: int, rows: slice | np.ndarray) -
     if isinstance(rows, slice):
         return dataset[rows]
     values = np.empty((len(rows), *dataset.shape[1:]), dataset.dtype)
+    # The positions in `rows` at which a new chunk begins.
     cuts = (np.flatnonzero(np.diff(rows // rows_per_chunk)) + 1).tolist()
     indices = rows.tolist()
     for start, stop in zip([0, *cuts], [*cuts, len(rows)], strict=True):
@@ -63,7 +65,7 @@ def check_virtual_sources(dataset: Any, name: str) -> None:
     sources = {(source.file_name, source.dset_name) for source in dataset.virtual_sources()}
     n_files = len({file for file, _ in sources})
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 < limit < n_files + _OTHER_OPEN_FILES:
+    if 0 < limit < n_files + _OTHER_OPEN_FILES:  # -1 means no limit
         raise DataError(
             f"{name} is a virtual dataset, whose {n_files:,} sources HDF5 keeps open, and only "
             f"{limit:,} files may be open. Raise `ulimit -n`, or name the sources by a pattern"
@@ -85,7 +87,7 @@ def check_virtual_sources(dataset: Any, name: str) -> None:
 
 def _find_source(virtual: Path, file: str) -> Path:
     """Return where HDF5 finds a source file, in the order of H5Pset_virtual's documentation."""
-    if file == ".":
+    if file == ".":  # HDF5's name for the virtual dataset's own file
         return virtual
     if os.path.isabs(file) and not os.path.exists(file):
         file = os.path.basename(file)

@@ -34,7 +34,7 @@ class Variable:
     shape: tuple[int, ...] = ()
     """The shape of one row."""
     dtype: str = "bool"
-    """A type that holds the unpacked values of all files."""
+    """A type that holds the unpacked values of all files. Each file widens it, from bool on."""
     declares_gaps: bool = False
     integer_fill_value: int | None = None
     rows_per_chunk: int = 1
@@ -61,7 +61,7 @@ def inspect_variables(
         DataError: A file or array is missing, holds no numbers, or does not fit the others.
         BackendError: A library is not installed.
     """
-    keys: dict[str, str] = {}
+    keys: dict[str, str] = {}  # the first key of [data] that names each array
     for key, given in names.items():
         for name in as_list(given):
             keys.setdefault(name, key)
@@ -107,7 +107,7 @@ def _check_array(file: ArrayFile, member: str, key: str) -> None:
     file.check_complete(member)
     array = file.get_array(member)
     dtype = array.stored_dtype
-    if dtype.kind not in "biufc":
+    if dtype.kind not in "biufc":  # bool, int, unsigned, float, complex
         raise DataError(f"{array.name} is an array of {dtype}; it must hold numbers")
     if not array.shape:
         raise DataError(f"{array.name} is a single number; it must hold a row for each sample")
@@ -122,7 +122,7 @@ def _check_axis_order(file: ArrayFile, member: str, seen: dict[tuple[str, ...], 
     """Refuse named axes that an array of `seen` has in another order, and add these to it."""
     array = file.get_array(member)
     if len(set(array.shape)) == len(array.shape):
-        return  # the shape itself shows another order
+        return  # all axes differ in length, so another order would show in the shape
     axes = tuple(file.list_dimensions(member))
     for other_axes, other in seen.items():
         if axes != other_axes and sorted(axes) == sorted(other_axes):

@@ -23,6 +23,7 @@ class OpenFiles:
     def __init__(self, root: str, names: Iterable[str], *, decode: bool) -> None:
         self.search_path = DataSearchPath.resolve(root)
         self.decode = decode
+        # The open files by pattern, which is the FILE of FILE:NAME, and then by file name.
         self._files: dict[str, dict[str, ArrayFile]] = {n.partition(":")[0]: {} for n in names}
         self.share = max(1, MAX_OPEN_FILES // len(self._files))
 
@@ -66,6 +67,7 @@ class JoinedArray:
             return self._open(0).read(rows).astype(self._dtype, copy=False)
         values = np.empty((len(rows), *self.variable.shape), self._dtype)
         file_of_row = np.searchsorted(self._starts, rows, side="right") - 1
+        # The rows ascend, so those of each file are consecutive, and are read in one call.
         indices, firsts = np.unique(file_of_row, return_index=True)
         for index, start, stop in zip(indices, firsts, [*firsts[1:], len(rows)], strict=True):
             values[start:stop] = self._open(index).read(rows[start:stop] - self._starts[index])

@@ -44,6 +44,7 @@ def find_channels_last(config: ArrayFiles, variables: Mapping[str, list[Variable
             "data.channels_last needs rows with at least two axes, but those of "
             f"data.{keys[0]} have the shape {variables[keys[0]][0].shape}; remove the key"
         )
+    # An array with fewer axes than the other has no channel axis to move.
     return [key for key in keys if axes[key] == max(axes.values())]
 
 
@@ -114,7 +115,7 @@ def may_have_unlabeled_samples(targets: ChannelArray) -> bool:
     """Return True if labels have gaps. Label maps are not read, so a declaration counts. Local."""
     if not targets.declares_gaps:
         return False
-    if targets.shape not in ((), (1,)):
+    if targets.shape not in ((), (1,)):  # more than one value for each sample
         is_one_hot = targets.dtype.kind == "f" and len(targets.shape) == 1
         return not is_one_hot
     for start in range(0, targets.n_rows, _LABELS_PER_READ):

@@ -134,7 +134,9 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
             "target": preprocessing.plan_targets(config, targets, rows + config.lead),
         }
         spec, hint = _infer_spec(config, train, targets)
+    # The last split is the validation set, or the training set again if there is none.
     for trained, held_out in ((inputs[0], inputs[-1]), (targets[0], targets[-1])):
+        # No mean at all, or a single one, fits any number of channels.
         if len(trained.steps.mean) not in (0, 1, held_out.n_channels):
             raise DataError(
                 f"{held_out.arrays[0].name}: validation samples have the shape {held_out.shape}, "

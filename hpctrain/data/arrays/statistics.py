@@ -53,7 +53,8 @@ def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
     count_C, mean_C, squares_C = np.zeros((3, array.n_channels))
     for block_CN in _iter_blocks(array, rows):
         is_valid_CN = ~np.isnan(block_CN)
-        if np.isinf(block_CN).any() or not (array.declares_gaps or is_valid_CN.all()):
+        has_undeclared_nan = not array.declares_gaps and not is_valid_CN.all()
+        if np.isinf(block_CN).any() or has_undeclared_nan:
             raise make_nan_error(" or ".join(part.name for part in array.arrays))
         added_C = is_valid_CN.sum(1)
         block_mean_C = np.nansum(block_CN, 1) / np.maximum(added_C, 1)

@@ -63,6 +63,7 @@ class StoredArray:
                 if kind == "f" or "_Unsigned" in self._packing:
                     values += list(stored)
                 elif kind in "iu":
+                    # Only values that the integer type holds exactly can occur in the data.
                     values += list(stored[stored == declared.astype(float)])
         return list(dict.fromkeys(values))
 
@@ -85,6 +86,7 @@ class StoredArray:
                 packing[key] = value
         if all(value == _NEUTRAL_PACKING[key] for key, value in packing.items()):
             packing = {}
+        # This attribute says that integers are meant with the other signedness than stored.
         unsigned = str(self.get_attribute("_Unsigned"))
         becomes_unsigned = self.stored_dtype.kind == "i" and unsigned == "true"
         becomes_signed = self.stored_dtype.kind == "u" and unsigned == "false"
@@ -102,7 +104,7 @@ class StoredArray:
         is_range = rows[-1] - rows[0] == len(rows) - 1
         stored = self.read_stored(slice(rows[0], rows[-1] + 1) if is_range else rows)
         # torch supports only the native byte order.
-        stored = np.require(stored, stored.dtype.newbyteorder("="), ["C", "W"])
+        stored = np.require(stored, stored.dtype.newbyteorder("="), ["C_CONTIGUOUS", "WRITEABLE"])
         values = self._unpack(stored)
         for fill_value in self._fill_numbers:
             values = values.astype(float_dtype(values.dtype), copy=False)

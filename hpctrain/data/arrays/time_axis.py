@@ -51,6 +51,7 @@ def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
         # NetCDF-4 stores a dimension without a coordinate as zeros, under this name.
         is_placeholder = "not a netCDF variable" in array.get_attribute("NAME", "")
         if array.shape == (n_rows,) and array.dtype.kind in "iuf" and not is_placeholder:
+            # The first two and the last two rows, as far as they exist.
             rows = np.unique(np.clip([0, 1, n_rows - 2, n_rows - 1], 0, n_rows - 1))
             units = array.get_attribute("units", "")
             calendar = array.get_attribute("calendar", "standard")
@@ -72,6 +73,7 @@ def find_interruptions(spans: Sequence[TimeSpan | None]) -> list[int]:
         steps = [*np.diff(last_two), *np.diff(first_two)]
         if not steps:  # between files of one row each, only the other jumps tell the time step
             steps = [usual_jump]
+        # An unknown time is NaN, which fails the comparison and so counts as an interruption.
         if not all(abs(jump - step) < _STEP_TOLERANCE * step for step in steps):
             interruptions.append(index)
     return interruptions

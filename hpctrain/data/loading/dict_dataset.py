@@ -37,6 +37,7 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
 
     def __init__(self, dataset: Any, inputs: FieldNames, targets: FieldNames) -> None:
         names = [name for fields in (inputs, targets) for name in _as_list(fields)]
+        # An empty dataset passes these checks, and is reported later.
         first: Any = dataset[0] if len(dataset) else dict.fromkeys(names)
         if not isinstance(first, Mapping):
             raise ConfigError(
@@ -88,6 +89,7 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
     def targets(self) -> Any:
         """The targets of all items if the dataset stores them in one column, else None."""
         name = self._targets
+        # "custom" is Hugging Face's format for a transform, which may change the stored targets.
         if name not in getattr(self.dataset, "column_names", ()) or self._format_type == "custom":
             return None
         column = self.dataset.with_format("numpy", columns=[name])

@@ -285,6 +285,7 @@ class PrefetchingLoader:
         assert self._pool is not None
         if samples_left is not None:
             samples_left -= sum(step.batch_global for step, _ in self._prefetched)
+        # The queue holds the current step's batch too, so it grows to `_depth` + 1.
         while len(self._prefetched) <= self._depth and (samples_left is None or samples_left > 0):
             position = self._prefetched[-1].step.after
             step = self._sampler.compute_batch_range(position, batch_global, samples_left)
@@ -324,7 +325,8 @@ class PrefetchingLoader:
 
         if count:
             size = min(self._micro_batch or count, count)
-            if self._sampler.never_single and count < 2 * math.ceil(count / size):
+            n_micro_batches = math.ceil(count / size)
+            if self._sampler.never_single and count < 2 * n_micro_batches:
                 # A micro-batch would hold a single sample, which batch normalization cannot take.
                 # Any larger count can be split into twos and threes.
                 size = min(3, count)

@@ -59,7 +59,7 @@ class BatchCollator:
             except OSError as error:
                 culprit = f"one of the rows {min(rows)} to {max(rows)}"
                 if not batched:
-                    culprit = f"item {rows[len(items)]}"
+                    culprit = f"item {rows[len(items)]}"  # the first that was not appended
                 raise DataError(
                     f'data.kind = "{self.kind}": {culprit} cannot be read: {error}. Put another '
                     "one in its place: a resumed run needs the same number of items"
@@ -146,7 +146,8 @@ class TorchDatasetAdapter:
         if isinstance(targets, NestedBatch):
             raise DataError(
                 f"{prefix}: items {rows[0]} to {rows[-1]} are not (input, target) pairs of "
-                'tensors, as item 0 is; a model with a loss of its own takes them with task = "own"'
+                "tensors, although item 0 is. For such items, give the model a loss of its own "
+                'and set task = "own"'
             )
         is_integer = isinstance(inputs, Tensor) and inputs.dtype in (torch.int64, torch.bool)
         if is_integer and spec.input_dtype == "float32":
@@ -233,7 +234,7 @@ def describe_non_pair_items(inputs: BatchData, targets: BatchData) -> str:
         return ""
     else:
         form = "inputs without a target" if targets.tree is None else "pairs whose target has parts"
-    return f"{form}: data.collate names a function that makes a batch (inputs, targets) of a list"
+    return f"{form}: data.collate can name a function that turns them into (inputs, targets)"
 
 
 def _find_unstacked_leaf(batch: Any, size: int) -> Any:

@@ -85,7 +85,7 @@ def map_tensors(tree: Any, transform: Callable[[Tensor], Any]) -> Any:
         return transform(tree)
     if isinstance(tree, Mapping):
         return {key: map_tensors(value, transform) for key, value in tree.items()}
-    if isinstance(tree, tuple) and hasattr(tree, "_fields"):
+    if isinstance(tree, tuple) and hasattr(tree, "_fields"):  # a named tuple
         return type(tree)(*(map_tensors(value, transform) for value in tree))
     if isinstance(tree, list | tuple):
         return type(tree)(map_tensors(value, transform) for value in tree)
@@ -112,15 +112,19 @@ def concat_batches(parts: Sequence[Any]) -> Any:
     first = parts[0]
     if isinstance(first, Tensor) and first.ndim:
         if any(part.shape[1:] != first.shape[1:] for part in parts):
-            raise ValueError("batches have different shapes")
+            raise ValueError("batches have different shapes per sample, so they cannot be joined")
         return torch.cat([*parts])
     if isinstance(first, Mapping):
         return type(first)({name: concat_batches([part[name] for part in parts]) for name in first})  # type: ignore[call-arg]
     if isinstance(first, list | tuple):
         if not any(isinstance(leaf, Tensor) for leaf in iter_leaves(first)):
+            # Without tensors, a list holds one value for each sample, such as a file name.
             return type(first)(leaf for part in parts for leaf in part)
         members = [concat_batches(column) for column in zip(*parts, strict=True)]
         return type(first)(*members) if hasattr(first, "_fields") else type(first)(members)
     if any(part is not first and bool(part != first) for part in parts):
-        raise ValueError(f"batches hold a {type(first).__name__} each")
+        raise ValueError(
+            f"batches hold different values of type {type(first).__name__}, which cannot be joined "
+            "into one batch because they have no entry for each sample"
+        )
     return first

@@ -357,7 +357,7 @@ class GlobalBatchSampler:
                 f'data.partition {why}: set data.partition = "iid", or choose another normalization'
             )
         if batch_global >= self.n_samples:
-            return  # fewer ranks share it
+            return  # a batch of the whole dataset is shared by fewer ranks if necessary
         if self._shard_sizes_R is None:
             cuts = batch_global * np.arange(self._size + 1) // self._size
             shares_R = np.diff(cuts)
@@ -484,16 +484,16 @@ def _format_resume_mismatch(name: str, saved: Counter, now: Counter) -> str:
     if name == "n_samples":
         return (
             f"the checkpoint was made with a training set of {saved} samples and this one has "
-            f"{now}; continue with the same data, data.limit_train, data.test_fraction and score "
-            "of the [[sync]] rules, or start a new run. For a file that is lost, a copy of another "
-            "one under its name will do"
+            f"{now}; continue with the same data, data.limit_train, data.test_fraction and "
+            "sync.score, or start a new run. If a file is lost, put a copy of another one in its "
+            "place, under its name"
         )
     if name == "seed":
         return (
             f"the checkpoint's sample order has seed {saved}, this run has seed = {now}; continue "
             "with the same seed, or start a new run"
         )
-    if name == "shards" and saved and now:
+    if name == "shards" and saved and now:  # 0 shards stands for iid
         return (
             f"the checkpoint has {saved} fixed shards, one per rank, and this run {now} ranks; "
             f'continue with {saved} ranks, or start a new run (data.partition = "iid" fits any '

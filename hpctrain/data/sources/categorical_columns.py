@@ -66,8 +66,9 @@ def match_categories(column: Any, known: Sequence[str], *, by_value: bool = Fals
     if not by_value:
         return texts
     exact = set(known)
+    # In reverse, so that the first category with a value overwrites the later ones.
     of_value = {parse_code(text): text for text in reversed(known)}
-    of_value.pop(None, None)
+    of_value.pop(None, None)  # words have no value
     spellings = {
         text: text if text in exact else of_value.get(parse_code(text), text)
         for text in texts.unique()

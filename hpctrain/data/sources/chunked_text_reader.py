@@ -21,7 +21,7 @@ def iter_size_checked_chunks(stream: DecompressingReader) -> Iterator[bytes]:
     """
     with stream.wrap_read_errors():
         stored_bytes = stream.path.stat().st_size
-    line_bytes = 0
+    line_bytes = 0  # the length so far of the line that continues into the next chunk
     for chunk in stream.iter_chunks():
         if max(stored_bytes, stream.offset) > MAX_FILE_BYTES:
             raise DataError(
@@ -37,5 +37,6 @@ def iter_size_checked_chunks(stream: DecompressingReader) -> Iterator[bytes]:
                 "check that it is a text file with one sample per line"
             )
         if breaks:
-            line_bytes = len(chunk) - 1 - max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
+            last_break = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
+            line_bytes = len(chunk) - 1 - last_break
         yield chunk

@@ -113,8 +113,8 @@ def _check_file_size(config: CifarBinary, label: str, nbytes: int) -> None:
         records, rest = divmod(nbytes, _RECORD_BYTES)
         raise DataError(
             f"{label}: has {nbytes} bytes = {records} records and {rest} bytes; "
-            f"{config.records_per_file} records of {_RECORD_BYTES} bytes are {expected}. Fetch "
-            "it again, or set data.records_per_file"
+            f"{config.records_per_file} records of {_RECORD_BYTES} bytes were expected, "
+            f"{expected} bytes in all. Fetch it again, or set data.records_per_file"
         )
 
 
@@ -134,7 +134,8 @@ def _read_records(
             if not piece:
                 offset = done * _RECORD_BYTES + len(block)
                 raise DataError(
-                    f"{label}: ends at byte {offset}, in record {offset // _RECORD_BYTES}"
+                    f"{label}: ends at byte {offset}, in record {offset // _RECORD_BYTES}, so it "
+                    "is truncated; fetch it again"
                 )
             block += piece
         records = np.frombuffer(block, np.uint8).reshape(count, _RECORD_BYTES)

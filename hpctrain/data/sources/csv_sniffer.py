@@ -26,6 +26,7 @@ _START_ROWS = 20
 _SEPARATORS = (";", "\t", "|", ",")
 """In the order of preference, where several fit equally well."""
 _BLANKS = r"\s+"
+# Matches a quoted cell: its opening quote comes first, or follows a separator or a blank.
 _QUOTED = re.compile(r'"(?<![^,;|\s]")[^"]*"')
 _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 """The first bytes of .xlsx and .zip files, and of .xls files."""
@@ -139,7 +140,7 @@ def _explain_pandas_errors(path: Path) -> Iterator[None]:
             warnings.simplefilter("error", pandas.errors.ParserWarning)
             yield
     except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
-        raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
+        raise ConfigError(f"data.options were rejected by pandas.read_csv: {error}") from None
     except pandas.errors.ParserWarning:
         raise DataError(
             f"{path}: rows have more values than there are names. If each row begins with a label "
@@ -194,6 +195,7 @@ def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
         raise ConfigError(f"data.options: {path} cannot be read as {encoding}: {error}") from None
     if lines and lines[0].startswith("```"):
         raise DataError(f"{path}: begins with a Markdown code fence; delete the lines with ```")
+    # In UTF-16, every second byte of Latin text is zero.
     if lines and lines[0].count("\0") > len(lines[0]) // 3:
         raise DataError(
             f"{path}: is binary, or UTF-16 without a byte-order mark; save it as UTF-8, or set "
@@ -209,6 +211,7 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
     if not rows:
         return {}
     first = lines[rows[0]]
+    # Quoted cells are removed, because separators inside them do not count.
     bare = _QUOTED.sub("", "\n".join(lines[number] for number in rows)).split("\n")
     for_excel = first.lower().startswith("sep=") and len(first) > len("sep=")
     if for_excel:
@@ -220,6 +223,7 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
     if for_excel:
         return {"sep": sep, "skiprows": rows[0] + 1}
     if sep != _BLANKS and _count_filled_cells(lines[rows[-1]], sep) >= _TITLE_MIN_CELLS:
+        # Skip the title lines, which have at most one filled cell.
         rows = [*dropwhile(lambda number: _count_filled_cells(lines[number], sep) < 2, rows)]
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
@@ -322,6 +326,7 @@ def _detect_column_sums_row(frame: Any) -> str:
     last_D = np.nan_to_num(values_ND[-1])
     with np.errstate(all="ignore"):
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
+        # Well beyond the largest magnitude in the rows above; fmax ignores NaN.
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
     # Among small whole numbers, a sample within the range of the others can be a sum by chance.
     is_fractional_D = last_D % 1 > 0

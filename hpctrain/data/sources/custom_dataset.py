@@ -124,7 +124,7 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
         task = task or "own"
     # Other tasks are spared the trial, which advances a dataset's own random generator.
     if task == "own" and config.collate and _has_opaque_batch(dataset, reader):
-        inputs = OpaqueBatch(None, 1)
+        inputs = OpaqueBatch(None, size=1)
     dataset = unwrap_subset(dataset)
     shape, dtype = _infer_input_shape_and_dtype(inputs)
     if task == "own":
@@ -291,6 +291,7 @@ def call_dataset_function(
     if isinstance(data, list) and all(isinstance(part, Dataset) for part in data):
         data = tuple(data)  # as random_split returns them
     pair = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
+    # The None that stands for a missing validation set is not checked.
     n_given = 2 if isinstance(data, tuple) else 1
     for dataset in pair[:n_given]:
         map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
@@ -318,12 +319,13 @@ def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:
     if "train" not in named or len(others) > 1:
         raise ConfigError(
             f'data.kind = "{kind}" returned a dictionary of {", ".join(map(str, named))}; return '
-            'the set to train on, or a pair of two: found["train"], found["validation"]'
+            'the set to train on, or a pair such as (splits["train"], splits["validation"])'
         )
     return (named["train"], named[others[0]]) if others else named["train"]
 
 
 def _make_batch_collator(kind: str, collate: str | None, is_opaque: bool = False) -> BatchCollator:
+    # The empty list stands for the items, so that the function's signature can be checked.
     function = import_user_function("data.collate", collate, []) if collate else None
     return BatchCollator(kind, function, is_opaque)
 

@@ -31,7 +31,7 @@ def _read_digits() -> tuple[np.ndarray, np.ndarray]:
     try:
         with open(_FILE, "rb") as file, np.load(file) as arrays:
             return arrays["pixels"], arrays["labels"]
-    except Exception as error:  # NumPy, zipfile and zlib have one each
+    except Exception as error:  # NumPy, zipfile and zlib each raise their own type
         raise DataError(f"{_FILE}: cannot be read ({error}); install hpctrain again") from None
 
 
@@ -39,9 +39,10 @@ def load_digits_dataset(config: Digits, node: Communicator, seed: int) -> DataSe
     """Load the digits into the node's shared memory; `seed` is unused. Collective over the node."""
     shared = load_into_shared_memory(node, lambda: _plan_digits_arrays(config))
     arrays = shared.arrays
+    # Dividing by the largest pixel value, 16, scales the images to the range 0 to 1.
     train = InMemoryArrayDataset(arrays["train_images"], arrays["train_labels"], std_C=(16.0,))
     test = InMemoryArrayDataset(arrays["test_images"], arrays["test_labels"], std_C=(16.0,))
-    spec = Spec("classification", (1, 8, 8), "float32", 10)
+    spec = Spec("classification", (1, 8, 8), "float32", n_outputs=10)
     return DataSets(train, test, spec, windows=shared.windows)
 
 

@@ -60,6 +60,7 @@ _TIFF_RECIPE = (
 _DEFAULT_WORKERS = 2
 _RESIZE_RATIO = 256 / 224
 """Ratio of the resized shorter side to the output size, for a center crop."""
+# A random crop's range of area fractions, its range of aspect ratios, and the attempts to fit it.
 _AREA = (0.08, 1.0)
 _ASPECT = (3 / 4, 4 / 3)
 _TRIES = 10
@@ -84,7 +85,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         import PIL  # noqa: F401
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
-    check_image_config(config, 3, config.side, config.side)
+    check_image_config(config, channels=3, height=config.side, width=config.side)
     scan = _FolderScan(**run_on_local_rank_zero(node, lambda: vars(_scan_class_folders(config))))
     files: dict[str, list[str]] = {}
     labels_N: dict[str, np.ndarray] = {}
@@ -96,6 +97,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         remedy = "name a folder with data.test"
         n_images = len(files["train"])
         train, test = train_test_split(labels_N["train"], n_images, config.test_fraction, remedy)
+        # The (folder, rows) of each split. Both splits come from the training folder here.
         selection = [("train", train), ("train", test)]
     else:
         selection = [(folder, np.arange(len(files[folder]))) for folder in ("train", "test")]
@@ -185,7 +187,8 @@ def _scan_class_folders(config: ImageFolder) -> _FolderScan:
         warnings += test_warnings
         if unknown := [name for name in test if name not in train]:
             raise DataError(
-                f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
+                f"{folders['test']}: has classes that {folder} does not have: "
+                f"{', '.join(unknown[:5])}"
             )
     test_files = [test.get(name, []) for name in classes] if test else []
     files = {"train": list(train.values()), "test": test_files}
@@ -209,12 +212,13 @@ def _check_tiff_sample(files: Sequence[str]) -> list[str]:
     tiffs = [file for file in files if file.lower().endswith(_TIFF_SUFFIXES)]
     sample = tiffs[:: len(tiffs) // _CHECKED_TIFFS + 1]
     warnings = []
-    is_readable = len(tiffs) < len(files)
+    is_readable = len(tiffs) < len(files)  # files of other formats count as readable
     for file in sample:
         loss = _describe_tiff_loss(file)
         with suppress(Exception), Image.open(file) as image:  # its batch reports a damaged file
             is_readable = True
             # Writers declare a fourth band as alpha by default. Real alpha is mostly 0 or 255.
+            # Both are 0 modulo 255, so a median above 0 means that most values lie between them.
             if "A" in image.getbands() and np.median(np.asarray(image.getchannel("A")) % 255):
                 loss = "has an alpha band that seems to hold measurements, but alpha is not read"
         if loss:
@@ -259,7 +263,8 @@ def _describe_tiff_loss(file: str) -> str:
 
 def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[str]]:
     """Return the image files of each class folder, sorted by name, and a warning of others."""
-    names = sorted(next(walk_following_links(folder))[1])
+    _, subfolders, _ = next(walk_following_links(folder))
+    names = sorted(subfolders)
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
     by_class: dict[str, list[str]] = {}
@@ -276,7 +281,7 @@ def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[
             skipped += [os.path.join(name, file) for file in sorted(drop_hidden_names(rare))]
     if not any(by_class.values()):
         raise DataError(
-            f"{folder}: no images in its folders; known are {', '.join(IMAGE_SUFFIXES)}"
+            f"{folder}: no images in its folders; known suffixes are {', '.join(IMAGE_SUFFIXES)}"
         )
     warnings = [describe_skipped_files(folder, skipped, IMAGE_SUFFIXES)] if skipped else []
     return {name: files for name, files in by_class.items() if files or every}, warnings
@@ -377,6 +382,7 @@ class ImageFileDataset:
         if self.files[self.rows[index]] not in self.unreadable:
             return index
         same_class = np.flatnonzero(self.labels_N == self.labels_N[index])
+        # Go through the class from this image on, and wrap around at its end.
         for other in np.roll(same_class, -np.searchsorted(same_class, index)).tolist():
             if self.files[self.rows[other]] not in self.unreadable:
                 return int(other)

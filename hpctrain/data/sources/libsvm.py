@@ -99,7 +99,7 @@ def load_libsvm(config: Libsvm, node: Communicator, seed: int) -> DataSets:
         else:
             rows = CsrMatrix(*(arrays[f"{split}_{part}"] for part in _SPARSE))
             splits.append(SparseMatrixDataset(rows, labels, width))
-    outputs = shared.metadata["classes"]
+    outputs = shared.metadata["classes"]  # 0 for a regression
     task: Task = "classification" if outputs else "regression"
     spec = Spec(task, (width,), "float32", outputs or 1)
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
@@ -212,12 +212,13 @@ def _check_free_memory(path: Path, examples: int, n_features: int, need: int) ->
         raise DataError(
             f"{path}: {examples:,} examples with {n_features:,} features need {format_bytes(need)};"
             f" this node has {format_bytes(free)} free. Take fewer examples (data.limit_train), "
-            "or hash the features to fewer"
+            "or hash the features into fewer columns"
         )
 
 
 def _encode_test_labels(test: LibsvmFile, values: np.ndarray, train_path: Path) -> np.ndarray:
     """Map validation labels to the training set's class indices; raise for an unseen label."""
+    # An unseen label gets a neighbor's index, which the comparison below reveals.
     classes = np.searchsorted(values, test.labels).clip(max=len(values) - 1)
     if len(bad := np.flatnonzero(values[classes] != test.labels)):
         raise DataError(

@@ -87,6 +87,7 @@ def parse_libsvm_file(path: Path, *, first_index: int, n_features: int | None) -
     lines, labels, counts, indices, values = map(np.concatenate, zip(*parts, strict=True))
     if not len(lines):
         raise DataError(f"{path}: holds no example")
+    # A file without any entry still gets one column.
     width = n_features or max(1, int(indices.max(initial=-1)) + 1)
     return LibsvmFile(path, CsrMatrix(np.cumsum(counts), indices, values), labels, lines, width)
 
@@ -126,7 +127,7 @@ def _parse_lines(
     flat = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
     entries = np.array(counts, np.int64)
     before = np.cumsum(entries) - entries  # the number of entries in all earlier lines
-    label_at = 2 * before + np.arange(len(entries))
+    label_at = 2 * before + np.arange(len(entries))  # two numbers per entry, and one per label
     labels = flat[label_at]
     pairs = np.delete(flat, label_at).reshape(-1, 2)
     indices = pairs[:, 0]
@@ -151,7 +152,7 @@ def _parse_lines(
         if bad.any():
             entry = int(np.argmax(bad))
             row = int(np.searchsorted(before, entry, side="right")) - 1
-            pair = texts[row].split()[1 + entry - before[row]]
+            pair = texts[row].split()[1 + entry - before[row]]  # word 0 is the label
             index = _shorten_for_message(pair.partition(b":")[0])
             raise DataError(f"{path}: line {numbers[row]}: index {index}{reason}")
     columns = (indices - first_index).astype(np.int32)

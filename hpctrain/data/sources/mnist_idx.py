@@ -49,14 +49,15 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
     counts: dict[str, int] = {}
     image_shapes: dict[str, tuple[int, ...]] = {}
     for split, limit in (("train", config.limit_train), ("test", config.limit_test)):
-        images = _read_shape_from_header(paths[f"{split}_images"], (3, 4))
-        labels = _read_shape_from_header(paths[f"{split}_labels"], (1,))
+        images = _read_shape_from_header(paths[f"{split}_images"], dimensions=(3, 4))
+        labels = _read_shape_from_header(paths[f"{split}_labels"], dimensions=(1,))
         if images[0] != labels[0]:
             raise DataError(
                 f"{paths[f'{split}_images']} has {images[0]} images, "
                 f"{paths[f'{split}_labels']} {labels[0]} labels; the numbers must be equal, "
                 "so check that both files belong to the same dataset"
             )
+        # Images without a channel axis, (n, height, width), get one channel.
         image = (1, *images[1:]) if len(images) == 3 else images[1:]
         counts[split] = images[0]
         count = base.cap_sample_count(images[0], limit)
@@ -84,8 +85,9 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
 
 def _check_label_range(config: Idx, path: Path, labels: np.ndarray) -> None:
     if len(bad := np.flatnonzero(labels >= config.classes)):
+        offset = 8 + bad[0]  # the header of a label file has 8 bytes
         raise DataError(
-            f"{path}: label {labels[bad[0]]} of record {bad[0]} (byte {8 + bad[0]}) is not in "
+            f"{path}: label {labels[bad[0]]} of record {bad[0]} (byte {offset}) is not in "
             f"0..{config.classes - 1}; set data.classes, or fetch the file again"
         )
 
@@ -114,7 +116,7 @@ def _read_shape_from_header(path: Path, dimensions: tuple[int, ...]) -> tuple[in
     with DecompressingReader(path) as stream:
         shape = _read_header(stream, dimensions)
     plain_size = None if is_compressed(path) else path.stat().st_size
-    header_bytes = 4 + 4 * len(shape)
+    header_bytes = 4 + 4 * len(shape)  # the magic number, and a size for each dimension
     expected = header_bytes + math.prod(shape)
     if plain_size is not None and plain_size != expected:
         raise DataError(
@@ -130,7 +132,7 @@ def _read_records(path: Path, target: np.ndarray, total: int) -> None:
     If all `total` records are read, it also checks that the file ends there.
     """
     with DecompressingReader(path) as stream:
-        _read_header(stream, (1, 3, 4))
+        _read_header(stream, dimensions=(1, 3, 4))
         stream.read_into(target, f"record {len(target) - 1}")
         if len(target) == total:
             stream.check_at_end_of_file(f"its last record ({total - 1})")

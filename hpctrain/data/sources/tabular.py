@@ -49,6 +49,7 @@ _TEST_FRACTION = 0.2
 _NAMELESS = r"Unnamed: \d.*"
 """Matches the name that pandas gives to an unnamed column, such as a row index."""
 _DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}")
+# Matches a number such as "$5" or "5 kg". The groups are the text before it and after it.
 _WITH_UNIT = re.compile(r"[-+]?([^\d.,+#-]{0,8})[-+]?\d[\d.,' \xa0]*(\D{0,8})")
 _LETTER = r"[^\W\d_]"
 _CODE = r"\w[\w./ -]*"
@@ -301,7 +302,9 @@ def _read_dataframe(path: Path, config: NamedColumns, text_columns: Collection[s
         except ImportError:
             raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
         except TypeError as error:
-            raise ConfigError(f"data.options are those of pandas.read_parquet: {error}") from None
+            raise ConfigError(
+                f"data.options were rejected by pandas.read_parquet: {error}"
+            ) from None
         except (ValueError, OSError, NotImplementedError) as error:
             raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
         if all(frame.index.names):  # other programs see a named index as a column
@@ -397,8 +400,9 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     for name in text_columns:
         lengths = _cell_text_lengths(files["train"], data[name])
         if lengths.max() > MAX_CELL_CHARACTERS:
+            split, _ = lengths.idxmax()  # rows are indexed by (split, number)
             raise DataError(
-                f"{files[lengths.idxmax()[0]]}: a cell of {name} is longer than "
+                f"{files[split]}: a cell of {name} is longer than "
                 f"{MAX_CELL_CHARACTERS:,} characters, the limit; check its quotes, or add the "
                 "column to data.leave_out"
             )
@@ -418,12 +422,14 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
         hint = f"; {_NA_WORDS}"
     if config.drop_empty:
         return data[~rows], f"dropped {rows.sum():,} of {len(data):,} rows for {causes}{hint}"
+    # A first row of units has empty cells, and makes pandas read every column as text.
     if rows.iloc[0] and rows.sum() == 1 and len(text_columns) == len(data.columns):
         hint = f"; {_UNITS_ROW}{hint}"
-    name = unusable.any().idxmax()
-    column = "" if name in config.targets else f', data.leave_out = ["{name}"] a column'
+    split, _ = rows.idxmax()  # the first unusable row
+    name = unusable.any().idxmax()  # the first column with an unusable cell
+    column = "" if name in config.targets else f', and data.leave_out = ["{name}"] drops a column'
     raise DataError(
-        f"{files[rows.idxmax()[0]]}: {causes}, of {len(data):,} rows. data.drop_empty = true "
+        f"{files[split]}: {causes}, of {len(data):,} rows. data.drop_empty = true "
         f"leaves out such rows{column}{hint}"
     )
 
@@ -438,7 +444,7 @@ def _cell_text_lengths(path: Path, column: Any) -> Any:
             return column.astype(str).str.strip().str.len()
     raise DataError(
         f"{path}: {column.name} holds lists or binary data, not a number or a text in each row; "
-        f'data.leave_out = ["{column.name}"] takes the other columns'
+        f'data.leave_out = ["{column.name}"] drops this column'
     )
 
 
@@ -470,8 +476,9 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
     limit = MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
     if (sizes := np.abs(numbers.to_numpy())).max() > limit:
         row = sizes.argmax()
+        split, _ = numbers.index[row]
         raise DataError(
-            f"{files[numbers.index[row][0]]}: {name} holds {numbers.iloc[row]:g}, and the limit is "
+            f"{files[split]}: {name} holds {numbers.iloc[row]:g}, and the limit is "
             f"{limit:.2g}; correct the value, or use a larger unit"
         )
     return numbers
@@ -499,16 +506,18 @@ def _raise_mixed_type_column(
         odd = max(texts[~is_number].unique(), key=len)
         hint = number_format_hint(odd)
         if is_few and is_number.any() and hint.startswith("Remove"):
-            hint = ""  # 2A is probably a code, which that would merge with 2
+            hint = ""  # 2A is probably a code, and removing the "unit" A would merge it with 2
         may_be_code = is_few or bool(is_number.any() and is_word.any())
         if may_be_code:
             hint = codes_hint + hint
         problem = f"which is not a number. {hint}"
+        # Only the first row is no number, and no number format explains it.
         if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
-        problem += f'data.leave_out = ["{name}"] takes the other columns'
-    file = files[(texts == odd).idxmax()[0]]
+        problem += f'data.leave_out = ["{name}"] drops this column'
+    split, _ = (texts == odd).idxmax()  # the first row with that text
+    file = files[split]
     raise DataError(f'{file}: {name} holds "{odd[:40]}", {problem.rstrip("; ")}')
 
 
@@ -530,6 +539,7 @@ def number_format_hint(odd: str) -> str:
         return "Write it with the digits 0 to 9; "
     if re.search(r"\d[\xa0\u202f\u2019]\d{3}", odd):  # pandas takes only ASCII for `thousands`
         return "Save the numbers without the separator between thousands; "
+    # Anything but digits with separators between them has a unit, or stands for an empty cell.
     if not re.fullmatch(r"[-+]?\d+[.,' ][\d.,' ]*", odd):
         if match := _WITH_UNIT.fullmatch(odd):
             prefix, suffix = match.groups()
@@ -539,6 +549,7 @@ def number_format_hint(odd: str) -> str:
     marks = re.findall(r"\D", odd.lstrip("-+"))
     thousands = f'thousands = "{marks[0]}"'
     decimal = f'decimal = "{marks[-1]}"'
+    # The cases are 1,234.5 or 1,234,567; then 1.234,5; and then 1,5 or the ambiguous 1,234.
     if marks[-1] == "." or marks.count(marks[-1]) > 1:
         options = f"{{ {thousands} }}"
     elif len(marks) > 1:
@@ -568,6 +579,7 @@ def _encode_targets(
     if text or config.classes:
         has_classes = True
     else:
+        # Classes are a few whole numbers, with at least four rows each on average.
         is_few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4)
         has_classes = bool(is_few and (distinct % 1 == 0).all())
     default_task = "classification" if len(columns) == 1 and has_classes else "regression"
@@ -601,7 +613,7 @@ def _encode_targets(
         if new := [name for name in names if name not in indices]:
             raise DataError(
                 f"{path}: {columns[0].name} holds {new[0][:40]}, and data.classes are "
-                f"{', '.join(config.classes)[:80]}"
+                f"{', '.join(config.classes)[:80]}; add the missing class to that list"
             )
         classes = np.array([indices[name] for name in names])[classes]
         names = config.classes
@@ -651,7 +663,8 @@ def _standardize_columns(
         train_ND = values_ND[train]
         mean_D = train_ND.mean(0)
         std_D = train_ND.std(0)
-        std_D[train_ND.min(0) == train_ND.max(0)] = 1.0  # which rounding may have made 1e-17
+        # Constant columns are found by their range, because rounding may give a std of 1e-17.
+        std_D[train_ND.min(0) == train_ND.max(0)] = 1.0
     if len(mean_D) != values_ND.shape[1]:
         raise ConfigError(
             f"data.{prefix}mean has {len(mean_D)} values for {values_ND.shape[1]} columns; give "

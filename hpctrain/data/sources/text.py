@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 _TEST_FRACTION = 0.1
 """Held out when neither `test` nor `test_fraction` is given."""
 _CHECKED_AT_START = 1 << 20
+"""The number of token ids that are compared with the vocabulary before training."""
 
 
 def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
@@ -92,7 +93,7 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     train = _open_text_file(config, paths["train"], tokenizer)
     test = _open_text_file(config, paths["test"], tokenizer) if config.test else None
     parts = _split_tokens(config, train, test)
-    n_tokens = 256
+    n_tokens = 256  # for bytes; characters and a tokenizer set their own number below
     vocabulary = None
     valid = parts["test"]
     file = valid.file
@@ -193,7 +194,7 @@ def _token_range(config: Text, split: str, file: _TextFile, start: int, stop: in
     if stop - start < least:
         unit = "token" if config.tokenizer or config.has_token_ids else config.tokens
         raise DataError(
-            f"{file.path}: {stop - start} {unit}s for the {split} part; one window with "
+            f"{file.path}: has only {stop - start} {unit}s for the {split} part; one window with "
             f"data.context = {config.context} needs {least}. Use a longer text or a shorter "
             "context"
         )

@@ -47,6 +47,7 @@ class ChunkedTextCorpus:
         with DecompressingReader(path) as stream:
             corpus = cls(path, by_character, list(stream.iter_chunks()))
         if corpus.chunks:
+            # This also rejects UTF-16. A text that is read by bytes keeps its byte-order mark.
             plain = strip_bom(path, corpus.chunks[0])
             corpus.chunks[0] = plain if by_character else corpus.chunks[0]
         present = np.zeros(_CODE_POINTS if by_character else 0, bool)
@@ -87,7 +88,7 @@ class ChunkedTextCorpus:
         decoder = codecs.getincrementaldecoder("utf-8")()
         offset = 0
         for chunk in chunks:
-            pending = len(decoder.getstate()[0])
+            pending = len(decoder.getstate()[0])  # the bytes of an unfinished character
             if not self.by_character or (pending == 0 and chunk.isascii()):
                 yield np.frombuffer(chunk, np.uint8)
             else:
@@ -97,7 +98,7 @@ class ChunkedTextCorpus:
                     raise self._invalid_utf8_error(offset - pending + error.start) from error
                 yield np.frombuffer(text.encode("utf-32-le"), np.uint32)
             offset += len(chunk)
-        if decoder.getstate()[0]:
+        if decoder.getstate()[0]:  # the file ends inside a character
             raise self._invalid_utf8_error(offset - len(decoder.getstate()[0]))
 
     def _invalid_utf8_error(self, offset: int) -> DataError:
@@ -183,7 +184,7 @@ class TokenWindowDataset:
         for row, start in enumerate(starts_B.tolist()):
             filled = 0
             for piece in self.tokens.iter_pieces(start, start + length):
-                self.check_ids(piece, piece)
+                self.check_ids(piece, source=piece)
                 tokens_BT[row, filled : filled + len(piece)] = piece
                 filled += len(piece)
         return tokens_BT

@@ -88,6 +88,7 @@ def looks_like_token_ids(path: Path) -> bool:
     sample = read_spread_blocks(path, _CHECKED_BLOCKS)
     if int.from_bytes(sample[:4], "little") in _HEADER_DTYPES:
         return True
+    # The low and the high byte of each id, if these were uint16.
     low_N, high_N = _view_as(sample, 2).view(np.uint8).reshape(-1, 2).T
     if not _CONTROL_BYTE.search(sample) or len(np.unique(low_N)) < _MIN_EVIDENCE:
         return False
@@ -106,10 +107,15 @@ def _open_npy_file(path: Path, dtype: str) -> MappedTokenFile:
             ) from None
         raise DataError(f"{path}: cannot be read as an array: {error}") from None
     is_alike = array.dtype.kind in "iu" and array.dtype.itemsize == np.dtype(dtype).itemsize
-    if not (is_alike and array.flags.c_contiguous):
+    if not is_alike:
         raise DataError(
-            f'{path}: holds {array.dtype}, and data.tokens = "{dtype}" needs integers of that '
-            f'size in row order; correct the key, or save array.astype("{dtype}", order="C")'
+            f'{path}: holds {array.dtype}, which does not match data.tokens = "{dtype}"; correct '
+            f'data.tokens, or save array.astype("{dtype}", order="C")'
+        )
+    if not array.flags.c_contiguous:
+        raise DataError(
+            f"{path}: is stored column by column (Fortran order), but token ids are read row by "
+            f'row; save array.astype("{dtype}", order="C")'
         )
     if surplus := path.stat().st_size - array.offset - array.nbytes:
         raise DataError(
@@ -117,6 +123,7 @@ def _open_npy_file(path: Path, dtype: str) -> MappedTokenFile:
             "announces, as if several arrays were saved to it; join them with numpy.concatenate, "
             "and save one array"
         )
+    # Signed ids are read as unsigned, so a negative one appears as a very large id.
     return MappedTokenFile(path, array.size, array.dtype.str.replace("i", "u"), array.offset)
 
 
@@ -133,7 +140,7 @@ def _check_count_in_header(path: Path, announced: int, count: int) -> None:
         )
     raise DataError(
         f"{problem}, as if shards were joined with their headers; name the shards with a pattern "
-        'such as "ids*.bin", or join them without, by '
+        'such as "ids*.bin", or join them without their headers, by '
         f"{without_header} >> ids.bin for each shard"
     )
 

@@ -56,6 +56,7 @@ class TokenShards:
 
     def __init__(self, files: Sequence[MappedTokenFile], start: int, stop: int) -> None:
         self._files = files
+        # The position of each file's first token, counted from `start`, so it may be negative.
         self._starts = list(accumulate((file.count for file in files), initial=-start))
         self._length = stop - start
         self._map_file = lru_cache(_MAX_OPEN_SHARDS)(_map_token_file)

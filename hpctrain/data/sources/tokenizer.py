@@ -95,6 +95,7 @@ def _iter_text_chunks(path: Path) -> Iterator[str]:
             try:
                 text = rest + decoder.decode(block, final=not following)
             except UnicodeDecodeError as error:
+                # `error.object` holds the decoder's input, which ends where `following` begins.
                 offset = stream.offset - len(following) - len(error.object) + error.start
                 raise DataError(
                     f"{path}: not UTF-8 at byte {offset} of the text; convert the file, for "

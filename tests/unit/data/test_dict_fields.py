@@ -111,7 +111,7 @@ def test_scalar_fields_form_a_vector_and_mixed_fields_a_dictionary():
 def test_two_named_splits_become_train_and_test_but_three_are_refused():
     sets = data("two")
     assert (len(sets.train), len(sets.test)) == (N, N)
-    with pytest.raises(ConfigError, match=r'of train, validation, test; .* found\["validation"\]'):
+    with pytest.raises(ConfigError, match=r'of train, validation, test; .* splits\["validation"\]'):
         data("three")
 
 

@@ -97,7 +97,7 @@ def test_deleted_files_are_removed_from_the_staged_copy(tmp_path):
             "cat", "cat/.staging-copied", "cat/2.png", "dog", "dog/1.png", "empty",
         ]  # fmt: skip
     assert (near / "notes.txt").exists()
-    with pytest.raises(ConfigError, match="which would hold its own copy"):
+    with pytest.raises(ConfigError, match="would be copied into themselves"):
         on_two_nodes(source.model_copy(update={"stage": str(photos / "near")}))
 
 

@@ -180,7 +180,7 @@ MISFITS = [
     ({"kind": "logistic"}, TEXT, "gpt"),
     ({"kind": "gpt"}, CIFAR, "cnn, logistic, mlp, resnet20"),
     ({"kind": "resnet20"}, VECTOR2, "logistic, mlp;"),
-    ({"kind": "cnn", "channels": [2] * 4}, DIGITS, "fewer channels"),
+    ({"kind": "cnn", "channels": [2] * 4}, DIGITS, "Remove entries from the list"),
     ({"kind": "resnet20"}, Spec("classification", (3, 7, 9), "float32", 2), "8x8"),
     ({"kind": "cnn"}, LABEL_MAPS, "Models that fit: unet;"),
     ({"kind": "unet"}, DIGITS, r"cnn, logistic.* on the same grid\.$"),
