@@ -69,6 +69,7 @@ def calibrate(
             "or one of its checkpoints"
         )
     loaded = load_run_config(run, set_ or [])
+    # A single rank needs an extra backward pass to measure the noise, which "auto" avoids.
     is_alone = (detect_launcher_from_env().size or 1) == 1
     if is_alone and loaded.run.batch.measure == "auto" and not loaded.run.is_asynchronous:
         loaded = load_config(run / "config.toml", [*(set_ or []), "batch.measure=on"])

@@ -50,7 +50,8 @@ def check(
         unread = check_csv_and_libsvm_files(loaded.run.data)
     if not missing and isinstance(loaded.run.data, ArrayFiles):
         factory, arguments = loaded.run.data.get_dataset_factory()
-        factory(*arguments)
+        factory(*arguments)  # opening the files validates them
+    # A kind such as "module:function" is the user's own code.
     unchecked = [kind for kind in (loaded.run.data.kind, loaded.run.model.kind) if ":" in kind]
     verdict = "valid, but its data are missing" if missing else "good"
     kinds = f"{loaded.run.data.kind}, {loaded.run.model.kind}, {loaded.run.exchange.kind}"

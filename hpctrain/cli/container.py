@@ -90,7 +90,7 @@ def build(
     if bad := [argument for argument in build_arg or [] if "=" not in argument]:
         raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME=none for no value).")
     if not os.access(out.absolute().parent, os.W_OK):
-        raise UsageError(f"{out}: its folder is missing or read-only. Give another place.")
+        raise UsageError(f"{out}: its folder is missing or read-only. Give another path.")
     files = definitions.find_container_build_context(source)
     # The build runs in another folder, so relative paths of the host are made absolute.
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]

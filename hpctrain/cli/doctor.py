@@ -49,7 +49,9 @@ def doctor(
         return report.exit_code
 
     unmute_stderr_on_all_ranks()
-    raise typer.Exit(run_cluster_diagnostics(out, show, with_launcher=mpi or None, limit_s=limit_s))
+    with_launcher = True if mpi else None  # None: detect it
+    code = run_cluster_diagnostics(out, show, with_launcher=with_launcher, limit_s=limit_s)
+    raise typer.Exit(code)
 
 
 def topology(

@@ -74,6 +74,7 @@ def data(
         if path := find_verified_download(file, search.folders):
             print_escaped(f"{path}: already there, checksum correct", flush=True)
             continue
+        # Downloads go into the first folder of the search path.
         destination = DataSearchPath(search.folders[:1], search.chosen_by)
         replaces = destination.first_existing_path([file.path])
         with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:

@@ -31,12 +31,13 @@ def export(
     from hpctrain.runs.status_text import read_last_step
 
     checkpoint = manifest.find_checkpoint_at_path(run)
-    run_folder = checkpoint.path.parent.parent
+    run_folder = checkpoint.path.parent.parent  # above checkpoints/
     pretrained = has_hf_config(run_folder)
+    names_run = checkpoint.path != run  # False if the argument is the checkpoint itself
     if out is None:
         # The export of a named checkpoint must not replace that of the run's final model.
         step_file = f"model-{checkpoint.path.name}.safetensors"
-        out = run_folder / (MODEL_FILE if checkpoint.path != run else step_file)
+        out = run_folder / (MODEL_FILE if names_run else step_file)
     elif pretrained and out.suffix != ".safetensors":
         out /= MODEL_FILE
     as_folder = pretrained and out.name == MODEL_FILE
@@ -55,7 +56,7 @@ def export(
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
     print_escaped(f"{out}: the model after step {checkpoint.step:,}")
-    if checkpoint.path != run and (final_step := read_last_step(run_folder)) > checkpoint.step:
+    if names_run and (final_step := read_last_step(run_folder)) > checkpoint.step:
         print_to_stderr(
             f"warning: the run reached step {final_step:,}, but its newest good checkpoint "
             f"is of step {checkpoint.step:,}: the exported model lacks the steps in between"

@@ -22,8 +22,10 @@ class SectionedHelpCommand(TyperCommand):
             heading = getattr(param, "rich_help_panel", "") or default
             if row := param.get_help_record(ctx):
                 sections.setdefault(heading, []).append(row)
+        # The options without a heading move to the end.
         options = sections.pop("Options")
-        sections["Other options" if len(sections) > 1 else "Options"] = options
+        has_headings = len(sections) > 1  # besides "Arguments"
+        sections["Other options" if has_headings else "Options"] = options
         _write_help_sections(formatter, sections)
 
 

@@ -191,6 +191,7 @@ def run_command_line(arguments: list[str]) -> int:
         mute_output()
     first = arguments[0] if arguments else ""
     if first == "help":
+        # `hpctrain help [COMMAND]` means `hpctrain [COMMAND] --help`.
         arguments = [*arguments[1:2], "--help"]
         first = arguments[0]
     is_global = _COMPLETION_ENV_VAR in os.environ or first in _GLOBAL_OPTIONS
@@ -226,6 +227,7 @@ def run_command_line(arguments: list[str]) -> int:
         _report_startup_error(rank, add_locale_advice(str(error)))
         return code
     except BrokenPipeError:
+        # The reader has gone, as with `| head`. Python's flush at exit must not fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_COMPLETE
     except Exception as error:

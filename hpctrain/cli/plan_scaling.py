@@ -107,10 +107,11 @@ def plan(
     counts = _parse_positive_ints("--nodes", nodes)
     batches = _parse_positive_ints("--batch", batch)
     if optimizer.lower() not in ("", *OPTIMIZERS):
-        raise UsageError(f"--optimizer {optimizer}: write {', '.join(OPTIMIZERS)}")
+        known = ", ".join(OPTIMIZERS)
+        raise UsageError(f"--optimizer {optimizer}: unknown optimizer; choose one of {known}")
     if gpus_per_node and ranks_per_node not in (None, gpus_per_node):
         raise UsageError("each GPU has one rank: give --gpus-per-node without --ranks-per-node")
-    if not math.isfinite((noise or 0) + (overlap or 0)):
+    if not math.isfinite(noise or 0) or not math.isfinite(overlap or 0):
         raise UsageError("--noise and --overlap must be finite numbers")
     _check_job_size(counts[-1], gpus_per_node or ranks_per_node or 1)
     inputs = Inputs()
@@ -138,7 +139,7 @@ def plan(
     for count in counts:
         ranks = count * work.ranks_per_node
         for size in batches or [work.batch]:
-            if 0 < size < ranks:
+            if 0 < size < ranks:  # 0 is an unknown batch size
                 print_to_stderr(f"{count} nodes: a batch of {size} is less than {ranks} ranks")
     if json_:
         print_escaped(table.forecasts_to_json(results, work, inputs.origins))
@@ -173,7 +174,10 @@ def _find_network(
         profile = load_site_profile(site)
         if not link and not report:
             if not profile.link:
-                raise UsageError(f'--site {site}: has no link; add link = "25gbit", or give --link')
+                raise UsageError(
+                    f"--site {site}: the profile has no link bandwidth; add one, such as "
+                    'link = "25gbit", or give --link'
+                )
             link = profile.link
             origins["link"] = "from the site profile"
         if not uplink:
@@ -188,6 +192,7 @@ def _find_network(
         if found is None:
             found = measured
             origins["link"] = "measured"
+    # A link may name its latency after a comma, as in "25gbit,2us".
     origins["latency"] = "assumed" if link and "," not in link else origins["link"]
     if not uplink:
         return network.Network(found) if found else None
@@ -228,7 +233,9 @@ def _parse_count(text: str) -> int | None:
     count = float(match[1]) * _SUFFIXES[match[2]] if match else 0
     lacks_suffix = count < 1000 and count % 1 != 0  # such as 1.3 for 1.3B
     if lacks_suffix or not 1 <= count <= 1e15:
-        raise UsageError(f"--parameters {text}: give their number, as in 1.3e9, 124M or 7B")
+        raise UsageError(
+            f"--parameters {text}: give the number of parameters, as in 1.3e9, 124M or 7B"
+        )
     return round(count)
 
 
@@ -240,7 +247,7 @@ def _parse_step_time(text: str) -> float | None:
     is_ms = plain.endswith("ms")
     seconds = parse_duration_option("--step-time", plain.removesuffix("ms"))
     if not seconds:
-        raise UsageError(f"--step-time {text}: give more than 0, as in 0.5s or 80ms")
+        raise UsageError(f"--step-time {text}: give more than 0 seconds, as in 0.5s or 80ms")
     return seconds / 1000 if is_ms else seconds
 
 

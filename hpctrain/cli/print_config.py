@@ -78,7 +78,9 @@ def _format_example_list(*, lists_all: bool) -> str:
     if lists_all:
         for name, path in paths.items():
             if name not in STARTING_POINTS and name not in UNLISTED_EXAMPLES:
-                purposes[name] = shorten(describe_example_config(path), 78, placeholder=" ...")
+                purposes[name] = shorten(
+                    describe_example_config(path), width=78, placeholder=" ..."
+                )
         others = f"superseded by full: {', '.join(UNLISTED_EXAMPLES)}"
     else:
         others = f"{len(paths) - len(purposes)} more: hpctrain config --example all"

@@ -38,7 +38,7 @@ def publish(
     from hpctrain.errors import UsageError
 
     if to not in trackers.TRACKERS:
-        raise UsageError(f"--to {to}: write mlflow or wandb")
+        raise UsageError(f"--to {to}: unknown experiment tracker; write mlflow or wandb")
     connect = partial(trackers.connect_tracker, to, url, project)
     if every:
         trackers.upload_until_run_ends(run, to, connect, every, print_escaped)

@@ -54,7 +54,7 @@ def report(
     import sys
 
     from hpctrain.analysis.report import export_rows
-    from hpctrain.analysis.report.html_page import render_html_report as charts
+    from hpctrain.analysis.report.html_page import render_html_report
     from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
     from hpctrain.analysis.report.run_history import load_run_histories
     from hpctrain.errors import UsageError, WriteError
@@ -83,7 +83,8 @@ def report(
         text = export_rows.rows_to_csv(rows) if kind == ".csv" else export_rows.rows_to_json(rows)
         summary = f"rows  {target}  ({len(rows):,}; pandas.read_{kind[1:]} opens it)"
     else:
-        text = charts(histories, [_read_config_text(folder) for folder in folders], by)
+        configs = [_read_config_text(folder) for folder in folders]
+        text = render_html_report(histories, configs, by)
         summary = f"page  {target}  ({format_bytes(len(text.encode()))}; opens in any browser)"
     try:
         target.write_text(text, "utf-8")

@@ -60,7 +60,7 @@ def _make_typer_parameter(spec: SubmitOptionSpec) -> Parameter:
         text = f"{text} Default: {spec.default}.".strip()
     names = [spec.flag, *option.aliases.split()]
     if spec.value_type is bool:
-        names = ["/".join(names)]
+        names = ["/".join(names)]  # typer's notation for a pair: --freeze/--no-freeze
     metavar = option.metavar or {int: "N", str: "NAME", Path: "DIR"}.get(spec.value_type)
     heading = _HEADINGS.get(spec.name)
     info = typer.Option(

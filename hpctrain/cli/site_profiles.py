@@ -89,10 +89,12 @@ def _run_cluster_test_job(profile: Path, resources: SubmitRequest) -> None:
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:
-        raise typer.Exit(130) from None
+        raise typer.Exit(130) from None  # 128 + SIGINT, as a shell reports Ctrl-C
     log = site_wizard.read_job_output(job)
     print_escaped(f"\n{log}")
     if code := site_wizard.parse_job_log_exit_code(log):
-        raise BackendError(f"the job ended with {code}: correct {profile}, and call this again")
+        raise BackendError(
+            f"the test job ended with exit code {code}: correct {profile}, and try again"
+        )
     if code is None:
         raise BackendError(f"the job logged no exit code in {folder}/: the scheduler may say why")

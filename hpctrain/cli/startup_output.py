@@ -30,4 +30,5 @@ def print_to_real_stderr(rank: int, message: str) -> None:
     """
     if rank > 0:
         message = f"[rank {rank} {socket.gethostname()}] {message}"
-    print_escaped(f"hpctrain: {message}", file=_original_streams[1], flush=True)
+    _, stderr = _original_streams
+    print_escaped(f"hpctrain: {message}", file=stderr, flush=True)

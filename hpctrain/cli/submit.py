@@ -45,6 +45,7 @@ def submit(
     from hpctrain.launch.job_request import build_job_from_request
     from hpctrain.runs.schedulers.registry import SCHEDULERS
 
+    # main.py puts the words after `--` into `context.obj`, which is None without a `--`.
     if context.obj == []:
         raise UsageError("give the program after --: hpctrain submit ... -- python train.py")
 

@@ -77,7 +77,8 @@ def _suggest_option(option: str, argv: Sequence[str], close_matches: Sequence[st
     if name in LAUNCHER_KEYS or option in ("-n", "-np"):
         return f"the number of ranks before the program: mpirun -n 4 hpctrain {argv[0]}"
     if len(name) > 1 and (key := suggest_config_key((name,), Run, {})):
-        return f"--set {'.'.join(map(str, key[0]))}={value}"
+        key_path, _ = key
+        return f"--set {'.'.join(map(str, key_path))}={value}"
     if close_matches := [match for match in close_matches if match != "--help"]:
         return " or ".join(sorted(close_matches))
     if is_submit:
@@ -89,6 +90,7 @@ def _suggest_for_extra_arguments(argv: Sequence[str]) -> str:
     """Guess what unexpected positional arguments were meant to be, and return a hint."""
     if argv[0] == "submit":
         return ". A training script goes after --: hpctrain submit ... -- python train.py"
+    # Maps each argument to the one before it.
     previous = dict(zip(argv[1:], argv, strict=False))
     for argument in argv[1:]:
         if "=" in argument and not argument.startswith("-") and previous[argument] != "--set":

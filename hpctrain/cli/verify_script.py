@@ -10,6 +10,7 @@ import typer
 from hpctrain.cli.arguments import Json
 from hpctrain.cli.console_output import make_rich_console, print_escaped
 from hpctrain.cli.shared_options import MAX_LOCAL_RANKS
+from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, UsageError
 from hpctrain.launch.submit_options import MAX_COUNT
 
 if TYPE_CHECKING:
@@ -53,7 +54,6 @@ def verify(
 
     Example: hpctrain verify -- python train.py --lr 0.1
     """
-    from hpctrain.errors import UsageError
     from hpctrain.transport.launcher_env import detect_launcher_from_env
     from hpctrain.units import parse_duration_option
     from hpctrain.verify.run_verification import verify_script as run
@@ -81,10 +81,15 @@ def _print_verification_report(report: VerificationReport) -> None:
     comparison = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
     console.print(f"{report.command}: {comparison}\n", markup=False)
     print_check_results(report.findings, console)
+    # A finding holds the script's output or traceback under the key "said".
     outputs = [finding.values["said"] for finding in report.findings if "said" in finding.values]
     if outputs and outputs[-1]:
         console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)
-    verdicts = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
+    verdicts = {
+        EXIT_COMPLETE: "the same",
+        EXIT_DATA: "they differ",
+        EXIT_BACKEND: "the script cannot be followed",
+    }
     has_notes = not report.exit_code and any(finding.level == "note" for finding in report.findings)
     verdict = verdicts[report.exit_code]
     if has_notes:

@@ -10,6 +10,9 @@ from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.shared_options import MAX_INTERVAL_S
 
+_MIN_CURVE_COLUMNS = 10
+_MAX_CURVE_COLUMNS = 60
+_LABEL_COLUMNS = 30  # the text on both sides of the loss curve
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
 
@@ -34,7 +37,8 @@ def watch(
     clear = _CLEAR_SCREEN if sys.stdout.isatty() and not once else ""
     previous = ""
     while True:
-        width = max(10, min(60, shutil.get_terminal_size().columns - 30))
+        free_columns = shutil.get_terminal_size().columns - _LABEL_COLUMNS
+        width = max(_MIN_CURVE_COLUMNS, min(_MAX_CURVE_COLUMNS, free_columns))
         text, active = render_live_status_screen(run, width=width)
         if clear or text != previous:
             print(clear, end="")

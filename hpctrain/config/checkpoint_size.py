@@ -58,19 +58,21 @@ def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) 
     """Return the (vectors, copies) of the model, the optimizer and the gradient exchange."""
     exchange = run.exchange
     optimizer = run.optimiser
-    moments = 2
+    moments = 2  # as Adam keeps
     if isinstance(optimizer, Sgd):
         moments = 1 if optimizer.momentum > 0 else 0
     n_ranks = len(replica_of)
     n_replicas = len(set(replica_of))
+    # A node counts once for each replica that has ranks on it.
     n_nodes = len(set(zip(replica_of, node_of, strict=True)))
     n_weight_vectors = 2 if run.train.average else 1
     weights = (n_weight_vectors, n_replicas)
-    if n_ranks == n_replicas:
+    if n_ranks == n_replicas:  # replicas of one rank exchange no gradients
         return [weights, (moments, n_replicas)]
     residuals = exchange.count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
+    # A delayed exchange holds one pending gradient for each step of its delay.
     if not residuals:
         return [weights, (moments + exchange.steps_late, n_replicas)]
     if exchange.keeps_moments(optimizer):
-        return [weights, (1 + moments, residuals)]
+        return [weights, (1 + moments, residuals)]  # each residual has its own moments
     return [weights, (moments + exchange.steps_late, n_replicas), (1, residuals)]

@@ -36,6 +36,7 @@ def to_toml_types(value: Any, key: str = "") -> Any:
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     in_args = ".args." in key
+    # Scalars of NumPy and torch become numbers. Arrays become lists, except in a function's args.
     if getattr(value, "ndim", None) == 0 or (hasattr(value, "tolist") and not in_args):
         return value.tolist()
     if f"{type(value).__module__}.{type(value).__name__}" in ("torch.dtype", "torch.device"):
@@ -68,9 +69,10 @@ def _import_path_of(value: Any, key: str) -> str:
         return f"{_import_path_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
-    if _callable_name(value) == name:
+    if _callable_name(value) == name:  # it was defined at the top level of its module
         problem = f"{key} is an earlier {name}, which has been replaced since"
-        raise ConfigError(f"{_LABEL}: {problem}: make the dictionary again")
+        remedy = "create the dictionary again, so that it holds the new one"
+        raise ConfigError(f"{_LABEL}: {problem} by another definition of that name; {remedy}")
     raise ConfigError(
         f"{_LABEL}: {key} is {_callable_name(value)}. A run saves the name of its function, to "
         "import it again on resume: define it with def, outside of other functions and classes; "

@@ -61,7 +61,8 @@ def format_validation_errors(
             overflow = [f"{label}: has more mistakes; only the first {len(by_path)} are listed"]
             break
         first = by_path.setdefault(path, entry)
-        if first is not entry and entry["type"] == "string_pattern_mismatch":  # a custom function
+        if first is not entry and entry["type"] == "string_pattern_mismatch":
+            # The key takes fixed names or a custom function, so both errors become one.
             first["ctx"]["expected"] += ", package.module:function"
     # A key under another program's name is one mistake, not a missing and an unknown key.
     suggested: set[KeyPath] = set()
@@ -147,7 +148,8 @@ def _respell_as_import_path(name: str) -> str:
     spelling = re.sub(r"\.py:+|:+", ":", name.removesuffix("()"))
     if ":" not in spelling:
         parts = spelling.split(".")
-        classes = [n for n, part in enumerate(parts) if n and part[:1].isupper()]
+        # The colon goes before the first class name, or else before the last part.
+        classes = [n for n, part in enumerate(parts) if n > 0 and part[:1].isupper()]
         split = classes[0] if classes else -1
         spelling = f"{'.'.join(parts[:split])}:{'.'.join(parts[split:])}"
     return spelling if re.fullmatch(IMPORT_PATH_RE, spelling) and not name.endswith(".py") else ""
@@ -189,6 +191,7 @@ def suggest_config_key(
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
     single = {name: kind for name, kind in kinds.items() if get_origin(kind) is not list}
     sections = [name for name, kind in single.items() if any(_iter_pydantic_models(kind))]
+    # Try the respelled key and its synonym first, and then the same key in other sections.
     named = [(*section, word), (*section, other), tuple(other.split("."))]
     elsewhere = [(word,), *((name, word) for name in sections)]
 
@@ -276,14 +279,16 @@ def resolve_error_location(
     for position, part in enumerate(loc):
         if isinstance(node, str | int | float):
             break  # what follows says how pydantic tried to read it
+        is_section = position < len(loc) - 1  # the last part is the key itself
         path.append(part)
         if isinstance(part, int):  # one of a list of tables, whose models are known
             node = node[part] if isinstance(node, list) and part < len(node) else None
         else:
             node = node.get(part) if isinstance(node, Mapping) else None
-            if position < len(loc) - 1 and owner is not None and part in owner.model_fields:
+            if is_section and owner is not None and part in owner.model_fields:
                 models = list(_iter_pydantic_models(owner.model_fields[part].annotation))
-        if position < len(loc) - 1 and models and not isinstance(node, list):
+        if is_section and models and not isinstance(node, list):
+            # Of the classes that the section allows, its `kind` selects one.
             kind = node.get("kind") if isinstance(node, Mapping) else None
             tag = _CUSTOM_KIND if ":" in str(kind) else kind
             chosen = [m for m in models if _model_discriminator(m) == tag] or models[:1]
@@ -297,6 +302,7 @@ def _model_discriminator(model: ModelType) -> str:
     field = model.model_fields.get("kind")
     if field is None:
         return ""
+    # Only the built-in classes have their name as the field's default.
     return _CUSTOM_KIND if field.is_required() else str(field.default or _CUSTOM_KIND)
 
 

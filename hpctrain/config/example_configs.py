@@ -82,6 +82,7 @@ def render_example_config(name: str) -> str:
     tree, _, _ = merge_config_layers(path)
     blocks = []
     for section in sections:
+        # Find the section in the merged tree. The walk stops at a list, such as [[sync]].
         table: Any = tree
         for part in filter(None, split_config_key(section.name)):
             table = table.get(part) if isinstance(table, dict) else table
@@ -109,7 +110,8 @@ def _read_inherited_sections(path: Path) -> tuple[list[str], list[_TomlSection]]
     inherited = {section.name: section for section in sections}
     for section in file_sections:
         if earlier := inherited.get(section.name):
-            earlier.heading = section.heading if "#" in section.heading else earlier.heading
+            if "#" in section.heading:  # its own comment replaces the inherited one
+                earlier.heading = section.heading
             earlier.keys |= section.keys
         else:
             sections.append(section)
@@ -135,7 +137,8 @@ def _split_toml_sections(lines: list[str]) -> Iterator[_TomlSection]:
             continue  # a comment
         if heading := re.match(r"(\[\[?)([\w.]+)\]", line):
             yield section
-            section = _TomlSection(heading[2], text, repeated=heading[1] == "[[")
+            brackets, name = heading.groups()
+            section = _TomlSection(name, text, repeated=brackets == "[[")
         else:
             section.keys[next(iter(statement))] = text
         pending = []

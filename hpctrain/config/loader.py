@@ -89,6 +89,7 @@ def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> Loa
     pairs = (override.partition("=") for override in overrides)
     raw_values: dict[KeyPath, str] = {split_config_key(key): text.strip() for key, _, text in pairs}
     path = Path(source or "")
+    # env.json marks a run folder.
     is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
     run = validate_config(tree, label, origins, raw_values, is_saved=is_saved)
     return LoadedConfig(run, tree, origins, label, overrides)
@@ -120,7 +121,7 @@ def merge_config_layers(
         if _asks_full_for_replicas(base_file, changes):
             label += ", as the example full-leader because of exchange.scope"
             example = _read_packaged_example("full-leader")
-            if "micro_batch" not in base_file["batch"]:  # a copy from 0.7.0 keeps its passes
+            if "micro_batch" not in base_file["batch"]:  # a copy from 0.7.0 lacks this key
                 del example["batch"]["micro_batch"]
             layers[0] = (label, example)
         layers.append(("--set", changes))
@@ -140,7 +141,7 @@ def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
     """
     exchange = changes.get("exchange")
     scope = exchange.get("scope") if isinstance(exchange, dict) else None
-    has_replicas = scope not in (None, "world", "group")  # the last was the file's own value
+    has_replicas = scope not in (None, "world", "group")  # the old file had "group" itself
     if not has_replicas or "sync" in changes:
         return False
     example = _read_packaged_example("full")
@@ -192,6 +193,7 @@ def validate_config(
     try:
         return Run.model_validate(tree, context={IS_SAVED_CONFIG: is_saved})
     except ValidationError as error:
+        # --set name=4711 was parsed as a number. Where text is expected, retry with the raw value.
         locations = [entry["loc"] for entry in error.errors() if entry["type"] == "string_type"]
         paths = [resolve_error_location(Run, tree, location)[0] for location in locations]
         string_paths = [path for path in paths if path in raw_overrides]
@@ -272,7 +274,7 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
         )
     if resolved in includers:
         chain = " -> ".join(str(p.name) for p in [*includers, resolved])
-        raise ConfigError(f"{path}: base files form a circle: {chain}")
+        raise ConfigError(f"{path}: base files inherit from each other in a circle: {chain}")
     try:
         text = read_config_text(path)
     except FileNotFoundError:
@@ -330,6 +332,7 @@ def _merge_config_layer(
 
 
 def _iter_leaf_values(tree: Any, prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    # An empty table counts as a value, unless it is the whole configuration.
     if isinstance(tree, dict) and (tree or not prefix):
         for key, value in tree.items():
             yield from _iter_leaf_values(value, (*prefix, key))

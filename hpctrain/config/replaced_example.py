@@ -9,6 +9,7 @@ from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.config.run_config import Run
 
 _KEYS = (("exchange", "kind"), ("sync",), ("batch", "kind"))
+# The example's values for `_KEYS`. The kinds of its [[sync]] rules are joined by spaces.
 _METHODS_OF_0_5 = ("dense", "leader qsparse", "normtest")
 _METHODS_OF_0_6 = ("topk", "leader", "diversity")
 _PRESENT_METHODS = ("topk", "", "diversity")
@@ -27,7 +28,7 @@ def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
         methods = (run.exchange.kind, " ".join(rule.kind for rule in run.sync), run.batch.kind)
         return all(methods[n] == expected[n] for n in from_file)
 
-    if len(from_file) < 2:
+    if len(from_file) < 2:  # a single method does not identify the example
         return ""
     # Without the automatic groups, this is a user's file that has dropped Leader SGD on purpose.
     groups_are_set = requested.origins.get(("topology", "groups")) == "--set"
@@ -38,7 +39,7 @@ def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
         earlier = [_METHODS_OF_0_5, _METHODS_OF_0_6]
     else:
         return ""
-    stored = load_checkpoint_config(folder, "")
+    stored = load_checkpoint_config(folder, config_toml="")
     if stored is None or not any(has(stored, methods) for methods in earlier):
         return ""
     return (

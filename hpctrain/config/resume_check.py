@@ -59,7 +59,7 @@ def with_saved_defaults(run: Run, folder: Path) -> Run:
     run = with_saved_class_labels(run, folder)
     if not (isinstance(run.exchange, Topk) and isinstance(run.optimiser, AdamW)):
         return run
-    saved = load_checkpoint_config(folder, "")
+    saved = load_checkpoint_config(folder, config_toml="")
     if saved is None or not isinstance(saved.exchange, Topk):
         return run
     kept = run.model_copy(
@@ -96,6 +96,7 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
         if saved.get("kind") == "images" and not saved.get("exif_orientation"):
             updates["exif_orientation"] = False
     else:
+        # Here too, a missing key means the old behavior.
         if saved.get("codes_as_numbers", saved.get("kind") == "table"):
             updates["codes_as_numbers"] = True
         for key in ("words", "classes"):
@@ -165,7 +166,8 @@ def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> 
         if change.key.partition(".")[0] in _RESULT_AFFECTING_SECTIONS
         and not (change.key.startswith(_INFERRED_DATA_KEYS) and change.after == "unset")
     ]
-    if conflicts and read_config_text(run / "config.toml").startswith(add_version_header("")):
+    this_release_header = add_version_header("")
+    if conflicts and read_config_text(run / "config.toml").startswith(this_release_header):
         raise UsageError(
             f"{run}: this run is complete, and was trained with {'; '.join(conflicts)}. Give "
             "another folder (--out) or name for a new run; with a greater length (train.epochs) "

@@ -22,7 +22,7 @@ from hpctrain.sync.config import expand_preset, is_preset
 from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
-IS_SAVED_CONFIG = "of a run"
+IS_SAVED_CONFIG = "is_saved_config"
 """Validation context key; True for a started run's settings, which skip the newer checks."""
 _EVAL_METRICS = ("loss", "accuracy", "rmse")
 
@@ -30,8 +30,8 @@ _EVAL_METRICS = ("loss", "accuracy", "rmse")
 def _validate_run_name(name: str) -> str:
     if not name.strip() or "/" in name:
         raise ValueError(
-            'names a folder below runs/, so it must not be empty or contain "/"; --out names one '
-            "elsewhere"
+            'names a folder below runs/, so it must not be empty or contain "/"; use --out for '
+            "a folder elsewhere"
         )
     return make_run_name(name)
 
@@ -78,6 +78,7 @@ class Run(Table):
 
         Local.
         """
+        # "epoch" is DiveBatch's estimate, which sums the noise measurements of a whole epoch.
         return bool(self.batch.needs & {"noise", "epoch"}) or self.lr.kind == "adascale"
 
     @property
@@ -118,7 +119,8 @@ class Run(Table):
         if not (isinstance(topk, Topk) and isinstance(self.optimiser, AdamW)):
             return self
         if topk.rule == "auto" and topk.feedback:
-            vars(self)["exchange"] = topk.with_default_gives("gradient")  # the model is frozen
+            # pydantic forbids assignment to the fields of a frozen class such as this one.
+            vars(self)["exchange"] = topk.with_default_gives("gradient")
         return self
 
     @field_validator("sync")
@@ -150,7 +152,8 @@ class Run(Table):
             )
         if not self.sync and self.exchange.scope != "world":
             raise ValueError(
-                "without a [[sync]] rule the ranks would train apart for ever; add one, such as "
+                "the exchange does not average the gradients over all ranks, and there is no "
+                "[[sync]] rule, so the replicas would never be synchronized; add a rule, such as "
                 '[[sync]] kind = "average", or choose another exchange or scope'
             )
         if len({rule.own_pace for rule in self.sync}) > 1:
@@ -169,13 +172,13 @@ class Run(Table):
             )
         if self.train.average and self.sync:
             raise ValueError(
-                "train.average is of one model's weights, but [[sync]] trains several replicas, "
+                "train.average needs a single model, but [[sync]] trains several replicas, "
                 "and already evaluates their mean: remove train.average or the [[sync]] rules"
             )
         if self.train.precision == "tf32" and self.train.device == "cpu":
             raise ValueError('train.precision = "tf32" needs train.device = "cuda" or "auto"')
         if self.lr.kind == "adascale" and self.optimiser.kind != "sgd":
-            problem = 'lr.kind = "adascale" is a rule for optimizer.kind = "sgd"'
+            problem = 'lr.kind = "adascale" works only with optimizer.kind = "sgd"'
             raise ValueError(f'{problem}; with "{self.optimiser.kind}" set lr.kind = "sqrt"')
         if self.batch.metric == "optimizer":
             self._check_optimizer_metric()
@@ -226,18 +229,19 @@ class Run(Table):
                 "[[sync]] rule lets them run asynchronously: drop the key, or set the rule's "
                 "unit to steps and asynchronous to false"
             )
-        best = self.evaluate.keep_best
+        best = self.evaluate.keep_best  # a leading "-" means that lower is better
         if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_EVAL_METRICS):
             raise ValueError(
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
-                "other numbers need a function in evaluate.metrics"
+                "other metrics need a function in evaluate.metrics"
             )
+        # Top-k, which "auto" may choose too, routes its messages by the groups.
         if "group" in self.communication_group_names() or self.exchange.kind in ("topk", "auto"):
             scopes = [self.exchange.scope, *(rule.scope for rule in self.sync)]
             try:
                 check_rank_groups_config(self.topology.groups, scopes)
             except UsageError as error:
-                raise ValueError(f"topology.groups: {error}") from None
+                raise ValueError(f"invalid topology.groups: {error}") from None
 
     def _check_replica_sync_settings(self) -> None:
         """Reject ways of synchronizing model replicas that would silently compute a wrong result.

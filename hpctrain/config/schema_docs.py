@@ -51,6 +51,7 @@ def _read_own_field_docstrings(table: type[Table]) -> dict[str, str]:
     assert isinstance(tree, ast.ClassDef)
     by_field = {}
     for before, after in zip(tree.body, tree.body[1:], strict=False):
+        # A field's docstring is the string that follows its annotated assignment.
         match before, after:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
                 by_field[name] = inspect.cleandoc(text)

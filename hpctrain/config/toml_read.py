@@ -58,6 +58,7 @@ def explain_toml_syntax_error(text: str, error: str) -> str:
     """
     lines = text.splitlines()
     match = re.search(r"\(at line (\d+)", error)
+    # An error without a plausible line number is reported for the last line.
     number = int(match[1]) if match and len(match[1]) < 9 else len(lines)
     line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
     shown = truncate_for_message(line)
@@ -69,7 +70,8 @@ def explain_toml_syntax_error(text: str, error: str) -> str:
         return f": not valid TOML: {truncate_for_message(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
         heads = [other.partition("=")[0].strip() for other in lines[:number]]
-        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _find_duplicate_key_line(heads)
+        is_table_heading = line[0] == "["
+        first = heads.index(heads[-1]) + 1 if is_table_heading else _find_duplicate_key_line(heads)
         return f"{start}{heads[-1]} is given twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
@@ -78,7 +80,7 @@ def explain_toml_syntax_error(text: str, error: str) -> str:
         corrected = corrected.replace("\n", "\n           ")
         return f"{start}{rule}\n    now:   {line}\n    write: {corrected}"
     if re.search(r"= *[\d.][\d.e ]*[-+*/]", line):
-        return f"{start}{shown}: TOML does not compute; write the result"
+        return f"{start}{shown}: TOML has no arithmetic; write the result"
     return f": not valid TOML: {error}: {shown}"
 
 
@@ -203,5 +205,6 @@ def find_key_line(text: str, key: Sequence[str | int]) -> int:
                 for part in key:
                     tree = tree[part]
                 return number + 1
+        # Go on with the enclosing section, unless the key may be in the part that was cut off.
         key = key[:-1] if len(text) <= _SEARCH_CHARACTERS else ()
     return 0

@@ -180,9 +180,11 @@ def _useless_param_sync_warnings(
 
     That is so if each of its groups of ranks holds only one model replica.
     """
-    if run.sync and max(replica_of) == 0:
+    has_one_replica = max(replica_of) == 0
+    if run.sync and has_one_replica:
         kinds = " and ".join(dict.fromkeys(rule.kind for rule in run.sync))
         key = "topology.groups" if run.exchange.scope == "group" else "exchange.scope"
+        # Suggest a size that gives at least two replicas.
         size = 2 if topology.size > 2 else 1
         if topology.n_nodes > 1:
             size = len(topology.ranks_on_node(0))
@@ -195,7 +197,8 @@ def _useless_param_sync_warnings(
         if max(_count_group_members(replica_of, group_of)) == 1:
             wider = "widen the rule's scope"
             if rule.scope == "group" and run.exchange.scope != "group":
-                wider = f'set topology.groups = "size:{2 * replica_of.count(0)}"'
+                ranks_per_replica = replica_of.count(0)
+                wider = f'set topology.groups = "size:{2 * ranks_per_replica}"'
             elif rule.scope == "node" and topology.n_nodes == topology.size:
                 wider = _MORE_RANKS
             problem = f"the [[sync]] rule {rule.kind} over {rule.scope} does nothing here"

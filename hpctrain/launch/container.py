@@ -112,6 +112,7 @@ def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
     in_flags = re.findall(r"(?:^| )(?:--bind[ =]|-B[ =]?)(\S+)", " ".join(flags))
     all_binds = [bind for text in (*binds, *in_flags) for bind in text.split(",")]
     for bind in all_binds:
+        # A bind has the form SRC[:DST[:OPTS]], and DST defaults to SRC.
         source, _, rest = bind.strip().partition(":")
         destination = os.path.normpath(rest.partition(":")[0] or source)
         if any((_INSTALLATION / part).is_relative_to(destination) for part in ("bin", "lib")):

@@ -29,5 +29,6 @@ def existing_download_dirs(environ: Mapping[str, str]) -> list[str]:
     The default folders are included, since they are often links to a larger file system.
     """
     cache = environ.get("XDG_CACHE_HOME") or Path(environ.get("HOME", ""), ".cache")
+    # "" stands for the cache folder itself.
     defaults = [str(Path(cache, name)) for name in ("", "huggingface", "huggingface/hub", "torch")]
     return list(filter(os.path.isdir, [*configured_download_dirs(environ).values(), *defaults]))

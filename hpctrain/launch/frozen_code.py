@@ -96,6 +96,7 @@ def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
     # SLURM may requeue the first job of a chain before it gets here.
     was_only_requeued = os.environ.get("SLURM_RESTART_COUNT") == str(attempt - 1)
     starts_chain = attempt == 1 or (was_only_requeued and job not in jobs)
+    # A person has submitted the script if it has run before, or if `submit` made another job.
     if starts_chain and (jobs or not _is_from_submit(submitted, job)):
         name = _freeze_again(submitted).name
     else:
@@ -204,6 +205,7 @@ def _build_archive(folder: Path, program: Sequence[str]) -> bytes:
     }
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as file:
+        # The comment ends the zip file, and reserves the place of the checksum.
         file.comment = bytes(archive.CHECKSUM_BYTES)
         file.writestr(archive.MANIFEST, json.dumps(manifest))
         for path, source in found.sources.items():

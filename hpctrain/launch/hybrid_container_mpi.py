@@ -58,7 +58,7 @@ def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily
     """
     launcher = next((name for name in ("mpirun", "mpiexec") if shutil.which(name)), None)
     if launcher or not shutil.which("srun"):
-        launcher = launcher or "mpirun"
+        launcher = launcher or "mpirun"  # if none exists, `detect_mpi_family` reports that
         return [launcher, "-n", str(ranks)], detect_mpi_family(launcher)
     mpi_plugin = detect_pmi_plugin(mpi)
     if mpi_plugin is None:

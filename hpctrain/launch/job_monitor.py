@@ -118,7 +118,9 @@ def stop_run(run: Path, *, force: bool = False) -> str:
         if not status:
             remedy = f"`{cancel}` takes it out of the queue"
             raise UsageError(f"{run}: its job has not begun yet; {remedy}") from None
-        raise UsageError(f"{error}. But a job waits to train it: `{cancel}` ends that") from None
+        raise UsageError(
+            f"{error}. But a queued job will resume it: `{cancel}` cancels that job"
+        ) from None
 
 
 def format_sparkline(values: Sequence[float], width: int) -> str:
@@ -154,6 +156,7 @@ def _find_job_folder(run: Path) -> Path | None:
     Of several, it returns the one whose NAME is the longest prefix of the run folder's name.
     """
     folders = [path for parent in (run.parent, Path("runs")) for path in parent.glob("*.job")]
+    # The run is called NAME, or NAME-SUFFIX.
     matches = [path for path in folders if f"{run.name}-".startswith(f"{path.stem}-")]
     return max(matches, key=lambda path: len(path.stem), default=None)
 

@@ -25,6 +25,8 @@ mpi4py.rc.initialize = False
 from mpi4py import MPI
 print(MPI.Get_library_version())"""
 _REMEDY = "load the MPI module that the job needs, or give a profile with `mpi` (hpctrain site new)"
+_KEEP_EXISTING_ENTRIES = '"${NAME:+:$NAME}"'
+"""Bash for a colon and the present value of the variable NAME, or nothing if it is empty."""
 _LAUNCHER_VARS = ("LD_LIBRARY_PATH", "I_MPI_ROOT", "FI_PROVIDER_PATH")
 _PYTHON_VARS = ("PYTHONPATH", "MPI4PY_LIBMPI", "MPI4PY_MPIABI")
 
@@ -110,7 +112,10 @@ def _choose_srun_plugin(library: str, family: MpiFamily, env: Mapping[str, str])
     if shutil.which("srun"):
         listing = run_command(["srun", "--mpi=list"], _REMEDY)
         if "none" in listing.stdout + listing.stderr:  # every real list has this plugin
+            # The lookup goes by family: Open MPI stands for PMIx, and MPICH for PMI-2. So an MPICH
+            # that was built for PMIx asks for Open MPI's plugin.
             return detect_pmi_plugin("openmpi" if uses_pmix else "mpich")
+    # srun cannot be asked here, so assume that it has the plugin.
     return "pmix" if uses_pmix else "pmi2"
 
 
@@ -126,8 +131,8 @@ def _render_search_paths(job: BatchJob, launcher: str | None) -> list[str]:
     lines = []
     for name, value in values.items():
         if value:
-            # A search path keeps the entries that the job already has, as in "${PATH:+:$PATH}".
-            rest = f'"${{{name}:+:${name}}}"' if name.endswith("PATH") else ""
+            is_search_path = name.endswith("PATH")
+            rest = _KEEP_EXISTING_ENTRIES.replace("NAME", name) if is_search_path else ""
             lines.append(f"export {name}={shell_quote(value)}{rest}  # from the submitting shell")
     return lines
 

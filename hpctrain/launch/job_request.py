@@ -115,6 +115,7 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     job = replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))
     if request.site is None and is_built_in_profile(site_name):
         return fit_job_to_mpi(site, job, keep_launcher=bool(request.launcher))
+    # A profile that chooses its own MPI is used as it is.
     if _MPI_KEYS & site.model_fields_set:
         return site, job
     return fit_job_to_mpi(site, job, keep_launcher="launcher" in site.model_fields_set)

@@ -127,8 +127,8 @@ class BatchJob(JobResourceOptions):
         allowed = "use a letter, then up to 63 letters, digits, '.', '_', '-'"
         _check_option_matches("--name", self.name, JOB_NAME_PATTERN, allowed)
         self.validate_option_values()
-        check_count_in_range("--gpus-per-node", self.gpus_per_node, 0)
-        check_count_in_range("--ranks-per-node", self.ranks_per_node, 1)
+        check_count_in_range("--gpus-per-node", self.gpus_per_node, minimum=0)
+        check_count_in_range("--ranks-per-node", self.ranks_per_node, minimum=1)
         if self.min_nodes > self.nodes:
             raise UsageError(f"--min-nodes {self.min_nodes}: must be at most --nodes {self.nodes}")
         if not _MIN_TIME_LIMIT_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
@@ -306,7 +306,7 @@ def find_hpctrain_executable() -> HpctrainExecutable:
     folder = str(Path(sys.executable).parent)
     if shutil.which("hpctrain", path=folder):
         return HpctrainExecutable(path=folder)
-    source = str(Path(__file__).resolve().parents[2])
+    source = str(Path(__file__).resolve().parents[2])  # the folder that holds the package
     return HpctrainExecutable((Path(sys.executable).name, "-m", "hpctrain"), folder, source)
 
 
@@ -340,7 +340,9 @@ def parse_memory_size(text: str) -> str:
     if unit:
         return f"{number}{unit.upper()}"
     if int(number) != 0:
-        raise UsageError(f"--mem {text}: write {number}G or {number}M, or 0 for all memory")
+        raise UsageError(
+            f"--mem {text}: the unit is missing; write {number}G or {number}M, or 0 for all memory"
+        )
     return "0"
 
 

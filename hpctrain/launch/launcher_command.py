@@ -65,7 +65,7 @@ def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> Launch
             flag = words.pop(0)
             if flag in ("-W", "-X"):
                 del words[:1]  # the flag's value
-            elif flag.startswith("-m") and flag != "-m":
+            elif flag.startswith("-m") and flag != "-m":  # -mMODULE, without a space
                 words.insert(0, flag.removeprefix("-m"))
     executable = words.pop(0) if words else ""
     name = Path(executable).name

@@ -87,6 +87,7 @@ def _starts_one_process(command: LauncherCommand) -> bool:
     options = command.options
     if command.name.startswith("torch"):
         return options.get("nproc_per_node", "1") == "1"
+    # Accelerate counts the processes of all nodes together.
     return options.get("num_processes") == options.get("num_machines", "1")
 
 
@@ -169,7 +170,7 @@ def _resolve_ranks(command: LauncherCommand, request: SubmitRequest, nodes: int,
     is_accelerate = command.name == "accelerate"
     name = "num_processes" if is_accelerate else "nproc_per_node"
     text = command.options.get(name)
-    requested = request.ranks_per_node or gpus
+    requested = request.ranks_per_node or gpus  # 0 if the job leaves it open
     if text is None and is_accelerate and requested == 1 and gpus > 1:
         raise UsageError("its default of one process per GPU conflicts with --ranks-per-node 1")
     if text is None:

@@ -53,6 +53,7 @@ def make_mpi_launcher_error(request: SubmitRequest, start: int, nodes: int) -> U
     starts = (i for i, word in enumerate(words) if re.fullmatch(_PROGRAM, Path(word).name))
     end = next(starts, len(words))
     options = words[:end]
+    # Translate the launcher's -x NAME=VALUE and its number of ranks into hpctrain's options.
     flags = [f"--env={text}" for flag, text in pairwise(options) if flag == "-x" and "=" in text]
     if found := re.search(_RANK_COUNT_OPTION, " ".join(options)):
         ranks, rest = divmod(int(found[1]), max(nodes, 1))

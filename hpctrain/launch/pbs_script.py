@@ -108,6 +108,7 @@ def _qsub_options(job: BatchJob, site: Site) -> list[str]:
         f"-o {job.folder}/",
         "-j oe",
         *output_options,
+        # -r says whether PBS may rerun the job, which it requires of an array.
         "-r n" if job.after_stop == "exit" and not job.is_job_array else "-r y",
         f"-l select={':'.join(chunk)}",
         f"-l place={site.place}{':excl' if job.exclusive else ''}",
@@ -160,7 +161,7 @@ def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
 
 
 def _render_hostfile(flag: str, suffix: str, *, always: bool) -> list[str]:
-    """Return lines that name the nodes in a file. Unless `always`, only a part of them needs it."""
+    """Return lines that name the nodes in a file. Unless `always`, it is used only for a subset."""
     condition = "" if always else "(($# == ${#allocated[@]})) || "
     return [
         f'printf "%s{suffix}\\n" "$@" >"$hostfiles/$1"',

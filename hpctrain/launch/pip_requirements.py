@@ -57,6 +57,7 @@ def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
                 "the folder to the build (--bind FOLDER:/mnt) and write a path below /mnt."
             )
         if version := _TORCH_VERSION.match(line):
+            # The build argument `torch` holds a pip requirement.
             arguments.append(f"torch=torch=={version[1]}")
     return arguments
 

@@ -61,7 +61,7 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
 
 def read_job_output(job: SubmittedJob) -> str:
     """Read the log files of one batch job, identified by the job number in their names. Local."""
-    number = re.sub(r"\D.*", "", job.id)
+    number = re.sub(r"\D.*", "", job.id)  # PBS appends its server's name
     logs = [path for path in job.script.parent.iterdir() if path.suffix not in (".sh", ".toml")]
     job_logs = [path for path in logs if re.search(rf"\D{number}\b", path.name)]
     return "\n".join(path.read_text(errors="replace") for path in job_logs)

@@ -55,11 +55,13 @@ class SourceSearch:
         self._links: dict[str, str] = {}
         self._n_entries = self._n_bytes = 0
         self._search()
+        # Keep only the folders that lead to a source file or a link, and the links to what is kept.
         holders = {Path(path).parent for path in (*self.sources, *self._links)}
         above = {str(parent) for folder in holders for parent in (folder, *folder.parents)}
         self.folders = self._searched & above
         frozen = self.folders | self.sources.keys()
         self.links = {link: target for link, target in self._links.items() if target in frozen}
+        # These could be imported from a kept folder, but were neither read nor searched.
         left_out = self._candidates - frozen - self._searched - self.links.keys()
         self.skipped = {path for path in left_out if os.path.dirname(path) in self.folders}
 
@@ -78,12 +80,14 @@ class SourceSearch:
             visited.add(folder)
             entries = self._list_folder(folder)
             subfolders = [path for entry in entries if (path := self._visit_entry(entry))]
+            # The subfolders' distance from code, in levels. That of a package is 0.
             distance = 1 if any(map(_is_source, entries)) else distance + 1
             is_crowded = len(subfolders) >= DATA_SUBFOLDERS  # probably the classes of a dataset
             for index, path in enumerate(subfolders):
                 if index < MAX_FOLDERS and _is_package(path):
                     heapq.heappush(queue, (order, 0, depth + 1, path))
                 else:
+                    # The subfolders of a crowded folder wait until all roots are done.
                     later = len(self._roots) if is_crowded else order
                     heapq.heappush(queue, (later, distance, depth + 1, path))
 

@@ -204,7 +204,8 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
         )
     if options.get("seeds") or options.get("grid"):
         raise UsageError(
-            'submit(seeds=..., grid=...): call it once per run, with set=["seed=1"] and a name'
+            "submit(seeds=..., grid=...): only the command line submits job arrays. In Python, "
+            'call it once per run, with set=["seed=1"] and a name'
         )
     validated = {name: value for name, value in options.items() if value is not None}
     for name, value in validated.items():
@@ -214,7 +215,7 @@ def _validate_submit_kwargs(options: Mapping[str, Any]) -> dict[str, Any]:
                 f"submit({name}={value!r}): give a list of strings, such as [{value!r}]"
             )
         if name in ("checkpoints", "resume_args") and isinstance(value, list | tuple):
-            raise UsageError(f"submit({name}={value!r}): give one text, as on the command line")
+            raise UsageError(f"submit({name}={value!r}): give one string, as on the command line")
         if kind is int and not isinstance(value, int):
             raise UsageError(f"submit({name}={value!r}): give a whole number")
         if name in ("freeze", "retry_errors") and not isinstance(value, bool):

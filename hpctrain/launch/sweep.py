@@ -68,6 +68,7 @@ def run_sweep(
         run_code = _run_forwarding_signals([*argv, f"--out={folder}", "--resume=auto"], env)
         if (folder / "metrics.jsonl").exists():
             folders.append(folder)
+        # A launcher may hide the exit code 75, which the run's status then shows.
         new_status = read_status(folder)
         stopped = new_status and new_status != old_status and new_status.exit_code == EXIT_STOPPED
         if run_code == EXIT_STOPPED or (run_code and stopped):

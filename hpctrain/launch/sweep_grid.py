@@ -75,10 +75,11 @@ def expand_search_grid(
         axes["seed"] = [str(seed) for seed in seeds]
     count = prod(map(len, axes.values()))
     if count > MAX_RUNS:
-        runs = f"{count:,}" if count < 10**18 else "too many"
+        runs = f"{count:,}" if count < 10**18 else "too many"  # keeps the message short
         raise UsageError(
             f"--grid: {runs} runs; at most {MAX_RUNS:,} are allowed, so split the grid"
         )
+    # A folder's name has only the last part of a key, unless two keys share that part.
     leaves = {key: key.rpartition(".")[2] for key in axes}
     counts = Counter(leaves.values())
     labels = {key: leaf if counts[leaf] == 1 else key for key, leaf in leaves.items()}
@@ -88,6 +89,7 @@ def expand_search_grid(
         name = "-".join(f"{labels[key]}-{_sanitize_for_filename(value)}" for key, value in pairs)
         variants.append(GridSearchTrial(name, tuple(f"{key}={value}" for key, value in pairs)))
     if len({variant.name for variant in variants}) < len(variants):
+        # Different values have led to the same folder name, so the runs are numbered.
         variants = [GridSearchTrial(f"{n}-{v.name}", v.overrides) for n, v in enumerate(variants)]
     return tuple(variants)
 

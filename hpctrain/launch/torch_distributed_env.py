@@ -105,6 +105,7 @@ def rendezvous_torchrun_env(
             f"hard limit on this node is {limit}. Ask the site to raise it (ulimit -Hn shows it)"
         )
     distributed = launch.size > 1
+    # Apptainer's flag serves as a cheap test for GPUs, also outside a container.
     gpus = gpu_assignment.visible_gpu_ids() if distributed and detect_apptainer_gpu_flag() else ()
     local = RankInfo(launch.rank, host or socket.gethostname(), gpus)
     launch_id = launch.launch_id or " ".join([get_job_id() or "", *command])
@@ -208,7 +209,7 @@ def _count_restarts() -> int:
     """Return the number of this job's earlier attempts, as its job script counts them."""
     with suppress(ValueError):
         if reports := os.environ.get(REPORTS_ENV):  # its number includes the restarts within a job
-            attempt = int(reports.rpartition("-")[2])
+            attempt = int(reports.rpartition("-")[2])  # the name ends in .attempt-N
         else:
             attempt = int(os.environ.get("HPCTRAIN_ATTEMPT", "1"))
             attempt += int(os.environ.get("SLURM_RESTART_COUNT", "0"))
@@ -225,6 +226,7 @@ def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     common["TORCHELASTIC_RESTART_COUNT"] = str(_count_restarts())
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
     master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
+    # Rank 0's own node uses the address that another node has reached, if there is one.
     remote = (address for host, address in master_addrs.items() if host != local.host)
     master_addrs[local.host] = next(remote, LOCALHOST)
     for number, (rank, peer) in peers.items():

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from hpctrain.errors import BackendError
 
+_SHOWN_OUTPUT_LINES = 25
 PROBE_TIMEOUT_S = 300.0
 """Time that a small probe may take to compile or to start, also on a slow file system."""
 
@@ -165,7 +166,7 @@ class CommandRunner:
             output = source.read().decode(errors="replace")
         advice = suggest_install_error_fix(output)
         reason = " ".join(advice.split()) or find_error_line(output)
-        tail = "\n".join("  | " + line for line in output.splitlines()[-25:])
+        tail = "\n".join("  | " + line for line in output.splitlines()[-_SHOWN_OUTPUT_LINES:])
         raise SetupError(
             f"{description} {outcome}:\n{tail}\n"
             + (f"{advice}\n" if advice else "")

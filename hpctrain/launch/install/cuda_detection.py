@@ -67,7 +67,7 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
     nvcc = shutil.which("nvcc", path=os.pathsep.join([*homes, env.get("PATH", "")]))
     if nvcc is None:
         return "", "no nvcc on PATH"
-    home = str(Path(nvcc).resolve().parents[1])
+    home = str(Path(nvcc).resolve().parents[1])  # above bin/nvcc
     nccl = env.get("HOROVOD_NCCL_HOME")
     folders = [f"-I{nccl}/include", f"-L{nccl}/lib"] if nccl else []
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:

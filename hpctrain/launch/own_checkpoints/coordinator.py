@@ -183,7 +183,7 @@ class SupervisedAttempt:
                 if message == CLEAN_EXIT:
                     n_clean += 1
                     continue
-                if message:
+                if message:  # an exit code other than 0
                     watcher.ended_s = min(watcher.ended_s, time.time() - SIGNAL_SPREAD_S)
                     if check_s < math.inf and errors.EXIT_STOPPED in codes.values():
                         message = errors.EXIT_STOPPED  # its peers have got a signal before it
@@ -220,6 +220,7 @@ class SupervisedAttempt:
         if failures := set(codes.values()) - set(_STATES):
             # The loss of a peer only follows from another failure, and a signal explains most.
             return max(failures - {errors.EXIT_PROCESS_LOST}, default=errors.EXIT_PROCESS_LOST)
+        # The attempt is complete (0) only if every rank is. Otherwise it has stopped (75).
         return max(codes.get(link, errors.EXIT_STOPPED) for link in links)
 
     def _announce_stop(self, reason: int) -> None:

@@ -15,7 +15,7 @@ from operator import and_
 from pathlib import Path
 
 from hpctrain.launch.own_checkpoints.listing import LARGE_SHARE, Checkpoint
-from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
+from hpctrain.launch.own_checkpoints.record import FOLDER_KIND, Entry, Save, SaveRecord
 
 QUIET_S = 5.0
 """A save is over once nothing has been written for this long."""
@@ -65,7 +65,8 @@ def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save])
         return ""
     first, second = map(_count_large_files, same_world_size[:2])
     present = Counter(name for name, size in _list_sizes(save) if size)
-    # Some formats have another number of chunks each time.
+    # Expect the names that both saves have. Some formats have another number of chunks each time,
+    # and then one file is enough.
     expected = {name: first[name] if first[name] == second[name] else 1 for name in first & second}
     if missing := Counter(expected) - present:
         return f"it lacks {min(missing)}, which the saves before it have"
@@ -78,6 +79,7 @@ def describe_missing(save: Save, predecessors: list[Save]) -> str:
         return ""
     if _is_marked_complete(predecessors[0][-1]):
         return "it has no completion marker"
+    # The intersection of counters keeps the smallest count of each name.
     expected = reduce(and_, (_count_files(other, QUIET_S) for other in predecessors))
     if missing := expected - _count_files(save, math.inf):
         return f"it lacks {min(missing)}, which the saves before it have"
@@ -86,7 +88,7 @@ def describe_missing(save: Save, predecessors: list[Save]) -> str:
 
 def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
     """Say that a folder has large files of two saves, or has lost some, or return "". Local."""
-    if entry.kind != "/" or entry.is_outlived or entry.n_large > entry.outlived_n_large:
+    if entry.kind != FOLDER_KIND or entry.is_outlived or entry.n_large > entry.outlived_n_large:
         return ""
     first_ns, last_ns = entry.outlived_ns  # another node's clock may be behind them
     n_new = sum(not first_ns <= f.st_mtime_ns <= last_ns for f in match.large_files.values())
@@ -106,6 +108,7 @@ def _is_marked_complete(match: Checkpoint) -> bool:
         return False
     marker = folder.parent / _MEGATRON_MARKER
     if marker.is_file() and (step := marker.read_bytes().strip()).isdigit():
+        # Megatron's marker names the latest complete step.
         return match.position.numbers <= (int(step),)
     return any(_MARKER.fullmatch(path.name) for path in folder.iterdir())
 
@@ -181,6 +184,7 @@ def _count_files(save: Save, within_s: float) -> Counter[str]:
                 name = mask_numbers(path.removeprefix(f"{match.path}/"))
                 counts[name] += 1
                 if file.st_size > 0:
+                    # Counted separately, so that an empty file lacks something too.
                     counts[f"{name}'s content"] += 1
     return counts
 
@@ -196,6 +200,7 @@ def _is_cut(path: Path) -> bool:
                 ends = [header[name]["data_offsets"][1] for name in tensors]
                 expected_bytes = _LENGTH_BYTES + header_bytes + int(max(ends, default=0))
                 return path.stat().st_size < expected_bytes
+            # This also matches a file that was cut within the magic number.
             if _ZIP_MAGIC.startswith(head[: len(_ZIP_MAGIC)]):
                 zipfile.ZipFile(file).close()  # reads the directory, which is written last
         except (zipfile.BadZipFile, ValueError, LookupError, TypeError):

@@ -36,6 +36,7 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
                         peers.append(peer)
         if len(peers) == size - 1:
             return [Connection(peer.detach()) for peer in peers]
+    # Rank 0 gets here only after the deadline, and so goes straight to the error.
     while time.monotonic() < deadline_s:
         with suppress(OSError):  # rank 0 does not listen yet
             peer = socket.create_connection((env["MASTER_ADDR"], port))

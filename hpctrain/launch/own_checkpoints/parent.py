@@ -55,7 +55,7 @@ def receive(link: Connection) -> Any:
 def run_child(argv: list[str], stop_signal: str, link: Connection, stop: StopRequestWatcher) -> int:
     """Run the program until rank 0 ends the attempt, and return the attempt's code. Collective."""
     message = receive(link)
-    if isinstance(message, int):
+    if isinstance(message, int):  # an exit code: the attempt ends before the program starts
         return message
     number = signal.Signals[f"SIG{stop_signal}"]
     is_launcher = parse_launcher_command(argv, in_container=True) is not None
@@ -84,7 +84,7 @@ def _start_child(argv: list[str], stop_signal: str) -> subprocess.Popen[bytes]:
     def die_with_parent() -> None:
         if prctl:
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
+        if os.getppid() != parent:  # it has died before prctl took effect
             os._exit(errors.EXIT_PROCESS_LOST)
 
     env = {**os.environ, STOP_SIGNAL_ENV: stop_signal}

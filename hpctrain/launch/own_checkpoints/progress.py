@@ -12,6 +12,7 @@ from hpctrain.launch.own_checkpoints.recording import complete_record
 from hpctrain.launch.own_checkpoints.selection import choose_checkpoint, list_candidates
 
 _ATTEMPT = "attempt"
+"""The key in `positions` whose one-item list holds the last attempt that has saved."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +59,8 @@ def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
 
     written = [c.match for c in list_candidates(record) if c.entry.last_writer == record.attempt]
     if any(match.position.unit and record[match].is_reused for match in written):
-        return False
-    # Such a program may get a little further by chance, but rewrites all on its way.
+        return False  # the program rotates its names, so a repeated number proves nothing
+    # A program that starts over may get further by chance, but rewrites the earlier numbers.
     repeated = [match for match in written if is_repeated(match)]
     return is_repeated(newest) or len(repeated) > 1
 

@@ -11,6 +11,8 @@ from hpctrain.errors import DataError, check_format_version
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 
+FOLDER_KIND = "/"
+"""The `Entry.kind` of a match that is a folder."""
 _FILE = "saves.json"
 _FORMAT = 2
 
@@ -31,11 +33,13 @@ class Entry:
     save: int = 0
     """Is equal for the matches of one save."""
     kind: str = ""
-    """A file's suffix, or "/" for a folder."""
+    """A file's suffix, or `FOLDER_KIND`."""
     size: int = 0
     largest_size: int = 0
     n_large: int = 0
+    """The number of its large files (see `LARGE_SHARE`)."""
     saved_ns: int = 0
+    """The modification time of the newest large file."""
     first_file: str = ""
     """The oldest large file. While it keeps its time, an old save is not read again."""
     first_ns: int = 0
@@ -52,7 +56,7 @@ class Entry:
     is_reused: bool = False
     """True if one attempt has come back to this name, so that a number in it is no counter."""
     checksums: dict[str, int] = field(default_factory=dict)
-    """Of samples of the largest files, or 0 for a torn one. Format 1 ends before this field."""
+    """Sampled checksums of the largest files; 0 for a torn one. Format 1 ends before this field."""
     original_ns: int = 0
     """`saved_ns` before the match was touched, or 0."""
     repeated_by: int = 0

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from hpctrain.launch.own_checkpoints import content, listing
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
-from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
+from hpctrain.launch.own_checkpoints.record import FOLDER_KIND, Entry, Save, SaveRecord
 from hpctrain.launch.own_checkpoints.selection import is_best
 from hpctrain.runs.lock.lease import LEASES_DIR
 from hpctrain.runs.node_hours import read_attempt_files
@@ -24,6 +24,8 @@ from hpctrain.runs.node_hours import read_attempt_files
 _SETTINGS_SUFFIXES = (".json", ".yaml", ".yml", ".toml", ".txt")
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
 _SHARD_INDEX = re.compile(r"(?<![a-z])(rank|part|shard)[-_]?\d+")
+_NO_WRITER = (0, 0)
+"""The attempt and the world size for a match that this run did not write."""
 _COARSE_TIME_NS = 10**9
 _UNSEEN_END_NS = 300 * 10**9
 """How long a killed attempt may have written after its last sign of life, with clock skew."""
@@ -48,11 +50,11 @@ def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int =
 
     def find_writer(match: Checkpoint) -> tuple[int, int]:
         if has_seen_end and match.path in record.entries:
-            return 0, 0  # somebody has copied or touched it since
+            return _NO_WRITER  # somebody has copied or touched it since
         for start_ns, end_ns, attempt, ranks in spans:
             if start_ns <= match.saved_ns <= end_ns:
                 return attempt, ranks
-        return 0, 0
+        return _NO_WRITER
 
     _record_changes(record, _list_changes(record, pattern, is_final=True), find_writer)
 
@@ -116,7 +118,7 @@ def _record_changes(
     changed: list[Checkpoint],
     find_writer: Callable[[Checkpoint], tuple[int, int]],
 ) -> None:
-    """Update the entries. `find_writer` returns an attempt and its world size, or two zeros."""
+    """Update the entries. `find_writer` returns an attempt and its world size, or `_NO_WRITER`."""
     outlived = {(e.first_inode, e.stamp): e for e in record.entries.values() if e.is_outlived}
     earlier_saves = record.list_saves()
     open_matches = [save[-1] for save in earlier_saves if not record[save[-1]].is_outlived]
@@ -135,6 +137,7 @@ def _record_changes(
         old = record.entries.get(match.path)
         entry = updates[match.path]
         attempt, ranks = writers[match.path]
+        # A renamed match keeps its inode, sizes and times.
         if renamed := outlived.get((entry.first_inode, entry.stamp)):
             entry = _describe_files(match, renamed)
         elif old and content.is_touched(match, old, entry):
@@ -174,6 +177,7 @@ def _record_changes(
     for order, match in enumerate(written, last_order + 1):
         entry = record[match]
         entry.order = order
+        # A match begins a new save, unless it belongs to a paused or an open one.
         save = order
         if _SHARD_INDEX.search(match.path):
             save = paused_shards.get(_identify_shards(match, record), save)
@@ -206,7 +210,9 @@ def _sort_touched(written: list[Checkpoint], record: SaveRecord) -> list[Checkpo
     series = defaultdict(list)
     for index, match in enumerate(written):
         old = record.entries.get(match.path)
+        # A bare number in a name that is overwritten may be a rotating slot, and no counter.
         may_be_slot = old and old.outlived_n_large and match.position.unit == "number"
+        # Unlike a write, `touch` sets the access time too.
         is_touched = any(f.st_atime_ns == f.st_mtime_ns for f in match.large_files.values())
         if is_touched and not may_be_slot and match.position.unit:
             folder, name = os.path.split(match.path)
@@ -236,7 +242,7 @@ def _describe_files(match: Checkpoint, entry: Entry) -> Entry:
     suffix = Path(match.path.rstrip("0123456789.-_")).suffix  # a counter may follow it
     return replace(
         entry,
-        kind=re.sub(r"\.(pth|ckpt)$", ".pt", suffix) if match.path in match.files else "/",
+        kind=re.sub(r"\.(pth|ckpt)$", ".pt", suffix) if match.path in match.files else FOLDER_KIND,
         size=sum(sizes),
         largest_size=max(sizes, default=0),
         n_large=len(match.large_files),
@@ -265,6 +271,7 @@ def _identify_save(match: Checkpoint, entry: Entry, siblings: Counter[tuple[int,
         # A number below the world size may be a rank, and is left out.
         shared = re.sub(r"\d+", lambda n: "" if int(n[0]) < entry.ranks else n[0], match.path)
         return entry.attempt, shared
+    # A further number that is too large for a shard's index must be a counter.
     max_index = max(entry.ranks, siblings[numbers])
     finer_counters = tuple(number for number in others if number > max_index)
     return entry.attempt, unit, numbers, finer_counters

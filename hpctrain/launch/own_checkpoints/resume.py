@@ -132,6 +132,7 @@ def _move_aside(save: Save, folder: RunFolder, record: SaveRecord) -> dict[str, 
     (folder.path / TORN_FOLDER).mkdir(exist_ok=True)
     targets = {}
     for match in save:
+        # The name includes that of the enclosing folder.
         name = "_".join(Path(match.path).parts[-2:])
         target = f"{folder.path / TORN_FOLDER}/{folder.attempt}-{name}.torn"
         while os.path.exists(target):

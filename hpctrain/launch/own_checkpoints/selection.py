@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from hpctrain.launch.own_checkpoints import integrity
 from hpctrain.launch.own_checkpoints.listing import LARGE_SHARE, Checkpoint
-from hpctrain.launch.own_checkpoints.record import Entry, Save, SaveRecord
+from hpctrain.launch.own_checkpoints.record import FOLDER_KIND, Entry, Save, SaveRecord
 
 _MIN_SIZE_RATIO = 0.75
 """An export without the optimizer's state has at most about half the size of a checkpoint."""
@@ -54,6 +54,8 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
     regular = [item for item in candidates if not is_best(item.match)]
     last = next((item for item in regular if item.match.position.unit), None)
     best = [item for item in candidates if is_best(item.match) and not _continues(item, last)]
+    # Go back to the newest usable numbered save. A later one without a number, such as last.pt, is
+    # preferred if it resembles that save.
     choice = Choice()
     unnumbered: list[Candidate] = []
     for item in sorted(candidates, key=lambda item: item in best):  # the best models come last
@@ -87,7 +89,7 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
         sizes[entry.kind] = max(sizes[entry.kind], entry.size)
     # A wide pattern also matches results and settings, whose kinds of file are always small.
     kinds = {kind for kind in sizes if sizes[kind] >= LARGE_SHARE * max(sizes.values())}
-    kinds |= {"/", *integrity.TENSOR_SUFFIXES}
+    kinds |= {FOLDER_KIND, *integrity.TENSOR_SUFFIXES}
 
     candidates = []
     for save in record.list_saves():
@@ -105,6 +107,8 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     # Times say little about copied files, so they decide only where numbers are not comparable.
     others = [item for item in candidates if not item.entry.attempt]
     others.sort(key=lambda item: item.match.position)
+    # Each unit takes the time of its highest number. The sort is stable, so the numbers of one unit
+    # stay in order.
     unit_times = {item.match.position.unit: item.entry.content_ns for item in others}
     unit_times.pop("", None)
     others.sort(key=lambda item: unit_times.get(item.match.position.unit, item.entry.content_ns))
@@ -187,7 +191,7 @@ def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: S
 def _is_same_series(item: Candidate, other: Candidate) -> bool:
     """Return True if two saves should have the same files."""
     is_comparable = item.entry.ranks == other.entry.ranks and item.entry.kind == other.entry.kind
-    if item.entry.kind == "/":
+    if item.entry.kind == FOLDER_KIND:
         return is_comparable and item.match.position.unit in ("", other.match.position.unit)
     names = {integrity.mask_numbers(match.path) for match in other.save}
     return is_comparable and integrity.mask_numbers(item.match.path) in names

@@ -25,12 +25,14 @@ def choose_save_s(lead_s: float, total_s: float) -> float:
     """
     needed_s = lead_s + get_requeue_s(lead_s)
     if needed_s > _MAX_SHARE * total_s:
-        return lead_s / 2
+        return lead_s / 2  # too short an attempt for all three: leave only the lead
+    # Wait for quiet as long as the whole stop fits into half of the attempt, and at least for two
+    # quiet periods, but never for more than half of the lead.
     wait_s = min(lead_s / 2, max(total_s / 2 - needed_s, 2 * QUIET_S))
     margin_s = min(needed_s + wait_s, _MAX_SHARE * total_s)
     if margin_s > total_s / 2:
         return margin_s  # beyond half of the time, the rule reserves only one save
-    reserve_s = walltime_safety_margin_s(0, 0, total_s)
+    reserve_s = walltime_safety_margin_s(save_s=0, poll_s=0, total_s=total_s)
     return max(margin_s - reserve_s, lead_s) / 2
 
 

@@ -98,7 +98,7 @@ def _check_shell_command(argv: tuple[str, ...], resume_args: tuple[str, ...]) ->
             return  # the remaining words are the program's arguments
         if re.fullmatch(SHELLS, Path(word).name):
             shell = word
-        elif shell and re.fullmatch(r"-[a-z]*c[a-z]*", word):
+        elif shell and re.fullmatch(r"-[a-z]*c[a-z]*", word):  # -c, also as in -lc
             start = index + 1
             while argv[start].startswith("-") and start + 1 < len(argv):  # as in bash -c -- TEXT
                 start += 1
@@ -120,6 +120,7 @@ def _gets_resume_args(text: str, arguments: list[str], resume_args: tuple[str, .
     # The first word after the text becomes $0.
     if arguments or re.fullmatch(rf"_|--|{SHELLS}", resume_args[0]):
         return bool(re.search(_READS_ARGUMENTS, text))
+    # Compare the $0, $1, ... that the text reads with the positions of the checkpoint's path.
     numbers = {int(digit) for digit in re.findall(r"\$\{?(\d)", text)}
     paths = {number for number, word in enumerate(resume_args) if PLACEHOLDER in word}
     # As in `--load $1`. A text that also reads further words has miscounted.

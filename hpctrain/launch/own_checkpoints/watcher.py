@@ -63,10 +63,11 @@ class SaveWatcher:
                 self.changed_s = self._clock()
                 self._activity.keep_only({_NEIGHBORS, *record.matches})
             for match in changed:
-                if not self._activity.note(
+                is_saving = self._activity.note(
                     match.path, match.all_files, small_bytes, self.changed_s
-                ):
-                    continue
+                )
+                if not is_saving:
+                    continue  # only logs have changed
                 # The change fell between two polls, whatever the writer's clock says.
                 written_s = max((f.st_mtime for f in match.all_files.values()), default=math.inf)
                 record[match].changed_s = min(max(written_s, self._polled_s), self.changed_s)

@@ -145,11 +145,12 @@ def _decide_after_attempt(variables: _Variables) -> None:
     if own := _measure_own_progress(variables, history):
         attempt = _add_own_progress(variables, attempt, own, history)
         history = replace(history, positions=own.positions)
-    if attempt.healthy_nodes is None:
+    is_before_probe = attempt.healthy_nodes is None  # so that each message is logged only once
+    if is_before_probe:
         _warn_of_starting_over(variables, attempt, own)
     decision = decide(attempt, _read_limits(variables, history), history)
     code = decision.exit_code
-    if code != attempt.launcher_code and attempt.healthy_nodes is None:
+    if code != attempt.launcher_code and is_before_probe:
         _log(variables, f"the launcher ended with {attempt.launcher_code}, the run with {code}")
     if decision.reason:
         _log(variables, decision.reason)
@@ -223,6 +224,8 @@ def _add_own_progress(
 def _warn_of_starting_over(
     variables: _Variables, attempt: Attempt, own: OwnProgress | None
 ) -> None:
+    # The variable `checkpoints` is empty for a program without the option, and absent for a
+    # configured run.
     if own and not own.has_matches:
         problem = f"--checkpoints {variables['checkpoints']} has matched nothing"
     elif variables.get("checkpoints") == "" and not attempt.shows_progress:
@@ -272,10 +275,12 @@ def _read_attempt(variables: _Variables) -> Attempt:
     progress = _measure_progress(first_training.path)
     reports = read_reports(Path(variables["reports"]))
     if variables.get("stalled") == "yes":
-        reports.insert(0, FailureReport("lost", 0, "", origin="the program has stalled (--stall)"))
+        origin = "the program has stalled (--stall)"
+        reports.insert(0, FailureReport("lost", exit_code=0, host="", origin=origin))
     stalls = folder.path / STALLS_FILE
     advice = f". If the program hangs, {stalls} shows where" if stalls.exists() else ""
     lost_file = _lost_hosts_file(variables)
+    # It is "" if this attempt wrote no status.json, and "null" if that has no exit code.
     run_code = variables["run_code"]
     launcher_code = int(variables["launcher_code"])
     if run_code == "0" and launcher_code and (folder.path / SCRIPT_UNFINISHED_FILE).exists():

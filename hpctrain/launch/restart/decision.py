@@ -199,6 +199,7 @@ def choose_nodes(usable: Sequence[str], limits: Limits, failures: Mapping[str, i
     """Choose the nodes that train, and prefer those that have failed least. Local, pure."""
     ranked = sorted(usable, key=lambda node: failures.get(node, 0))
     n_fit = len([node for node in usable if failures.get(node, 0) < _MAX_NODE_FAILURES])
+    # Do without the nodes that have failed often, unless too few others remain.
     count = min(n_fit, limits.nodes) if n_fit >= limits.min_nodes else limits.nodes
     chosen = set(ranked[:count])
     return [node for node in usable if node in chosen]
@@ -291,7 +292,9 @@ def _explain_permanent_failure(
         name = _name_error(report)
         if _identify_with_step(report, attempt) in history.exceptions:
             return f"{name} recurred after step {report.step}"
-        if attempt.checkpoint_step <= history.steps_to_pass.get(f"{name} of {attempt.run}", -1):
+        # An error that is new gets -1, which every step has passed.
+        step_to_pass = history.steps_to_pass.get(f"{name} of {attempt.run}", -1)
+        if attempt.checkpoint_step <= step_to_pass:
             return f"{name} recurred before the run had saved a checkpoint past it"
     return ""
 

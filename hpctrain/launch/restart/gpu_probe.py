@@ -29,7 +29,7 @@ def probe_gpus(needed: int, *, needs_memory: bool = False) -> None:
             product = (ones @ ones).cpu()
         except RuntimeError as error:
             raise BackendError(f"GPU {index} has failed: {error}") from None
-        if not product.eq(_SIZE).all():
+        if not product.eq(_SIZE).all():  # each entry is a sum of `_SIZE` ones
             raise BackendError(f"GPU {index} computes wrong results")
         if needs_memory:
             free_bytes, total_bytes = torch.cuda.mem_get_info(index)

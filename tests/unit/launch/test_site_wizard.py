@@ -195,7 +195,7 @@ def test_a_failed_trial_job_asks_to_correct_the_profile(login, tmp_path, monkeyp
         assert run_command_line(["site", "new", "mine", "--try", "--gpus-per-node", "4"]) == 69
         out, err = capsys.readouterr()
         assert "attempt 1 ended with 69" in out
-        assert "the job ended with 69: correct" in err
+        assert "the test job ended with exit code 69: correct" in err
     assert "written:" not in out
     assert "#SBATCH --gpus-per-node=a100:4\n" in Path("runs/try-mine.job/job-001.sh").read_text()
 

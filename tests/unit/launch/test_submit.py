@@ -332,7 +332,7 @@ def test_a_missing_qsub_is_reported(submit, monkeypatch, tmp_path):
         ((*SLURM, "--time", "9" * 5000 + ":00"), 2, "not a valid time limit"),
         ((*SLURM, "--time", "9" * 9 + "h"), 2, "between 1 minute and 366 days"),
         ((*SLURM, "--signal-lead", "9" * 400), 2, "is not a duration"),
-        ((*SLURM, "--mem", "64"), 2, "--mem 64: write 64G or 64M"),
+        ((*SLURM, "--mem", "64"), 2, "--mem 64: the unit is missing; write 64G or 64M"),
         ((*SLURM, "--seeds", "1,x"), 2, "--seeds 1,x"),
         ((*SLURM, "--seeds", "1,2", "--grid", "seed=3,4"), 2, "give one of the two"),
         ((*SLURM, "--"), 2, "give the program after --"),

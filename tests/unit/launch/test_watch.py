@@ -67,7 +67,8 @@ def test_stopped_run_with_a_pending_job_is_active(run):
     assert "queue: 77 PENDING, start 2026-12-21T08:00:00, Priority" in text
     assert "exit code   75: stopped early with a checkpoint; --resume auto resumes" in text
     done = CliRunner().invoke(app, ["stop", str(folder)])
-    assert "nothing to stop. But a job waits to train it: `scancel 77` ends" in str(done.exception)
+    expected = "nothing to stop. But a queued job will resume it: `scancel 77` cancels"
+    assert expected in str(done.exception)
 
 
 def test_resume_hint_for_a_user_script_is_its_command(run):
