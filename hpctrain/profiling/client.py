@@ -25,6 +25,7 @@ from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import is_running, read_status
 
 _POLL_S = 0.5
+_POLLS_AFTER_JOB_END = 20
 
 
 def parse_ranks(text: str) -> range:
@@ -71,13 +72,17 @@ def request_profile(run: Path, attempt: int, steps: int, ranks: range) -> Iterat
     if read_request(run, attempt):
         raise UsageError(f"{run}: another request is waiting; try again later, or remove {file}")
     try:
+        # Creating a folder reserves its number, so take the first one that can be created.
         for number in range(1, MAX_NUMBER + 1):
             request = ProfileRequest(number, steps, ranks.start, len(ranks))
             with suppress(FileExistsError):
                 request.folder(run).mkdir(parents=True)
                 break
         else:
-            raise WriteError(f"{run / PROFILES_FOLDER}: has no room for a new folder; remove it")
+            raise WriteError(
+                f"{run / PROFILES_FOLDER}: every profile number up to {MAX_NUMBER:,} is taken, or "
+                "this is not a usable folder; move or remove it"
+            )
         write_request(run, attempt, request)
     except OSError as error:
         raise WriteError(
@@ -128,7 +133,7 @@ def read_error(run: Path, request: ProfileRequest, rank: int) -> str:
 
 def _wait_for_last_files(run: Path, request: ProfileRequest) -> None:
     """Wait some seconds more, since a job records its end before it has stored the last trace."""
-    for _ in range(20):
+    for _ in range(_POLLS_AFTER_JOB_END):
         time.sleep(_POLL_S)
         if _has_all_answers(run, request):
             return

@@ -54,7 +54,7 @@ def count_flops(trace: Trace) -> FlopCount:
 
     uncounted = set()
     explained = set(counted)  # and their callers: aten::linear only calls aten::addmm
-    for event in reversed(events):
+    for event in reversed(events):  # inner events come before their callers
         if event not in explained and _may_be_costly(event):
             uncounted.add(event.name)
             explained.add(event)
@@ -64,8 +64,8 @@ def count_flops(trace: Trace) -> FlopCount:
         launch = kernel.parent
         if launch is None or launch in explained or not trace.is_in_step(launch):
             continue
-        is_named = launch.parent is not None and launch.parent.name in uncounted
-        if _may_be_costly(kernel) and not is_named:
+        is_caller_listed = launch.parent is not None and launch.parent.name in uncounted
+        if _may_be_costly(kernel) and not is_caller_listed:
             uncounted.add(kernel.name)
     return FlopCount(total / len(trace.steps), sorted(uncounted))
 
@@ -107,6 +107,7 @@ def _count_operation(event: Event) -> int | None:
 
 def _count_convolution(shapes: list[list[int]], arguments: list[str]) -> int:
     inputs, weight = (torch.empty(shape, device="meta") for shape in shapes[:2])
+    # In aten::convolution, these six follow the input, the weight and the bias.
     stride, padding, dilation, transposed, extra, groups = map(ast.literal_eval, arguments[3:9])
     # A trace lacks the shapes of results.
     output = torch.convolution(

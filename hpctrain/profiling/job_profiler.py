@@ -39,6 +39,7 @@ _MAX_BATCHES_TO_FIRST_UPDATE = 256
 """A loop with no optimizer step in this many batches updates by hand, and each batch is a step."""
 _WRITER_TIMEOUT_S = 10.0
 _TRACE_NAME = "trace.json"
+_COPY_BUFFER_BYTES = 1 << 20
 
 
 class JobProfiler:
@@ -60,6 +61,7 @@ class JobProfiler:
         self._found_code = 0
         """The request that rank 0 has taken, and that has not yet come back from an all-reduce."""
         self._agreed_code = 0
+        """The request that the latest all-reduce has carried; 0 if there is none."""
         self._request: ProfileRequest | None = None
         """The request that this rank has yet to answer."""
         self._recording: Recording | None = None
@@ -97,11 +99,11 @@ class JobProfiler:
         if request.ranks[-1] >= self._size:
             refusal = f"the job has only the ranks 0 to {self._size - 1}; choose among them"
         elif time_left_s < _MIN_TIME_LEFT_S:
-            refusal = f"the job ends in less than {_MIN_TIME_LEFT_S:g} s; ask the next one"
+            refusal = f"the job ends in less than {_MIN_TIME_LEFT_S:g} s; profile the next job"
         elif too_short:
             refusal = (
                 f"{' and '.join(too_short)}, so the pause for writing a trace could end the job; "
-                f"start it with at least {_MIN_TIMEOUT_S:g} s"
+                f"start the job with timeouts of at least {_MIN_TIMEOUT_S:g} s"
             )
         else:
             self._found_code = request.encode()
@@ -160,7 +162,7 @@ class JobProfiler:
         if self._recording and self._request:
             self._recording.end_step()
             if self._recording.n_steps > self._request.steps:  # the first one is a warm-up
-                self.finish("")
+                self.finish("")  # no reason, since the recording is complete
                 self.after_pause()
         elif self._steps_to_settle and not (self._writer and self._writer.is_alive()):
             self._steps_to_settle -= 1
@@ -213,7 +215,7 @@ class JobProfiler:
             with local, Path(local.name, _TRACE_NAME).open("rb") as source:
                 file.parent.mkdir(parents=True, exist_ok=True)
                 with gzip.open(partial_file, "xb", compresslevel=1) as target:
-                    shutil.copyfileobj(source, target, 1 << 20)
+                    shutil.copyfileobj(source, target, _COPY_BUFFER_BYTES)
             partial_file.replace(file)
         except OSError as error:
             with suppress(OSError):

@@ -21,6 +21,8 @@ from hpctrain.compat import torch_compat
 from hpctrain.profiling.recording_limit import limit_recording
 from hpctrain.transport import profile_marks
 
+_TAIL_BYTES = 8192
+"""The end of a trace file that is searched for "traceName", the last key that torch writes."""
 _GIVE_WAY_TIMEOUT_S = 600.0
 """How long another thread's profiler waits. Native code in the main thread may be waiting for that
 thread, and a job recovers from a crash, but not from such a deadlock."""
@@ -108,7 +110,7 @@ class Recording:
         self._profiler.export_chrome_trace(str(file))
         if file.exists():
             with file.open("rb") as trace:
-                trace.seek(max(file.stat().st_size - 8192, 0))
+                trace.seek(max(file.stat().st_size - _TAIL_BYTES, 0))
                 tail = trace.read()
             if b'"traceName"' in tail and tail.rstrip().endswith(b"}"):
                 return
@@ -121,7 +123,7 @@ class Recording:
             if self.is_own_thread:
                 if self._has_started:  # otherwise this is the start of the recording itself
                     interrupt("the script started its own profiler")
-            elif os.getpid() == self._pid:
+            elif os.getpid() == self._pid:  # another thread, and not a forked worker
                 self._must_give_way.set()
                 self._has_stopped.wait(_GIVE_WAY_TIMEOUT_S)
             return start(*args, **kwargs)

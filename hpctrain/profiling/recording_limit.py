@@ -53,7 +53,9 @@ def limit_recording(stop: Callable[[str], None], must_give_way: threading.Event)
         RuntimeError: This is not the main thread, so that nothing could interrupt it.
     """
     if threading.current_thread() is not threading.main_thread():
-        raise RuntimeError("the training loop does not run in the main thread")
+        raise RuntimeError(
+            "the training loop does not run in the main thread, and only that one can be profiled"
+        )
     grace_s = _GPU_GRACE_S if torch.cuda.is_initialized() else _CPU_GRACE_S
     main_thread = threading.get_ident()
     has_ended = threading.Event()

@@ -44,6 +44,7 @@ class ProfileRequest:
 
     def encode(self) -> int:
         """Return the request as one positive number, which the control all-reduce carries."""
+        # Each field is one digit of a mixed-radix number.
         code = 0
         for value, (_, greatest) in zip(astuple(self), _FIELD_RANGES, strict=True):
             code = code * (greatest + 1) + value
@@ -76,6 +77,7 @@ def write_request(run: Path, attempt: int, request: ProfileRequest) -> None:
 def read_request(run: Path, attempt: int) -> ProfileRequest | None:
     """Return the waiting request; None if it is missing, damaged or for another attempt. Local."""
     try:
+        # Unpacking raises TypeError unless the file holds a JSON object.
         fields = {**json.loads(read_with_size_limit(run / REQUEST_FILE))}
         if fields.pop("attempt", None) == attempt:
             return ProfileRequest(**fields)

@@ -50,7 +50,7 @@ def measure_steps(trace: Trace) -> StepTimes:
         work = _group_host_operations(trace)
         busy = [interval for intervals in work.values() for interval in intervals]
         input_waits = inputs
-    to_mean_s = 1e-6 / len(steps)
+    to_mean_s = 1e-6 / len(steps)  # from microseconds in all steps to seconds per step
     return StepTimes(
         step_s=length(steps) * to_mean_s,
         communication_s=overlap(steps, subtract(transfers, busy + input_waits)) * to_mean_s,

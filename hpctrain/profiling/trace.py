@@ -70,10 +70,12 @@ class Trace:
             for e in content["traceEvents"]
             if e.get("ph") == "X"  # Chrome's "complete" events, which have a duration
         ]
+        # Of two events that start together, the longer one encloses the other and comes first.
         events.sort(key=lambda event: (event.start_us, -event.end_us))
         self.host = [event for event in events if event.category in _HOST_CATEGORIES]
         self.kernels = [event for event in events if event.category in _GPU_CATEGORIES]
-        steps = [event for event in self.host if event.name == profile_marks.STEP][: facts["steps"]]
+        begun_steps = [event for event in self.host if event.name == profile_marks.STEP]
+        steps = begun_steps[: facts["steps"]]  # the last one may have been interrupted
         if not steps:
             raise ValueError("it has no step")
         self.steps = steps[1:] if len(steps) > 1 else steps

@@ -61,5 +61,6 @@ def read_data_description(folder: Path) -> DataDescription | None:
         return TypeAdapter(DataDescription).validate_python(json.loads(read_with_size_limit(file)))
     except (OSError, ValueError, RecursionError):
         raise DataError(
-            f"{file}: is damaged; delete it, and hpctrain reads the training data for their shapes"
+            f"{file}: is damaged; delete it, and hpctrain will find the model's input and output "
+            "shapes from the training data instead"
         ) from None

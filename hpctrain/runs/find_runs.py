@@ -112,6 +112,7 @@ def unique_run_names(runs: Sequence[Path]) -> list[str]:
     while True:
         names = ["/".join(path[-n:]) for path, n in zip(parts, depths, strict=True)]
         counts = Counter(names)
+        # A name that is not unique yet gets one more parent folder, if it has one.
         longer = [
             n + 1 if counts[name] > 1 and n < len(path) else n
             for name, path, n in zip(names, parts, depths, strict=True)

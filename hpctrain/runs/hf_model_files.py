@@ -148,7 +148,10 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
     for name in _CONFIG_FILES:
         is_foreign = (out / name).is_file() and not (run_folder / PRETRAINED_DIR / name).is_file()
         if is_foreign and out != run_folder:
-            raise UsageError(f"{out / name} would be loaded with this model; name another folder")
+            raise UsageError(
+                f"{out / name} would be loaded with this model, but does not belong to it; "
+                "name another folder"
+            )
     config = out / _CONFIG_FILE
     is_replaced = config.is_file() and (run_folder / PRETRAINED_DIR / _CONFIG_FILE).is_file()
     if is_replaced and b'"model_type"' not in config.read_bytes():

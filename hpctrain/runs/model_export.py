@@ -62,7 +62,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
     if name := state.counters.get(PER_RANK):
         warn_user(f"warning: parameters such as {name} differ between ranks; these are rank 0's")
     tensors = {
-        name.partition(".")[2]: placed.tensor
+        name.partition(".")[2]: placed.tensor  # without "param." or "buffer."
         for name, placed in state.tensors.items()
         if not name.startswith(f"{EXTRA}.")
     }
@@ -73,7 +73,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
         if kind == "tied":  # safetensors cannot store tensors that share memory
             tensors[tied] = tensors[str(source)].clone()
     saved = SavedModel(tensors)
-    if extra.keys() - tensors.keys():
+    if extra.keys() - tensors.keys():  # some extra state is not a tensor
         stored = state.below(EXTRA).tensors
         saved.extra_text = str(state.counters[EXTRA])
         saved.extra_tensors = tuple(stored[str(index)].tensor for index in range(len(stored)))

@@ -68,9 +68,10 @@ def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
     total_s = 0.0
     ended_s: dict[str, float] = {}
     for usage in sorted(attempts, key=lambda usage: usage.began_s):
-        counted_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
-        total_s += usage.nodes * max(usage.seen_s - max(usage.began_s, counted_s), 0.0)
-        ended_s[usage.job] = max(usage.seen_s, counted_s)
+        # An earlier attempt of the same job has counted the time up to this moment.
+        counted_until_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
+        total_s += usage.nodes * max(usage.seen_s - max(usage.began_s, counted_until_s), 0.0)
+        ended_s[usage.job] = max(usage.seen_s, counted_until_s)
     return total_s
 
 

@@ -21,6 +21,11 @@ if TYPE_CHECKING:  # a script has no display, and starts sooner without rich
 
     from hpctrain.runs.terminal_output import DisplayMode
 
+_WASTEFUL_BATCH_FACTOR = 4
+"""A batch above this multiple of the gradient diversity is reported as too large."""
+_MIN_SYNC_SHARE = 1e-3
+"""The summary leaves out synchronization if it takes a smaller share of the time."""
+
 
 @dataclass(frozen=True)
 class RunSummary:
@@ -148,7 +153,7 @@ class ProgressDisplay:
             self._console.print(line, soft_wrap=True)
         self._console.print(f"run folder: {escape_to_single_line(summary.folder)}", soft_wrap=True)
         for position, text in enumerate(summary.next_steps):
-            prefix = "      " if position else "next: "
+            prefix = "next: " if position == 0 else "      "
             self._console.print(prefix + escape_to_single_line(text), soft_wrap=True)
 
     def _estimate_eta_s(self, now: float, fraction: float) -> float | None:
@@ -193,7 +198,7 @@ def _format_gradient_noise(line: Line) -> str:
         steps=line["step"],
     )
     parts += [format_noise_estimate(noise), format_sample_efficiency(noise, batch)]
-    if noise.resolved and batch > 4 * noise.b_s:
+    if noise.resolved and batch > _WASTEFUL_BATCH_FACTOR * noise.b_s:
         parts[-1] += " (a smaller batch would need fewer samples)"
     if line["measure_share"] is not None:  # a schedule of measurements is not timed
         parts.append(f"measuring takes {line['measure_share']:.1%}")
@@ -254,7 +259,7 @@ def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
     if summary.steps and duration_s > 0:
         speed = f"{summary.samples / duration_s:,.0f} samples/s, {summary.steps:,} steps"
         parts = {"compute": summary.compute_s, "exchange": summary.exchange_s}
-        if summary.sync_s >= 1e-3 * duration_s:
+        if summary.sync_s >= _MIN_SYNC_SHARE * duration_s:
             parts["sync"] = summary.sync_s
         parts["input"] = summary.input_s
         parts["other"] = max(duration_s - sum(parts.values()), 0.0)

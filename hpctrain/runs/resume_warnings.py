@@ -74,7 +74,9 @@ class ResumeWarnings:
         if self._rank == 0:
             earlier = read_resume_warnings(folder)
             self._folder = folder
-            self._reported = [entry for entry in earlier if entry[0] not in self._ignored]
+            self._reported = [
+                (category, text) for category, text in earlier if category not in self._ignored
+            ]
             if self._reported != earlier:
                 self._write_warnings_file()
 
@@ -89,7 +91,7 @@ class ResumeWarnings:
             text: What differs after a resume and what to do about it, without a final period.
         """
         assert category in CATEGORIES, category
-        if self._rank or category in self._ignored or (category, text) in self._reported:
+        if self._rank != 0 or category in self._ignored or (category, text) in self._reported:
             return
         self._reported.append((category, text))
         warn_user(f'warning: {text}. (To silence this: ignore_warnings=["{category}"])')

@@ -111,7 +111,7 @@ class RunFolder:
             self._write_with_backup(self.env_json_path, environment_text, PRIVATE_MODE)
             old = read_status(self.path)
             progress = (old.step, old.samples, old.epoch) if old else (0, 0, 0.0)
-            self._write_status(self._make_status("running", *progress, None))
+            self._write_status(self._make_status("running", *progress, exit_code=None))
         except OSError as error:
             raise make_write_error(self.path, error) from None
 
@@ -134,7 +134,9 @@ class RunFolder:
         A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
         if at_once or time.monotonic() - self._last_update_s >= _STATUS_EVERY_S:
-            self._queue_status_write(self._make_status("running", step, samples, epoch, None))
+            self._queue_status_write(
+                self._make_status("running", step, samples, epoch, exit_code=None)
+            )
 
     def write_final_status(
         self, state: FinalState, step: int, samples: int, epoch: float, exit_code: int
@@ -145,8 +147,8 @@ class RunFolder:
         status is kept, because a failure on rank 0 is then only a consequence.
         """
         status = read_status(self.path) if state == "failed" else None
-        is_reported = status and status.rank and status.attempt == self.attempt
-        if status and is_reported and not _caused_lost_process(exit_code, status):
+        other_rank_failed = status and status.rank != 0 and status.attempt == self.attempt
+        if status and other_rank_failed and not _caused_lost_process(exit_code, status):
             return
         self._queue_status_write(self._make_status(state, step, samples, epoch, exit_code))
 

@@ -29,6 +29,7 @@ _TAIL_BYTES = 1 << 16
 """The bytes read from the end of each metrics.jsonl; few, so that listing 500 runs is fast."""
 
 _Row = tuple[float, tuple[str, ...]]
+"""The Unix time of a run's last update, by which rows are sorted, and its cells."""
 
 
 def format_run_table(root: Path) -> str:
@@ -115,7 +116,7 @@ def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
             line = drop_mistyped_fields(parse_json_line(raw)) or {}
             if line.get("loss") is not None:
                 losses.setdefault(line["kind"], f"{line['loss']:.4g}")
-            if len(losses) == 2:
+            if len(losses) == 2:  # those of "step" and "eval"
                 break
     return losses.get("step", UNKNOWN), losses.get("eval", UNKNOWN)
 

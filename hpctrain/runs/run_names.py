@@ -10,6 +10,9 @@ from pathlib import Path
 
 RUN_NAME_RE = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
 """The regular expression that a run name given by the user must match."""
+_MAX_SLUG_LENGTH = 50
+"""Leaves room for "run-" and the hash within the 64 characters of a name."""
+_HASH_LENGTH = 6
 
 
 def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
@@ -24,7 +27,8 @@ def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
     if name != as_written:
         for path in runs.glob(f"{as_written}*"):
             rest = path.name.removeprefix(as_written)
-            if rest[:1] in ("", "-", ".") and not path.name.startswith(name):
+            is_same_name = rest == "" or rest.startswith(("-", "."))  # NAME-001 or NAME.job
+            if is_same_name and not path.name.startswith(name):
                 return as_written
     return name
 
@@ -34,12 +38,12 @@ def _to_ascii_slug(stem: str) -> str:
     if re.match(RUN_NAME_RE, name):
         return name
     plain = unicodedata.normalize("NFKD", stem).encode("ascii", "ignore").decode()
-    slug = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:50]
+    slug = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:_MAX_SLUG_LENGTH]
     try:
         encoded = os.fsencode(stem)
     except UnicodeEncodeError:  # a name from a TOML file, under an ASCII locale
         encoded = stem.encode("utf-8", "surrogatepass")
-    digest = hashlib.sha256(encoded).hexdigest()[:6]
+    digest = hashlib.sha256(encoded).hexdigest()[:_HASH_LENGTH]
     if not slug:
         return f"run-{digest}"
     if slug[0].isalpha():

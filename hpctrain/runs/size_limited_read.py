@@ -77,6 +77,7 @@ def read_with_size_limit(
     content = bytearray()
     with open_regular_file(path, pipe=pipe) as file:
         info = os.fstat(file.fileno())
+        # The bytes read count too, since a pipe has no size and a file may grow.
         while max(info.st_size, len(content)) <= max_bytes:
             if chunk := file.read(_CHUNK_BYTES):
                 content += chunk

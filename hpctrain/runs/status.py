@@ -104,6 +104,7 @@ def is_running(status: RunStatus) -> bool | None:
         return False
     if status.host != socket.gethostname() or not Path("/proc/self/stat").exists():
         return None
+    # Only another process counts, and its start time tells whether the id has been reused.
     return status.pid != os.getpid() and get_process_start_ticks(status.pid) == status.pid_start
 
 

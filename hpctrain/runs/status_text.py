@@ -49,6 +49,8 @@ _EXIT_CODE_HINTS = {
     errors.EXIT_CONFIG: "a mistake in the configuration; the log names the key",
 }
 _LOG_PREFIX = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ +|hpctrain\.errors\.")
+"""The date, time and level of a log line, and the module before an error's class."""
+_MIN_WRAP_WIDTH = 24
 _MAX_SEARCH_BYTES = 1 << 26
 _MAX_METRICS = 20
 """The maximum number of user-defined metrics in one row of `hpctrain status`."""
@@ -127,7 +129,7 @@ def _wrap_to_terminal(text: str, indent: int) -> str:
     """Wrap text to the terminal's width with a hanging indent, if stdout is a terminal."""
     if not sys.stdout.isatty():
         return text
-    width = max(shutil.get_terminal_size().columns - indent, 24)
+    width = max(shutil.get_terminal_size().columns - indent, _MIN_WRAP_WIDTH)
     lines = textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
     return f"\n{' ' * indent}".join(lines)
 
@@ -186,7 +188,7 @@ def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
     file = rank_log_file(path, rank)
     try:
         with size_limited_read.open_regular_file(file) as log:
-            text = b"".join(deque(read_lines(log), lines)).decode("utf-8", "replace")
+            text = b"".join(deque(read_lines(log), maxlen=lines)).decode("utf-8", "replace")
         return re.sub(r"\r\n?", "\n", text).rstrip("\n")
     except OversizedOrSpecialFileError:
         raise
@@ -284,9 +286,10 @@ def _format_progress_row(status: RunStatus, line: Line | None) -> tuple[str, str
         epoch = line.get("epoch") or 0.0
         updated_s = line.get("time_s") or updated_s
     text = f"{step:,}"
-    if epoch or samples or not step:  # a loop without a loader has none
+    # A loop without a loader counts no epochs or samples, so zeros are shown only at step 0.
+    if epoch or samples or step == 0:
         text += f", epoch {epoch:.2f}"
-    if samples or not step:
+    if samples or step == 0:
         text += f", {samples:,} samples"
     return "step", f"{text} ({format_age(updated_s)} ago)"
 

@@ -150,7 +150,7 @@ def _iter_parent_processes(proc: Path) -> Iterator[Path]:
             parent = fields_after_name[1]  # `ppid` in proc(5)
         except (OSError, IndexError):
             return
-        if parent in ("0", "1"):
+        if parent in ("0", "1"):  # the root of the process tree
             return
         process = proc / parent
         yield process

@@ -6,6 +6,7 @@ import re
 
 from hpctrain.errors import escape_control_chars
 
+# The four escaped characters are the full-width forms of =, +, - and @.
 _FORMULA_START = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
 """Matches where a spreadsheet would start a formula. In many locales it splits lines at `;`."""
 

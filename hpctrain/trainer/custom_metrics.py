@@ -73,6 +73,7 @@ class CustomMetrics:
         shares = _gather_on_rank_zero(self.concat_batches(), comm)
         metrics: dict[str, float] = {}
         if comm.rank == 0:
+            # The two Nones stand for outputs and targets in the check of the signature.
             function = import_user_function("evaluate.metrics", self._function_name, None, None)
             outputs, targets = _concat_nested_batches(shares, self._ctx)
             metrics = _validate_metric_dict(function(outputs, targets), self._function_name)
@@ -134,6 +135,7 @@ def _concat_nested_batches(parts: Sequence[Any], ctx: TrainingContext) -> Any:
     """
     leaves = zip(*(iter_leaves(part) for part in parts), strict=True)
     concatenated = iter([_concat_padded(tensors, ctx.spec.ignore_index) for tensors in leaves])
+    # `map_tensors` visits the tensors in the same order as `iter_leaves`.
     return map_tensors(parts[0], lambda _: next(concatenated))
 
 
@@ -156,7 +158,7 @@ def _gather_on_rank_zero(local: list[Any], comm: Communicator) -> list[Any]:
     torch.save(_to_builtin_containers(local), packed)
     payload = np.frombuffer(packed.getvalue(), np.uint8)
     sizes = comm.allgather_json(len(payload))
-    if comm.rank:
+    if comm.rank != 0:
         comm.isend(payload, 0).wait()
         return []
     gathered = list(local)

@@ -31,6 +31,7 @@ class EarlyStopping:
         self._name = config.keep_best.removeprefix("-")
         lower_is_better = config.keep_best in ("loss", "rmse") or config.keep_best.startswith("-")
         self._sign = -1.0 if lower_is_better else 1.0
+        """The metric times this sign is its score, for which higher is always better."""
         self._patience = config.patience
         self.value: float | None = None
         self.step = 0
@@ -95,7 +96,8 @@ class EarlyStopping:
 
     def _compare_with_loss(self, loss: float, score: float) -> None:
         """Note whether the metric ranks the model with the lowest loss so far last."""
-        if self.metric in _KNOWN_DIRECTIONS or not math.isfinite(loss + score):
+        both_are_finite = math.isfinite(loss + score)
+        if self.metric in _KNOWN_DIRECTIONS or not both_are_finite:
             return
         lowest_loss, lowest_score = self._lowest or (loss, score)
         if loss < lowest_loss and score < lowest_score:
@@ -135,7 +137,7 @@ class EarlyStopping:
     @property
     def should_stop(self) -> bool:
         """True if `evaluate.patience` evaluations in a row have brought no improvement."""
-        return 0 < self._patience <= self.evals_since_best
+        return self._patience > 0 and self.evals_since_best >= self._patience
 
     def best_metric_log_fields(self) -> dict[str, Any]:
         """Return the best value and its step for the evaluation's row in the metrics file.

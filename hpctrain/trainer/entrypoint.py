@@ -92,7 +92,8 @@ def train(
     elif isinstance(config, Mapping):
         if set:
             raise ConfigError(
-                "give `set` only with a file; a dictionary can hold the values itself"
+                "train() got both a dictionary and set=. Put these values into the dictionary, and "
+                "give `set` only with a file"
             )
         loaded = load_config_from_dict(config)
     elif isinstance(set, str | Mapping):
@@ -157,7 +158,14 @@ def run_training(
         results = trainer.evaluator.results
         if options.dry_run:
             logger.print_lines(_dry_run_one_batch(trainer))
-            return TrainingResult(False, "dry run", folder, clock.step, clock.samples, results)
+            return TrainingResult(
+                complete=False,
+                stopped_because="dry run",
+                folder=folder,
+                step=clock.step,
+                samples=clock.samples,
+                results=results,
+            )
         if ctx.comm.rank == 0 and folder:
             save_hf_files(folder, ctx.flat.module, ctx.config.data, clock.step)
         logger.load_totals_before_resume(clock)
@@ -226,6 +234,7 @@ def _export_final_model(ctx: TrainingContext) -> None:
     if ctx.comm.rank != 0 or folder is None:
         return
     try:
+        # The run folder is also the folder of this export.
         copy_hf_files(folder, folder)
         write_model_safetensors(tensors, folder / MODEL_FILE)
         export_adapter(folder, folder)

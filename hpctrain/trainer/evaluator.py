@@ -113,9 +113,9 @@ def compute_validation_metrics(
     """
     module = ctx.flat.module
     spec = ctx.spec
-    sums = torch.zeros(2, dtype=torch.float64, device=ctx.device)
+    sums = torch.zeros(2, dtype=torch.float64, device=ctx.device)  # losses, correct answers
     count = 0.0
-    gaps: torch.Tensor | int = 0
+    gaps: torch.Tensor | int = 0  # missing target values
     for inputs, targets in validation_batches(ctx, comm, ctx.config.evaluate.batch):
         with ctx.autocast():
             losses = validation_loss(module, spec, inputs, targets, compiles=ctx.compiles_loss)

@@ -15,6 +15,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_bytes
 
 _NEARLY_FULL = 0.9
+_MAX_QUOTED_CHARACTERS = 200
 
 
 def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
@@ -41,7 +42,7 @@ def peak_memory_bytes(device: torch.device) -> int:
     """Return the peak memory use of the GPU, or of this process on a CPU, in bytes. Local."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # Linux reports KiB
 
 
 def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
@@ -58,6 +59,7 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
     device = ctx.device
     replica_ranks = ranks or ctx.replicas.replica_comm.size
     if ranks and ctx.config.optimiser.sharded:
+        # This process holds the whole optimizer state, of which each rank would hold a share.
         peak_bytes -= sizes["optimizer"] - sizes["optimizer"] // ranks
         sizes["optimizer"] //= ranks
     rest = max(0, peak_bytes - sum(sizes.values()))
@@ -72,7 +74,7 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
             savings = "; ".join(suggest_memory_savings(ctx))
             return [*lines, f"          that is nearly all. To use less: {savings}"]
     saved_bytes = sizes["optimizer"] * (1 - 1 / replica_ranks)
-    is_worthwhile = saved_bytes > peak_bytes / 20
+    is_worthwhile = saved_bytes > peak_bytes / 20  # 5% of the peak
     if ctx.config.has_full_mean_gradient and ctx.optimizer.vectors and is_worthwhile:
         saving = format_bytes(saved_bytes)
         lines.append(f"          optimizer.sharded = true would save {saving} on each rank")
@@ -123,8 +125,9 @@ def explain_out_of_memory(comm: Communicator, ctx: TrainingContext | None = None
             when = f"at step {ctx.clock.step}"
             remedy = "; ".join(suggest_memory_savings(ctx))
             remedy += ". --resume auto resumes from the last checkpoint"
+        cause = text.splitlines()[0][:_MAX_QUOTED_CHARACTERS]
         raise BackendError(
             f"the memory of the {'node' if on_host else 'GPU'} does not suffice {when} (rank "
-            f"{comm.rank} on {comm.topology.hosts[comm.rank]}): {text.splitlines()[0][:200]} "
+            f"{comm.rank} on {comm.topology.hosts[comm.rank]}): {cause} "
             f"What to do: {remedy}"
         ) from error

@@ -83,6 +83,7 @@ class NodeHourBudget:
             facts = decision.facts | facts
             reason = decision.reason if self._plan else f"{decision.reason}; {reason}"
         message = ""
+        # A segment has an end only once the decay has begun.
         if segment.end and not before.end:
             message = f"the learning rate decays from here on: {reason}"
         decision = replace(decision, reason=reason, facts=facts)

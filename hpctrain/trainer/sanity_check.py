@@ -35,9 +35,11 @@ def run_validation_sanity_check(
     with ctx.preserve_rng_and_buffers(), force_eager_mode(ctx.device.type == "cuda"):
         module.eval()
         if metrics:
+            # The two Nones stand for outputs and targets in the check of the signature.
             import_user_function("evaluate.metrics", metrics, None, None)
         custom_metrics = CustomMetrics(ctx)
         batches = validation_batches(ctx, ctx.comm, min(max_samples, ctx.config.evaluate.batch))
+        # A second batch shows whether the outputs for custom metrics can be concatenated.
         first_batches = list(islice(batches, 2 if metrics else 1))
         del batches  # ends the loader's background reading
         for inputs, targets in first_batches:
@@ -45,8 +47,9 @@ def run_validation_sanity_check(
                 _, correct_B = validation_loss(module, ctx.spec, inputs, targets)
             custom_metrics.store_batch_outputs(inputs, targets)
             if not metrics:
+                # Only the metrics' names matter here. A task without an accuracy gives NaN.
                 early_stopping.check_metric_exists(
-                    build_eval_metrics(ctx, 0.0, float(correct_B.sum()))
+                    build_eval_metrics(ctx, loss=0.0, accuracy=float(correct_B.sum()))
                 )
         custom_metrics.concat_batches()  # the metric function itself may need more samples
 

@@ -11,6 +11,10 @@ from hpctrain.transport.control_allreduce import SummedStepStats
 
 _UNUSED_PARAMS_STEP = 10
 """The step at which parameters without a gradient are reported; they often reveal a mistake."""
+_MAX_LISTED_NAMES = 3
+_MIN_TIMED_STEPS = 100
+_MAX_WAIT_SHARE = 0.1
+"""Waiting for more than this share of the time is reported, once enough steps have been timed."""
 
 
 class StepLogger:
@@ -77,13 +81,18 @@ class StepLogger:
         reports_unused = step == _UNUSED_PARAMS_STEP and ctx.comm.rank == 0
         names = ctx.unused_params.never_used_names if reports_unused else []
         if names:
-            others = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            listed = ", ".join(names[:_MAX_LISTED_NAMES])
+            n_unlisted = len(names) - _MAX_LISTED_NAMES
+            others = f" and {n_unlisted} more" if n_unlisted > 0 else ""
             yield (
-                f"no gradient reaches {', '.join(names[:3])}{others}. If that is intended, freeze "
+                f"no gradient reaches {listed}{others}. If that is intended, freeze "
                 "these parameters (requires_grad = False), so that they cost no memory or traffic"
             )
         can_quantize = ctx.config.exchange.exact and ctx.config.train.dtype == "float32"
-        network_bound = totals.steps_timed > 100 and totals.exchange_s > 0.1 * totals.step_s
+        network_bound = (
+            totals.steps_timed > _MIN_TIMED_STEPS
+            and totals.exchange_s > _MAX_WAIT_SHARE * totals.step_s
+        )
         if can_quantize and network_bound and ctx.comm.topology.n_nodes > 1:
             yield (
                 "waiting for gradients takes more than a tenth of the time: exchange.wire_dtype = "
@@ -91,8 +100,8 @@ class StepLogger:
             )
         if not sums or ctx.device.type != "cuda":
             return
-        timed_enough = sums.steps_timed >= 100 * ctx.comm.size
-        if timed_enough and sums.input_s > 0.1 * sums.step_s:
+        timed_enough = sums.steps_timed >= _MIN_TIMED_STEPS * ctx.comm.size  # summed over ranks
+        if timed_enough and sums.input_s > _MAX_WAIT_SHARE * sums.step_s:
             yield f"the GPUs wait for data more than a tenth of the time: {self._dataloader_hint()}"
 
     def _dataloader_hint(self) -> str:
@@ -102,6 +111,6 @@ class StepLogger:
         remedies = []
         if hasattr(config, "workers"):
             remedies.append(f"set data.workers higher than {workers}, with as many cores per rank")
-        if getattr(config, "stage", None) == "":
+        if getattr(config, "stage", None) == "":  # these data could be staged, but are not
             remedies.append('let data.stage = "$TMPDIR" copy the files to the node')
         return ", or ".join(remedies) or f"set data.prefetch higher than {config.prefetch}"

@@ -109,7 +109,7 @@ class StepRunner(ABC):
         if losses:
             loss_sums = torch.stack(losses).sum(0)
         else:
-            loss_sums = ctx.flat.grads_P.new_zeros(2).double()
+            loss_sums = ctx.flat.grads_P.new_zeros(2).double()  # no loss, no correct answer
         ctx.measurement.end_backward(batch, loss_sums)
         # Both changes of the parameters are undone in reverse order, before the update.
         ctx.regularizers.restore_parameters()
@@ -256,7 +256,7 @@ class BlockingStepRunner(StepRunner):
             self._start_stats_allreduce(batch.batch_local)
         # All ranks of the replica must know of an inf or NaN before any of them updates.
         local, replica = ctx.control_plane.wait_for_replica_sums()
-        ctx.unused_params.allreduce_used_flags(replica.reached_all > 0)
+        ctx.unused_params.allreduce_used_flags(all_used=replica.reached_all > 0)
         finite = finite and ctx.measurement.reduced_grad_is_finite and not replica.non_finite
         updates = finite and batch.batch_replica > 0
         # Only now may the exchange keep its new residual, since a skipped step must leave none.
@@ -372,6 +372,7 @@ class NonBlockingGpuStepRunner(StepRunner):
         self._start_stats_allreduce(batch.batch_local)
         local, replica = ctx.control_plane.wait_for_replica_sums()
         if replica.non_finite or not step.finite:
+            # This clock has counted the step already, unlike that of `BlockingStepRunner`.
             self._raise_non_finite_error(step.clock.step - 1, batch, local.loss)
         ctx.batch_controller.accumulate_epoch_diversity(
             ctx.measurement.record_reduced_grad_norms(replica, batch.batch_replica),

@@ -157,6 +157,7 @@ class Trainer:
         counters |= modes_state_dict(ctx.flat)
         replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))
         return ctx.state_dict() | {
+            # Despite its name, which checkpoints store, this part holds all of the loop's state.
             "evaluation": State(ctx.control_plane.state().tensors, counters),
             "replicas": State(counters={"of_rank": replica_of_rank}),
         }
@@ -210,7 +211,7 @@ class Trainer:
         self.step_runner.log_pending_step()
         ctx.send_watchdog_heartbeat("checkpoint")
         if not stopped:
-            ctx.watchdog.training_step = lambda: None
+            ctx.watchdog.training_step = lambda: None  # the stall limit applies only to training
         if not (stopped or ctx.clock.done):  # early stopping
             sums = ctx.control_plane.allreduce_remaining_sums(ctx.clock.step)
             ctx.logger.log_final_step(

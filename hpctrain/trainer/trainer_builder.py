@@ -110,7 +110,7 @@ def build_or_resume_trainer(
         limits = loaded.run.watchdog
         watchdog = Watchdog(
             comm,
-            (),
+            (),  # the names of the buckets, which are set below
             limits.warn_s,
             limits.abort_s or None,
             warn_user,
@@ -230,7 +230,8 @@ def build_run_manager(
             # If no configuration was named, the resumed run also keeps the one in its folder.
             if replaced or loaded.source.startswith("embedded"):
                 loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
-        if comm.rank == 0:  # fails before the data are loaded, which can take minutes
+        # Called only for its errors, which should come before the slow loading of the data.
+        if comm.rank == 0:
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
             loaded = replace(loaded, run=with_saved_defaults(loaded.run, claimed_run.folder.path))
@@ -245,7 +246,7 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
     ctx = trainer.ctx
     run_manager = trainer.ctx.run_manager
     rng = trainer.ctx.rng
-    rng.seed_per_rank(0)
+    rng.seed_per_rank(samples=0)
     if run_manager.claimed_run:
         checked = ("model", "average", "optimiser")
         run_manager.reject_non_finite_checkpoints(
@@ -257,7 +258,7 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
         trainer.load_state_dict(run_manager.load_checkpoint(trainer.state_dict(), lazy, kept))
         if keeper:
             keeper.release()
-        if checkpoint.size != ctx.comm.size:
+        if checkpoint.size != ctx.comm.size:  # the saved RNG states belong to other ranks
             rng.seed_per_rank(ctx.clock.samples)
     metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None
     trainer.evaluator.early_stopping.restore_from_metrics_file(metrics, ctx.clock.step, ctx.comm)

@@ -306,7 +306,7 @@ class TrainingContext:
                 config.train.steps, config.batch.batch_global
             )
         if self._batchnorm_layers() and config.batch.adaptive:
-            sampler.min_last_batch = 2 * size
+            sampler.min_last_batch = 2 * size  # batch normalization needs two samples on each rank
         clock.asynchronous = sampler.asynchronous = config.is_asynchronous
         return clock, sampler
 

@@ -80,7 +80,7 @@ class UnusedParameterTracker:
         Checkpoints of earlier releases list none. Local.
         """
         names = json.loads(str(counters.get("unreached", "[]")))
-        self._never_used = {p for p, name in enumerate(self._names) if name in names}
+        self._never_used = {index for index, name in enumerate(self._names) if name in names}
 
     def _mark_parameter_used(self, position: int, _: Tensor) -> None:
         self._used_locally[position] = 1

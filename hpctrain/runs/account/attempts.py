@@ -66,6 +66,7 @@ class _Record:
     """Everything that was recorded of one attempt."""
 
     claim: int
+    """The number of the attempt's lease on the run folder."""
     usage: JobNodeUsage
     times: AttemptTimes | None = None
     launch_end: LaunchEnd | None = None
@@ -127,7 +128,7 @@ def _divide_attempt(record: _Record) -> Attempt:
     times = record.times
     if times is None:
         assert launch_end is not None
-        times = AttemptTimes(launch_end.active_nodes, usage.seen_s, usage.seen_s)
+        times = AttemptTimes(launch_end.active_nodes, began_s=usage.seen_s, progress_s=usage.seen_s)
     began_s = times.began_s if times.follows_training else min(usage.began_s, times.began_s)
     seconds = dict.fromkeys(PARTS, 0.0)
     seconds["startup"] = times.began_s - began_s + times.seconds.get("startup", 0.0)
@@ -143,7 +144,8 @@ def _divide_attempt(record: _Record) -> Attempt:
     elif launch_end:
         ended_s = max(ended_s, launch_end.usage.seen_s)
         end = times.outcome or launch_end.reason or end
-    seconds["noticing_failures" if has_failed else "outside_steps"] += ended_s - times.progress_s
+    last_part = "noticing_failures" if has_failed else "outside_steps"
+    seconds[last_part] += ended_s - times.progress_s
 
     attempt = Attempt(
         job=usage.job,
@@ -201,9 +203,10 @@ def _divide_steps(attempt: Attempt, times: AttemptTimes, kept_step: float) -> No
     if kept_step >= times.last_step:
         attempt.seconds["counted_steps"] = steps_s
         return
-    start = CheckpointTime(times.first_step, 0.0, attempt.started_up_s)
+    start = CheckpointTime(times.first_step, steps_s=0.0, time_s=attempt.started_up_s)
     end = CheckpointTime(times.last_step, steps_s, times.progress_s)
     moments = [start, *times.checkpoints, end]
+    # Find the last moment up to `kept_step` and the first one from it on; moments sort by step.
     # Normally both are the same checkpoint. If it was not recorded, the steps between these two
     # stay unexplained.
     kept = max((moment for moment in moments if moment.step <= kept_step), default=start)

@@ -89,6 +89,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
 
     step_shares = _find_step_shares(attempts)
     status = read_status(run)
+    # The steps of a program that writes its own checkpoints are not measured.
     is_measured = node_hours > 0 and (status is None or status.own_checkpoint is None)
     largest_loss = _describe_largest_overhead(run, node_hours, parts, step_shares)
     return RunAccount(

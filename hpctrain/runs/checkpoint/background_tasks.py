@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 NON_FINITE_ERRNO = errno.EDOM
 """The errno with which a task reports that the state contains inf or NaN."""
 
+# A failure code packs a task's number, an errno and a rank into one integer, with these bases.
 _MAX_RANKS = 1 << 24
 _MAX_ERRNO = 1 << 8
 _T = TypeVar("_T")

@@ -128,11 +128,15 @@ class Checkpointer:
         self._n_started = 0
         self._overdue = False
         self._step_trigger = IntervalTrigger(config.every_steps)
+        # Advance the trigger, so that it does not fire for the steps before a resume.
         self._step_trigger.should_fire(saved_step or 0)
         default_interval_s = math.inf if config.every_steps else _DEFAULT_INTERVAL_S
         self._every_s = config.every_s or default_interval_s
         self._last_save_s = time.monotonic()
         self._requested_save = 0.0
+        """The number of the save that rank 0's timer asks for, or 0. Unlike a flag, a number that
+        arrives late cannot start a second save.
+        """
         self._failure = ""
         self._n_final_saves = 0
         """The number of checkpoints attempted since the run's last step."""
@@ -178,7 +182,8 @@ class Checkpointer:
         """
         outcome = self._advance_save_phase(reduced)
         if outcome and not outcome.ok:
-            is_fatal = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
+            stops_on_error = self.config.on_error == "stop"
+            is_fatal = not self.may_recover if outcome.diverged else stops_on_error
             if is_fatal:
                 raise self._make_save_error(outcome)
         return outcome
@@ -189,7 +194,8 @@ class Checkpointer:
         Call it once per step. A checkpoint that falls due while the previous one is being written
         is postponed until that one has finished.
         """
-        if self._step_trigger.should_fire(step) or self._requested_save == self._n_started + 1:
+        is_due_by_time = self._requested_save == self._n_started + 1
+        if self._step_trigger.should_fire(step) or is_due_by_time:
             if self.phase != "idle" and not self._overdue:
                 log.info("checkpoint of step %d waits: step %d is under way", step, self._step)
             self._overdue = True
@@ -291,7 +297,8 @@ class Checkpointer:
         self._failure = self._tasks.describe_failure(failed)
         self._failure_errno = self._tasks.failure_errno(failed)
         if self._failure_errno == NON_FINITE_ERRNO:
-            where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
+            failed_rank, _, _ = self._failure.partition(":")  # "rank 3: reason"
+            where = self._diverged_key or f"see the log of {failed_rank}"
             self._failure = f"inf or NaN in the state ({where})"
             self._diverged = True
         if self._failure:
@@ -340,6 +347,7 @@ class Checkpointer:
         for name in (*names, f"{manifest.rank_file_stem(self.rank)}.safetensors"):
             # This is only a hint, and a rank need not have such a file.
             with suppress(OSError), open(folder / name, "rb") as file:
+                # An offset and a length of 0 stand for the whole file.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _raise_if_non_finite(self, snapshot: CheckpointSnapshot) -> None:
@@ -377,6 +385,7 @@ class Checkpointer:
     def _discard_checkpoint(self) -> None:
         shutil.rmtree(self._temp_folder, ignore_errors=True)
         if self._n_final_saves and self._is_disk_full:
+            # Make room for the retry, by deleting the checkpoint that it would replace.
             self._delete_old_checkpoints(self.config.keep - 1)
 
     def _delete_old_checkpoints(self, keep: int) -> None:
@@ -386,7 +395,8 @@ class Checkpointer:
 
     @property
     def _is_disk_full(self) -> bool:
-        return self._failure.partition(": ")[2] in _DISK_FULL_MESSAGES
+        _, _, reason = self._failure.partition(": ")  # "rank 3: reason"
+        return reason in _DISK_FULL_MESSAGES
 
     def _make_save_error(self, outcome: CheckpointSaveResult) -> HpctrainError:
         if outcome.diverged:

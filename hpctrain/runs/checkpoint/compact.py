@@ -28,6 +28,7 @@ def compact_states(comm: Communicator, parts: Mapping[str, State]) -> dict[str, 
     for part, state in parts.items():
         tensors = {n: p for n, p in state.tensors.items() if not is_dropped_when_compact(part, p)}
         result[part] = State(tensors, state.counters)
+    # All ranks must visit the components in the same order, since each needs collectives.
     for part in shared.merge(dict.fromkeys(parts)):
         tensors = result[part].tensors
         of_replica = {n: p for n, p in tensors.items() if p.placement == "replica"}
@@ -35,7 +36,7 @@ def compact_states(comm: Communicator, parts: Mapping[str, State]) -> dict[str, 
         shapes = {n: [*p.shape] for n, p in of_replica.items() if p.resize == "mean"}
         # Replicas may differ in their tensors, as when one has not used a parameter yet.
         if len(set(shared.gather(writers.digest(shapes)))) == 1:
-            # The mean of rank 0's replica alone is its own copy.
+            # A component marked FROM_RANK_0 keeps rank 0's values: no other rank joins the mean.
             is_left_out = FROM_RANK_0 in result[part].counters and comm.rank > 0
             for name in shapes:
                 writer = order[numbers[name] % comm.size]
@@ -90,15 +91,16 @@ def _reduce_pieces(
         assert placed is not None
         return placed.tensor.detach()[where].cpu()
 
-    n = max(shared.gather(max((span.stop for span in spans), default=0)))
-    own = (StridedRange.contiguous(*shard_bounds(n, comm.rank, comm.size)),)
+    vector_length = max(shared.gather(max((span.stop for span in spans), default=0)))
+    own = (StridedRange.contiguous(*shard_bounds(vector_length, comm.rank, comm.size)),)
     dtype = getattr(torch, description["dtype"])
     shard = torch.empty(flat_vectors.count_elements(own), dtype=dtype, device="cpu")
-    total = flat_vectors.PieceSum([(spans, read, 1)])
+    total = flat_vectors.PieceSum([(spans, read, 1)])  # this rank's piece, with the weight 1
     is_sum = description["resize"] == "sum"
-    for block in flat_vectors.split_into_blocks(0, n):
+    for block in flat_vectors.split_into_blocks(0, vector_length):
         values = shared.sum(total.compute(block, _sum_dtype(dtype)))
         flat_vectors.copy_block_to_piece(
             shard, own, block, values if is_sum else values.div_(description["parties"])
         )
-    return Placed(shard, "pieces", "spread" if is_sum else "mean", FlatVectorLayout(0, 1, own))
+    layout = FlatVectorLayout(party=0, parties=1, spans=own)  # all ranks form one group
+    return Placed(shard, "pieces", "spread" if is_sum else "mean", layout)

@@ -37,7 +37,8 @@ class PieceSum:
     def compute(self, block: slice, dtype: torch.dtype = torch.float64) -> Tensor:
         """Return a slice of the sum, added in the order of the pieces."""
         total = torch.zeros(block.stop - block.start, dtype=dtype, device="cpu")
-        for index in np.flatnonzero((self._starts < block.stop) & (self._stops > block.start)):
+        overlaps_block = (self._starts < block.stop) & (self._stops > block.start)
+        for index in np.flatnonzero(overlaps_block):
             span, offset, read, weight = self._terms[index]
             first = span.count_below(block.start)
             last = span.count_below(block.stop)
@@ -90,8 +91,9 @@ def _with_offsets(spans: Sequence[StridedRange]) -> Iterator[tuple[StridedRange,
 
 def _positions(span: StridedRange, block: slice) -> slice | Tensor:
     """Return the indices of a range that lie in a block, counted from the block's start."""
-    if span.block == span.stride:
+    if span.block == span.stride:  # the range has no gaps
         return slice(max(span.start - block.start, 0), span.stop - block.start)
+    # The range consists of runs of `span.block` elements, which begin `span.stride` apart.
     nth = torch.arange(span.count_below(block.start), span.count_below(block.stop), device="cpu")
     offsets: Tensor = nth // span.block * span.stride + nth % span.block
     return offsets.add_(span.start - block.start)

@@ -53,19 +53,22 @@ class TensorKeeper:
             LIBC.malloc_trim(0)
 
     def _read_chunks(self, path: Path, file: BufferedReader) -> Iterator[bytes | memoryview]:
+        # A safetensors file begins with the length of its JSON header, in 8 bytes.
         length = file.read(8)
         header = file.read(min(int.from_bytes(length, "little"), _MAX_HEADER_BYTES))
         yield length + header
         for key, size in _tensor_sizes(path, header, path.stat().st_size - file.tell()).items():
             self.kept[path, key] = torch.empty(size, dtype=torch.uint8, device="cpu")
             for chunk in as_chunks(self.kept[path, key]):
-                yield chunk[: file.readinto(chunk)]
+                n_read = file.readinto(chunk)
+                yield chunk[:n_read]
 
 
 def _tensor_sizes(path: Path, header: bytes, data_bytes: int) -> dict[str, int]:
     """Return the bytes of each tensor in the file's order, from a header that may be damaged."""
     with suppress(ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
         offsets = sorted((entry["data_offsets"], key) for key, entry in json.loads(header).items())
+        # Unlike `end - start`, this rejects offsets that are not integers, and is never negative.
         sizes = {key: len(range(start, end)) for (start, end), key in offsets}
         if sum(sizes.values()) == data_bytes:
             return sizes

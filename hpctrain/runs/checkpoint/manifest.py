@@ -182,9 +182,11 @@ def verify_checkpoint(folder: Path, check: FileCheck = check_files) -> VerifiedC
     needed |= set(filter(_MEMBER_FILE_RE.fullmatch, present))
     for name in sorted(needed | set(files)):
         if not _MEMBER_FILE_RE.fullmatch(name):
-            raise DataError(f"{file}: lists {name!r}, which is not part of the format")
+            raise DataError(
+                f"{file}: lists {name!r}, which is not part of the format of a checkpoint"
+            )
         if name not in files:
-            raise DataError(f"{file}: does not list {name}")
+            raise DataError(f"{file}: does not list {name}, so that file cannot be verified")
     with warn_if_slow(f"checking {folder}"), raise_transient_read_errors(folder):
         check(folder, files)
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
@@ -276,7 +278,7 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
     """
     fsync_folder(temporary)
     final = temporary.with_name(step_folder_name(step))
-    if file_mode(final):
+    if file_mode(final):  # it exists
         old = final.with_name(f"{final.name}.old-{attempt}")
         final.rename(old)
         temporary.rename(final)
@@ -297,7 +299,7 @@ def prune_checkpoints(
         OSError: A checkpoint cannot be deleted.
     """
     valid = [path for path in list_checkpoints(folder) if path.name not in rejected]
-    for path in valid[max(keep, 1) :]:
+    for path in valid[max(keep, 1) :]:  # the newest one always stays
         _delete_checkpoint(path, attempt)
 
 

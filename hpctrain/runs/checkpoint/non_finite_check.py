@@ -53,7 +53,8 @@ class NonFiniteCheck:
             if kind == "nan":
                 intended = is_buffer and initial == "nan"
             else:
-                intended = bool(initial) or (is_buffer and not name.endswith("running_var"))
+                may_hold_inf = is_buffer and not name.endswith("running_var")
+                intended = initial in ("inf", "nan") or may_hold_inf
             if not intended:
                 return key
         return None

@@ -17,6 +17,8 @@ from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 
+_MAX_LISTED_RANKS = 4
+
 
 @dataclass(frozen=True)
 class RankConsistencySpec:
@@ -88,8 +90,11 @@ class RankConsistencyCheck:
                 differing[part] = [*names, *sorted(root_sums[part].keys() - sums.keys())]
         by_rank = self._comm.allgather_json(differing)
         for part in self._expected:
-            if ranks := {rank: d[part] for rank, d in enumerate(by_rank) if part in d}:
-                additions[part].counters[PER_RANK] = self._report_mismatches(part, ranks)
+            names_by_rank = {
+                rank: found[part] for rank, found in enumerate(by_rank) if part in found
+            }
+            if names_by_rank:
+                additions[part].counters[PER_RANK] = self._report_mismatches(part, names_by_rank)
         return additions
 
     def _report_mismatches(self, part: str, differing: Mapping[int, list[str]]) -> str:
@@ -117,6 +122,7 @@ class RankConsistencyCheck:
         majority = max(sums, key=sums.count)
         hosts = self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
-        suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
-        outliers = ", ".join(ranks[:4]) + suffix
+        n_unlisted = len(ranks) - _MAX_LISTED_RANKS
+        suffix = f" and {n_unlisted} more" if n_unlisted > 0 else ""
+        outliers = ", ".join(ranks[:_MAX_LISTED_RANKS]) + suffix
         return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"

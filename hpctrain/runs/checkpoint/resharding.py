@@ -26,7 +26,9 @@ from hpctrain.runs.checkpoint.writers import digest
 from hpctrain.state import FlatVectorLayout, Placed, shard_bounds
 
 _Entries = dict[int, dict[str, Any]]
-"""One tensor's metadata, by old rank."""
+"""One tensor's metadata, by old rank. An entry's "owner" is the rank that wrote the values, by
+default the old rank itself. Below, `first` is the one entry that stands for all of them.
+"""
 
 
 @dataclass(frozen=True)
@@ -67,8 +69,10 @@ class Resharder:
         for old in self.shared.own_writers(self.old_size):
             for key, entry in self.files.tensor_metadata(old).items():
                 is_kept = entry["resize"] != "reset" and entry["placement"] != "pieces"
-                if is_kept and only in ("", entry["placement"]) and key.startswith(part):
+                has_wanted_placement = not only or entry["placement"] == only
+                if is_kept and has_wanted_placement and key.startswith(part):
                     own.setdefault(key, {})[old] = entry
+        # All ranks agree on one entry per tensor, and count the old ranks whose entries match it.
         catalog = self.shared.merge({key: next(iter(e.values())) for key, e in own.items()})
         rows = [_count_entries(own.get(key, {}), first) for key, first in catalog.items()]
         counts = self.shared.sum(torch.tensor(rows, dtype=torch.int64, device="cpu")).tolist()
@@ -143,7 +147,7 @@ class Resharder:
 
     def _take_from_rank_0(self, key: str, first: dict[str, Any], own: _Entries) -> Tensor:
         """Return the tensor of the old rank 0, which one rank reads for all."""
-        if 0 not in own:
+        if 0 not in own:  # this rank adds only zeros to the all-reduce
             return self._sum_or_mean(key, first, {}, n_writers=1)
         entry = own[0]
         # Another rank of its replica may have written it.
@@ -237,13 +241,15 @@ class Resharder:
     def _load_flat_vector(self, key: str, entries: _Entries, target: Placed | None) -> Tensor:
         """Return this rank's ranges of one vector; without a `target`, only help the others."""
         first = next(iter(entries.values()))
-        wanted = target.pieces if target and target.pieces else FlatVectorLayout(0, 1, ())
+        no_ranges = FlatVectorLayout(party=0, parties=1, spans=())
+        wanted = target.pieces if target and target.pieces else no_ranges
+        # The spare ranges at the end stay zero.
         spans = wanted.spans[: len(wanted.spans) - wanted.spare]
         groups, factor = self._choose_old_groups(first, target) if target else ((), 1.0)
         piece = torch.zeros(
             flat_vectors.count_elements(wanted.spans), dtype=dtype_of(first), device="cpu"
         )
-        is_over_all = groups is None and self.shared.is_collective
+        uses_allreduce = groups is None and self.shared.is_collective
         sources = {
             old: entry
             for old, entry in entries.items()
@@ -251,16 +257,16 @@ class Resharder:
         }
         writers = [entry.get("owner", old) for old, entry in sources.items()]
         # Ranks with equal claims need the same sum, which only one of them reads.
-        claim = "all-reduce" if is_over_all else digest((writers, wanted.spans, spans, factor))
+        claim = "all-reduce" if uses_allreduce else digest((writers, wanted.spans, spans, factor))
         claims = self.shared.gather(claim)
-        if "all-reduce" in claims:
+        if "all-reduce" in claims:  # if one rank needs the sum over all groups, all ranks help
             total = self._sum_of(key, entries, self.shared.own_writers(self.old_size))
             stop = max(entry["pieces"]["stop"] for entry in entries.values())
             for block in flat_vectors.split_into_blocks(0, stop):
                 values = self.shared.sum(total.compute(block))
-                if is_over_all:
+                if uses_allreduce:
                     flat_vectors.copy_block_to_piece(piece, spans, block, values.mul_(factor))
-        if is_over_all or target is None or not piece.numel():
+        if uses_allreduce or target is None or not piece.numel():
             return piece
 
         def read() -> Tensor:
@@ -280,15 +286,15 @@ class Resharder:
         wanted = target.pieces
         n_old = first["pieces"]["parties"]
         assert wanted is not None
-        if first["resize"] == "spread":
+        if first["resize"] == "spread":  # an equal share of the stored sum
             return None, self.replica_ratio / wanted.parties
         resize = first["resize"] if target.resize == "keep" else target.resize
-        if resize == "sum":
+        if resize == "sum":  # the old groups are dealt out to the new ones in turn
             ratio = self.replica_ratio if target.resize == "sum" else 1.0
             return range(wanted.party, n_old, wanted.parties), ratio
         if resize == "keep" or (n_old == wanted.parties and not self.regrouped):
-            return (wanted.party % n_old,), 1.0
-        return None, 1 / n_old
+            return (wanted.party % n_old,), 1.0  # a copy of one old group
+        return None, 1 / n_old  # the mean of all old groups
 
     def _sum_of(self, key: str, entries: _Entries, writers: range) -> PieceSum:
         """Return the sum of the pieces that `writers` have written, each as often as it is used."""

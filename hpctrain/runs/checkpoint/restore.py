@@ -116,6 +116,7 @@ def load_checkpoint_states(
     own = files.tensor_metadata(rank) if rank < index["size"] else {}
     saved = _replicated_tensors(index, same_size=same_size)
     if same_size:
+        # Pieces are handled below, and so are the tensors of replicas that have been regrouped.
         skipped = ("pieces",) if new_replicas == old_replicas else ("pieces", "replica")
         for key, entry in own.items():
             if entry["placement"] not in skipped:
@@ -199,12 +200,14 @@ def _apply_rank_overrides(
         prefix = f"{part}/{LOCAL}."
         own = {k.removeprefix(prefix): saved.pop(k) for k in list(saved) if k.startswith(prefix)}
         layout = own.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None)
-        if stored := layout or own.pop("text", None):  # releases up to 0.2.0 wrote "text"
+        stored = layout or own.pop("text", None)  # releases up to 0.2.0 wrote "text"
+        if stored:
             text = files.read(stored.writer, stored.key, stored.entry).numpy().tobytes().decode()
             old_content = {"counters": {CONTENT: text}, "tensors": []}
             content: Any = json.loads(text) if layout else old_content
             state.counters = content["counters"]
             layouts[part] = text
+            # Drop those of rank 0's tensors that this rank did not have.
             kept = {f"{part}/{name}" for name in content["tensors"]}
             for key in [k for k in saved if k.startswith(f"{part}/") and k not in kept]:
                 if saved[key].entry["placement"] == "replicated":
@@ -221,6 +224,7 @@ def _load_as_saved(
     lazy: Collection[str],
 ) -> dict[str, Placed]:
     """Load tensors unchanged. The ranks that need the same ones of a component read them once."""
+    # Ranks share a read if they have the same layout, and need the same keys from the same files.
     wanted: dict[str, list[object]] = {}
     for key, tensor in saved.items():
         if label := tensor.sharing_label:
@@ -286,15 +290,16 @@ def load_unsharded_component(folder: Path, part: str) -> State:
     counters = _decode_json_scalars(index["parts"][part])
     saved = _replicated_tensors(index, same_size=index["size"] == 1)
     saved = {key: tensor for key, tensor in saved.items() if key.startswith(prefix)}
-    resharder = Resharder(files, SharedReads(None), index["size"], 0, 1)
-    tensors = _load_as_saved(files, resharder.shared, saved, {}, ())
+    resharder = Resharder(files, SharedReads(None), index["size"], rank=0, size=1)
+    tensors = _load_as_saved(files, resharder.shared, saved, layouts={}, lazy=())
     tensors |= resharder.load_tensors(part=prefix)
     for name, shape in counters.items():
         key = f"{prefix}param.{name.removeprefix('shape.')}"
         # A parameter that was sharded over the ranks, and not a replicated DTensor or a buffer.
         if name.startswith("shape.") and key in files.tensor_metadata(0):
             lengths = [int(length) for length in str(shape).split()]
-            pieces = FlatVectorLayout(0, 1, (StridedRange.contiguous(0, math.prod(lengths)),))
+            whole_vector = StridedRange.contiguous(0, math.prod(lengths))
+            pieces = FlatVectorLayout(party=0, parties=1, spans=(whole_vector,))
             target = Placed(torch.empty(0), "pieces", "keep", pieces)
             full = resharder.load_flat_vectors({key: target})[key].tensor
             tensors[key] = Placed(full.reshape(lengths))

@@ -64,7 +64,10 @@ class SharedReads:
             extremes = np.array([name, -name], np.int64)
             self._comm.allreduce(extremes, "max")
             if extremes[0] != -extremes[1]:
-                raise RuntimeError(f"rank {self._rank} restores {key}, and others another tensor")
+                raise RuntimeError(
+                    "all ranks must load a checkpoint's tensors in the same order, but "
+                    f"rank {self._rank} restores {key}, and others another tensor"
+                )
 
     def ranks_that_agree(self, claims: Mapping[str, str]) -> dict[str, list[int]]:
         """Return, for each of this rank's claims, the ranks that make the same one."""
@@ -101,6 +104,7 @@ class SharedReads:
         if reader not in among:
             reader = among[writer % len(among)]
         name = crc32(key.encode())
+        # The reader first sends the key's hash, or a negative code if it could not read.
         header = np.array([name], np.int64)
         if self._rank == reader:
             try:
@@ -118,6 +122,7 @@ class SharedReads:
             raise kind(f"rank {reader} could not read {key} from the checkpoint; see its log")
         if header[0] != name:
             raise RuntimeError(
+                "all ranks must load a checkpoint's tensors in the same order, but "
                 f"rank {self._rank} restores {key}, and rank {reader} another tensor"
             )
         self._comm.broadcast(as_bytes(tensor), reader, among=among)

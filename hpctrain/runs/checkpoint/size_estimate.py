@@ -64,6 +64,7 @@ def extrapolate_size(parts: Mapping[str, State], size: int) -> CheckpointSize:
     exact = compact = 0.0
     for part, state in parts.items():
         for placed in state.tensors.values():
+            # Of the `copies` in the job, a compact checkpoint keeps those of only one group.
             copies = {"replicated": 1, "replica": n_replicas}.get(placed.placement, size)
             groups = placed.pieces.parties if placed.pieces else 1
             if placed.placement == "replica" or (placed.is_common and not placed.pieces):

@@ -90,7 +90,16 @@ class CheckpointHostBuffers:
         Raises:
             ValueError: A name, placement, resize rule or counter cannot be stored.
         """
-        snapshot = CheckpointSnapshot(step, self.rank, self.size, {}, {}, {}, {}, version)
+        snapshot = CheckpointSnapshot(
+            step,
+            self.rank,
+            self.size,
+            replicated={},
+            local={},
+            entries={},
+            counters={},
+            version=version,
+        )
         gpus = self._copy_states_to_host(snapshot, parts)
         saved = snapshot.replicated | snapshot.local
         self._buffers = {key: buffer for key, buffer in self._buffers.items() if key in saved}
@@ -115,6 +124,7 @@ class CheckpointHostBuffers:
                 check_tensor_reshardable(key, placed)
                 tensor = placed.tensor
                 is_replicated = placed.placement == "replicated"
+                # Rank 0 lists every replicated tensor, even if another rank writes it.
                 if is_replicated and self.rank not in (0, placed.owner):
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")
@@ -123,8 +133,8 @@ class CheckpointHostBuffers:
                     placed.placement, placed.resize, dtype, list(tensor.shape), pieces, placed.owner
                 )
                 if placed.owner in (None, self.rank):
-                    is_default = is_replicated and placed.owner is None
-                    copies = snapshot.replicated if is_default else snapshot.local
+                    in_replicated_file = is_replicated and placed.owner is None
+                    copies = snapshot.replicated if in_replicated_file else snapshot.local
                     copies[key] = self._copy_to_host(key, placed)
                     if tensor.is_cuda:
                         gpus.add(tensor.device)
@@ -162,10 +172,17 @@ def check_tensor_reshardable(key: str, placed: Placed) -> None:
     if placed.placement == "shard" and tensor.dim() != 1:
         raise ValueError(f"{key}: a shard is a 1-D piece of a flat vector; got {tensor.dim()}-D")
     if placed.resize == "sum" and tensor.dtype not in _SUMMABLE:
-        raise ValueError(f"{key}: sum needs a float or a 32/64-bit int; got {tensor.dtype}")
-    has_mean = tensor.is_floating_point() or tensor.is_complex() or not tensor.dim()
+        raise ValueError(
+            f'{key}: has resize="sum", but a sum needs a float or a 32/64-bit int; '
+            f"got {tensor.dtype}"
+        )
+    is_scalar = tensor.dim() == 0  # such as a count of steps
+    has_mean = tensor.is_floating_point() or tensor.is_complex() or is_scalar
     if placed.resize == "mean" and not has_mean:
-        raise ValueError(f"{key}: mean needs floating-point numbers or a count; got {tensor.dtype}")
+        raise ValueError(
+            f'{key}: has resize="mean", but a mean needs floating-point numbers or a scalar; '
+            f"got {tensor.dtype}"
+        )
 
 
 def write_snapshot(snapshot: CheckpointSnapshot, folder: Path) -> None:

@@ -105,6 +105,7 @@ class CheckpointReader:
         is_intact = end - start == math.prod(shape) * dtype.itemsize
         kept = self._kept.pop((self.folder / name, key), None)
         if kept is not None and is_intact and not where:
+            # View the bytes that the verification has read as the tensor, without a copy.
             shares_memory = kept.new_empty(0, dtype=dtype)
             shares_memory.set_(kept.untyped_storage(), 0, shape)  # type: ignore[call-overload]
             return shares_memory

@@ -63,6 +63,7 @@ def assign_writers(
         The states, and whether any rank has given up a tensor or taken one over.
     """
     groups = dict(_shared_groups(parts))
+    # A claim is a hash of a group's tensors. Ranks with the same claim hold equal copies.
     claims = {}
     for (part, kind), numbers in groups.items():
         tensors = parts[part].tensors
@@ -87,7 +88,7 @@ def assign_writers(
             if set(equal).issuperset(expected):
                 holders[part, kind] = expected
     all_claims = [claim for other in by_rank for claim in other.items()]
-    is_any_shared = len(set(all_claims)) < len(all_claims)
+    is_any_shared = len(set(all_claims)) < len(all_claims)  # two ranks make the same claim
     return _with_owners(parts, groups, holders, comm.topology), is_any_shared
 
 

@@ -145,9 +145,12 @@ def _find_changed_configs(code: FrozenCode) -> list[str]:
 
 def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
     """Name the imported code that is not frozen: the project's files, and outside packages."""
+    # Joining "" adds a final slash, so that a prefix matches only whole folder names.
     roots = [os.path.join(code.root, name, "") for name in code.manifest["script_folders"]]
-    own = (os.path.join(code.root, ""), *roots)
-    libraries = (f"{PACKAGE_FOLDER}/", f"{code.resolve(os.path.dirname(os.__file__))}/")
+    project_root = os.path.join(code.root, "")
+    own = (project_root, *roots)
+    standard_library = code.resolve(os.path.dirname(os.__file__))
+    libraries = (f"{PACKAGE_FOLDER}/", f"{standard_library}/")
     names = set()
     installed = set()
     outside: dict[str, str] = {}
@@ -169,7 +172,7 @@ def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
             continue
         is_inside = path.startswith(own) or os.path.normpath(file).startswith(own)
         if is_inside or module is sys.modules["__main__"]:
-            names.add(path.removeprefix(own[0]))
+            names.add(path.removeprefix(project_root))
         elif not package.startswith(_GENERATED_PACKAGES):
             outside.setdefault(package, file)
     names.update(name for name in outside.keys() - installed if _is_editable(outside[name]))

@@ -32,6 +32,7 @@ def select_config_files(
     for previous, word in pairwise(words):
         if not word.endswith(CONFIG_SUFFIXES):
             continue
+        # The option before a file tells its role. A JSON file counts only after one like --config.
         option = re.split("[-_]", previous)
         if _OUTPUT_WORDS.intersection(option):
             outputs.add(os.path.abspath(word))

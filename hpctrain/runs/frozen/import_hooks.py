@@ -131,6 +131,7 @@ class _FolderFinder(FileFinder):
         folder = code.links.get(entry, entry)
         if folder in code.folders and code.has_file(f"{stem}/__init__.py"):
             return spec_from_file_location(fullname, f"{stem}/__init__.py")
+        # A module that existed at submission, but was not frozen, is imported as it is now.
         skipped = code.skipped & {entry, f"{entry}.py", f"{folder}/__init__.py"}
         if skipped and present and present.loader:
             return present
@@ -140,6 +141,7 @@ class _FolderFinder(FileFinder):
             namespace = ModuleSpec(fullname, None)
             namespace.submodule_search_locations = [stem]
             return namespace
+        # Source files that were added later are left to `_AddedModuleFinder`.
         was_added = present and isinstance(present.loader, SourceFileLoader)
         return None if was_added else present
 
@@ -172,6 +174,7 @@ class _AddedModuleFinder:
             finder = sys.path_importer_cache.get(entry or os.getcwd())
             if not isinstance(finder, _FolderFinder):
                 continue
+            # The base class looks at the present files.
             if spec := FileFinder.find_spec(finder, fullname, target):
                 return spec
         return None
@@ -263,6 +266,7 @@ def _replace_exception_printers() -> None:
         (sys, "unraisablehook", _print_ignored_exception),
         (threading, "excepthook", _print_thread_exception),
     ):
+        # Python keeps each default hook as `__NAME__`. A hook that someone else has set stays.
         if getattr(module, name) is getattr(module, f"__{name}__"):
             setattr(module, name, printer)
         setattr(module, f"__{name}__", printer)  # a script's own hook usually ends by calling it

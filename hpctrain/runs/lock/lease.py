@@ -111,7 +111,7 @@ class RunFolderLock:
             if successor is None and not self._heartbeat_file.parent.is_dir():
                 raise FolderLockLostError(
                     f"{self.run}: was removed or moved while this job wrote it, by a user or a "
-                    "purge of old files; this job ends. Put back what you have of it (checkpoints/ "
+                    "purge of old files; this job ends. Restore the folder (checkpoints/ "
                     "is enough) and run the same command again with --resume auto"
                 )
             raise FolderLockLostError(
@@ -204,6 +204,7 @@ def acquire_folder_lock(
                 return RunFolderLock(run, number + 1, timing)
             number += 1
         # The whole folder was removed meanwhile, or this node's cached view is out of date.
+        # Tell the user once, when the wait has become long.
         if poll == round(WARN_AFTER_S / timing.poll_s):
             notify(f"{run}: waiting for an existing lease to become visible on this node")
         timing.on_poll()
@@ -264,8 +265,10 @@ def _revoke_stale_lock(
         owner = UNKNOWN_OWNER
         if _read_heartbeat(folder) is None:
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
+    # `is_alive` returns None for a process on another host.
     may_be_alive = owner.is_alive() is not False and not _is_lock_of_copied_folder(folder, owner)
     if may_be_alive and not owner.is_continued_by_job(me, environment):
+        # Only a batch job waits for a running owner.
         timeouts = timing if me.job_id else replace(timing, wait_s=0.0)
         _wait_for_lock_release(run, folder, owner, notify, timeouts)
     if _read_heartbeat(folder) is None:
@@ -312,7 +315,8 @@ def _wait_for_lock_release(
     notified = False
     while last is not None and owner.is_alive() is not False:
         # The first change may be an old write that became visible on this node late.
-        is_alive = owner.is_alive() or (changes >= 2 and silent_s <= 2 * timing.heartbeat_s)
+        is_beating = changes >= 2 and silent_s <= 2 * timing.heartbeat_s
+        is_alive = owner.is_alive() or is_beating
         if is_alive and time.monotonic() - start_s >= timing.wait_s:
             raise RunLockedError(
                 f"{run}: this run is still running ({owner}); stop it with `hpctrain stop {run}`, "
@@ -373,7 +377,7 @@ def _lock_folder_path(run: Path, number: int) -> Path:
 
 
 def _encode_heartbeat(count: int) -> bytes:
-    return b"%020d\n" % count
+    return b"%020d\n" % count  # a fixed width, since the file is overwritten in place
 
 
 def _read_heartbeat(claim: Path) -> bytes | None:

@@ -113,7 +113,9 @@ class LockOwner:
         return other.job_id == self.job_id and (other.restart > self.restart or is_pbs_rerun)
 
 
-UNKNOWN_OWNER = LockOwner("", "an unknown host", "", 0, None, None, 0)
+UNKNOWN_OWNER = LockOwner(
+    token="", host="an unknown host", machine="", pid=0, pid_start=None, job_id=None, restart=0
+)
 """The placeholder for an owner whose owner.json is missing or damaged."""
 
 

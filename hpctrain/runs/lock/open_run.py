@@ -90,7 +90,10 @@ def open_and_lock_run_folder(
         DataError: The folder has checkpoints, but none of them is valid.
     """
     if STOP_SIGNAL_ENV in os.environ:  # the parent process holds the lock
-        raise errors.UsageError("hpctrain saves and resumes this script: leave out --checkpoints")
+        raise errors.UsageError(
+            "--checkpoints is for programs that write their own checkpoints, but "
+            "hpctrain saves and resumes this script: leave out --checkpoints"
+        )
     with ExitStack() as stack:
         checkpoint = lease = None
         if comm.rank == 0:
@@ -108,7 +111,7 @@ def open_and_lock_run_folder(
             answer = comm.broadcast_json(payload)
         else:
             answer = verify_until_answer(comm, keeper)
-        if isinstance(answer, dict):
+        if isinstance(answer, dict):  # rank 0 has sent its error, in `sharing_errors`
             raise _SHARED_ERRORS[answer["error"]](answer["message"])
         path, attempt, note = answer
         folder = RunFolder(Path(path).absolute(), attempt)
@@ -126,6 +129,7 @@ def sharing_errors(comm: Communicator) -> Iterator[None]:
     try:
         yield
     except errors.HpctrainError as error:
+        # Send the most specific class that the other ranks can look up.
         name = next(
             kind.__name__ for kind in type(error).__mro__ if kind.__name__ in _SHARED_ERRORS
         )
@@ -197,7 +201,7 @@ def _select_and_lock_folder(
         except RunLockedError:
             if out is not None or resume != "auto":
                 raise
-            busy.append(path)
+            busy.append(path)  # the user has not named this folder, so try another one
             continue
         except OSError as error:
             raise make_write_error(path, error) from None
@@ -218,7 +222,8 @@ def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:
     resolved = lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
-        if leases.latest_lock_number(run) == 1 and set(names) <= {"logs", LEASES_DIR}:
+        is_first_launch = leases.latest_lock_number(run) == 1
+        if is_first_launch and set(names) <= {"logs", LEASES_DIR}:
             # Move the entries away first, so that a job that locks the folder now creates new ones.
             unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()

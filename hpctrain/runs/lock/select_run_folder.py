@@ -61,10 +61,10 @@ def select_run_folder(
     if out is None:
         old = find_resumable_run(name, base, busy) if resume == "auto" else None
         if old is not None:
-            return _select_for_next_launch(old, True, f"continues {old}")
+            return _select_for_next_launch(old, resumes=True, note=f"continues {old}")
         new = _create_numbered_folder(name, base)
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
-        return SelectedRunFolder(RunFolder(new), False, f"new run {new}{hint}")
+        return SelectedRunFolder(RunFolder(new), resumes=False, note=f"new run {new}{hint}")
     try:
         mode = file_mode(out)
         exists = mode != 0
@@ -79,7 +79,7 @@ def select_run_folder(
             "folder (or remove this one)"
         )
     if occupied and has_checkpoint(out):
-        return _select_for_next_launch(out, True, f"continues {out}")
+        return _select_for_next_launch(out, resumes=True, note=f"continues {out}")
     if occupied and _ever_wrote_checkpoint(out):
         raise UsageError(
             f"--out {out}: the checkpoints of this run are gone, so it cannot be resumed; "
@@ -89,7 +89,7 @@ def select_run_folder(
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise make_write_error(out, error) from None
-    return _select_for_next_launch(out, False, f"new run {out}")
+    return _select_for_next_launch(out, resumes=False, note=f"new run {out}")
 
 
 def _is_user_file(name: str) -> bool:
@@ -134,9 +134,9 @@ def _select_folder_to_resume(path: Path, out: Path | None) -> SelectedRunFolder:
     if not path.is_dir() or not has_checkpoint(path):
         raise UsageError(
             f"--resume {path}: not a run folder with a checkpoint; give the folder that holds "
-            "config.toml and checkpoints/, or auto, or never"
+            "config.toml and checkpoints/, or use --resume auto or --resume never"
         )
-    return _select_for_next_launch(path, True, f"continues {path}")
+    return _select_for_next_launch(path, resumes=True, note=f"continues {path}")
 
 
 def _select_for_next_launch(path: Path, resumes: bool, note: str) -> SelectedRunFolder:
@@ -195,7 +195,10 @@ def _create_numbered_folder(name: str, base: Path) -> Path:
             os.mkdir(path)
         except FileExistsError:
             if not base.is_dir():
-                raise UsageError(f"{base}: is not a folder; give a place with --out") from None
+                raise UsageError(
+                    f"{base}: is not a folder, so no run can be created in it; choose a run folder "
+                    "with --out"
+                ) from None
             number += 1  # another launch created it after the listing
         except OSError as error:
             raise make_write_error(path, error) from None

@@ -30,7 +30,8 @@ def verify_on_all_ranks(
     for rank, problem in enumerate(_verify_own_files(comm, folder, files, keeper)):
         if problem:
             hosts = comm.topology.hosts
-            raise DataError(problem + (f" (on {hosts[rank]})" if hosts[rank] != hosts[0] else ""))
+            where = f" (on {hosts[rank]})" if hosts[rank] != hosts[0] else ""
+            raise DataError(problem + where)
 
 
 def verify_until_answer(comm: Communicator, keeper: TensorKeeper | None = None) -> Any:
@@ -60,6 +61,7 @@ def _verify_own_files(
 def _check_own_files(
     comm: Communicator, folder: Path, files: dict[str, Any], keeper: TensorKeeper | None
 ) -> None:
+    # The files of the old rank r belong to rank r modulo the world size.
     own = {n: f for n, f in files.items() if manifest.writer_of(n) % comm.size == comm.rank}
     hasher: manifest.FileHasher = manifest.hash_file
     if keeper:

@@ -50,7 +50,7 @@ class BackgroundFileWriter:
 
     def __init__(self, check_lease: Task) -> None:
         self._check_lease = check_lease
-        self._queue: dict[Task, None] = {}
+        self._queue: dict[Task, None] = {}  # an ordered set
         self._n_submitted = 0
         """The number of submissions so far. `_n_finished` counts those that are complete."""
         self._n_finished = 0
@@ -98,7 +98,7 @@ class BackgroundFileWriter:
             self._closing = True
             self._condition.notify_all()
         wait_for_io(make_timed_join(self._thread), _ACTIVITY)
-        if self._error is not error:
+        if self._error is not error:  # otherwise it is being raised already
             self._raise_if_failed()
 
     def _raise_if_failed(self) -> None:

@@ -33,6 +33,7 @@ class BatchSizeLogWriter(JsonlWriter):
     def __init__(
         self, path: Path, step: int, submit: Submit = run_synchronously, check_lease: Task = no_op
     ) -> None:
+        # `JsonlWriter` keeps the lines up to and including the step that it is given.
         super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 
     def write_batch_size(self, step: int, samples: int, decision: Decision) -> None:

@@ -117,7 +117,7 @@ class JsonlWriter:
         Raises:
             WriteError: Some lines could not be written.
         """
-        if self._file < 0:
+        if self._file < 0:  # closed already
             return
         self.flush_to_disk()
         os.close(self._file)

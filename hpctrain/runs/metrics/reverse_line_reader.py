@@ -34,7 +34,7 @@ def read_lines_reversed(
             block = file.read(size) + rest
             # Up to its first line break a block holds the end of a line that starts before it.
             first_line_start = block.find(b"\n") + 1 if unread else 0
-            if unread and not first_line_start:
+            if unread and not first_line_start:  # the whole block lies inside one line
                 check_line_length(file, len(block))
                 rest = block
                 continue

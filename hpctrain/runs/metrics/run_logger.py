@@ -275,7 +275,7 @@ class RunLogger:
             return
         self._best_errno = 0
         with self._best_lock:
-            if self._best is tensors:
+            if self._best is tensors:  # otherwise a better model has arrived meanwhile
                 self._best = {}
 
     def log_checkpoint(self, clock: TrainingProgress, outcome: CheckpointSaveResult | None) -> None:
@@ -384,7 +384,7 @@ class RunLogger:
 
         Rank 0 waits at most 5 s.
         """
-        if self._rank:
+        if self._rank != 0:
             if self._run_folder and exit_code not in (EXIT_COMPLETE, EXIT_STOPPED):
                 self._run_folder.record_abort(self._rank, exit_code)
         elif not self._ended:
@@ -407,7 +407,7 @@ class RunLogger:
         """
         best = self._best
         self._flush_pending_writes()
-        if best and self._best is best:
+        if best and self._best is best:  # a successful write would have cleared it
             number = self._best_errno or errno.EIO
             raise OSError(number, os.strerror(number), BEST_MODEL_FILE)
 

@@ -45,8 +45,9 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
                 continue
             if line["kind"] == "totals":
                 add(means or {}, end - line["step"])
-                add(line, 1)
+                add(line, n_steps=1)  # a totals line holds sums already
                 return totals | {name: line.get(name) or 0.0 for name in START_FIELDS}
+            # The last step line also stands for the steps after it, which no line covers.
             add(means or line, end - line["step"])
             end = line["step"]
             means = line

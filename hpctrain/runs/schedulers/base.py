@@ -35,13 +35,13 @@ class PendingJob:
         """
         try:
             lines = (self.folder / self.script).read_text(errors="replace").splitlines()
-            folders = [
+            assignments = [
                 shlex.split(line, comments=True) for line in lines if line.startswith("out=")
             ]
         except (OSError, ValueError):
             return False
-        out_paths = [self.folder / argv[0].removeprefix("out=") for argv in folders]
-        return [path.resolve() for path in out_paths] == [run.resolve()]
+        out_paths = [self.folder / words[0].removeprefix("out=") for words in assignments]
+        return len(out_paths) == 1 and out_paths[0].resolve() == run.resolve()
 
 
 @dataclass(frozen=True)

@@ -80,10 +80,12 @@ class PbsScheduler:
         for job_id in try_query_scheduler("qselect", "-u", getpass.getuser()) or ():
             entry = _query_job_attributes(job_id)
             begun = any(job.get("job_state") == _ARRAY_BEGUN for job in entry.values())
+            # An array that has begun is listed by its subjobs, which -t adds.
             jobs |= _query_job_attributes(job_id, "-t") if begun else entry
         queued = []
         for job_id, job in jobs.items():
             if job.get("job_state") not in (_ARRAY_BEGUN, _SUBJOB_FINISHED):
+                # R and E stand for running and exiting.
                 state: JobState = "running" if job.get("job_state") in ("R", "E") else "waiting"
                 queued.append(QueuedJob(job_id, str(job.get("Job_Name", "")), state))
         return queued
@@ -110,7 +112,7 @@ class PbsScheduler:
         except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
             left_s = math.inf
         if not math.isfinite(left_s):
-            raise BackendError("qstat does not report a walltime")
+            raise BackendError("qstat does not report a walltime for this job")
         return left_s
 
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
@@ -169,6 +171,7 @@ def _max_job_array_size() -> int:
         return 0  # a PBS without JSON
     targets = [str(queue.get("route_destinations", "")).split(",") for queue in queues.values()]
     limits = [str(queues.get(name, {}).get("max_queued")) for names in targets for name in names]
+    # PBS writes a limit for each user as [u:PBS_GENERIC=100].
     counts = re.findall(r"u:PBS_GENERIC=(\d{1,6})", " ".join(limits))
     return min(map(int, counts), default=0)
 

@@ -16,7 +16,9 @@ from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
 _SINFO_FORMAT = "%P|%l|%D|%c|%m|%G"
+"""The partition, its time limit, nodes, cores, memory and GPUs."""
 _GPU_GRES_RE = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
+"""Captures the kind, if any, and the count of "gpu:a100:4" or "gpu:4"."""
 _MAX_ROWS = 40
 _TEST_TIMEOUT_S = 30.0
 _NOT_TESTED = "warning: SLURM did not answer, so it has not checked this script"
@@ -68,7 +70,7 @@ class SlurmScheduler:
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the
         # task's own id. With several clusters, squeue prints a heading for each.
         rows = [line.partition(" ") for line in lines if not line.startswith("CLUSTER:")]
-        matching = [rest for job, _, rest in rows if job_id in ("", job)]
+        matching = [rest for job, _, rest in rows if not job_id or job == job_id]
         return _explain_pending_reason(matching[-1], cluster) if matching else ""
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
@@ -105,7 +107,9 @@ class SlurmScheduler:
         try:
             return parse_walltime(stdout)
         except ValueError:
-            raise BackendError(f"squeue says {stdout.strip() or 'nothing'}") from None
+            raise BackendError(
+                f"squeue says {stdout.strip() or 'nothing'} when asked for the job's remaining time"
+            ) from None
 
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["scancel", *_cluster_args(cluster), job_id]
@@ -170,7 +174,7 @@ def _cluster_args(cluster: str) -> list[str]:
 
 def _explain_pending_reason(queued: str, cluster: str) -> str:
     """Return a job's squeue line, with an explanation if its partition has too few nodes."""
-    queued = queued.removesuffix(", None")
+    queued = queued.removesuffix(", None")  # squeue's word for no reason
     head, _, reason = queued.rpartition(", ")
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued

@@ -13,6 +13,7 @@ from functools import lru_cache
 from types import ModuleType
 
 _FOLDER = os.path.dirname(__file__)
+_STDERR_DESCRIPTOR = 2
 _EXIT_INTERNAL = 70
 _EXIT_RETRY = 71
 _OLDEST_PYTHON = (3, 10)
@@ -53,7 +54,7 @@ def _observe_program() -> None:
     """Find out how a rank's program ends, even in its first import."""
     if os.environ.get("HPCTRAIN_STALL", "0") != "0":
         # The job script ends a silent program with this signal.
-        faulthandler.register(signal.SIGUSR2, file=2, chain=True)
+        faulthandler.register(signal.SIGUSR2, file=_STDERR_DESCRIPTOR, chain=True)
     if not importlib.util.find_spec("hpctrain"):
         return
     # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
