@@ -24,6 +24,9 @@ from hpctrain.state import State
 if TYPE_CHECKING:
     from hpctrain.batch.config import AdaBatch
 
+_ROUNDING_TOLERANCE = 1e-9
+"""Keeps floating-point error from moving a whole number of increases up or down by one."""
+
 
 class AdaBatchPolicy:
     """Batch size policy that grows the batch by a constant factor every few epochs (AdaBatch).
@@ -35,7 +38,7 @@ class AdaBatchPolicy:
     def __init__(self, config: AdaBatch) -> None:
         self._config = config
         growths_to_max = math.log(config.batch_max / config.batch_global) / math.log(config.factor)
-        self._max_growths = max(0, math.ceil(growths_to_max - 1e-9))
+        self._max_growths = max(0, math.ceil(growths_to_max - _ROUNDING_TOLERANCE))
         self.n_growths = 0
         """Number of batch size increases so far."""
 
@@ -43,7 +46,7 @@ class AdaBatchPolicy:
         """Return the scheduled batch size and learning rate factor for the next step. Local."""
         config = self._config
         period = config.every_epochs * seen.samples_per_epoch
-        growths = min(int(seen.samples / period + 1e-9), self._max_growths)
+        growths = min(int(seen.samples / period + _ROUNDING_TOLERANCE), self._max_growths)
         batch = self._batch_size_after_increases(growths)
         gain = config.lr_factor**growths
         if growths == self.n_growths:

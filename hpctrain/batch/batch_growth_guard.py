@@ -60,6 +60,7 @@ class BatchGrowthGuard:
         """
         rollback = self.rollback
         tested = self.plateau.tested
+        # A run that resumed with other bounds may no longer allow the size before the test.
         if tested is not None and tested in sizes:
             return self._continue_plateau_test(tested, batch, seen, since)
         if rollback.recently_rolled_back(since):

@@ -83,6 +83,7 @@ class BatchController:
         lr_decay: Callable[[], float] | None = None,
     ) -> None:
         config.require_ranks(ranks)
+        # The exact diversity ("oracle") needs per-sample gradients.
         if "oracle" in config.needs:
             assert flat is not None
             check_no_batch_norm(flat.module)
@@ -240,7 +241,8 @@ class BatchController:
 
         policy_state = state.below("policy")
         saved_kind = counters.get("kind", self._config.kind)
-        if policy_state != State() and saved_kind == self._config.kind:
+        has_policy_state = policy_state != State()
+        if has_policy_state and saved_kind == self._config.kind:
             self._policy.load_state(policy_state)
         if counters["ranks"] == self._ranks:
             self._time_model.load_state(state.below("times"))
@@ -334,7 +336,7 @@ class BatchController:
             times=self._fixed_times or self._time_model.step_times,
             epoch_diversity=self._epoch_b_s,
             losses=tuple(self._losses),
-            splits=self._measurement.form == "pieces",
+            splits=self._measurement.form == "pieces",  # the estimator of a single rank
             lr_decay=lr_decay,
         )
 

@@ -133,6 +133,7 @@ class NodeHourBudgetLrSchedule:
             return None  # no new usage figure since the last call
         start_s, start_samples = self._window_start or (used_s, samples)
         if self._eval_started_at is not None and samples > self._eval_started_at:
+            # The time since the last update went to an evaluation; take it out of the window.
             self._evaluation_s = used_s - self._used_s
             self._eval_started_at = None
             start_s += self._evaluation_s
@@ -146,17 +147,18 @@ class NodeHourBudgetLrSchedule:
         if end is not None and window_samples >= _REPLAN_FRACTION * (end - start_samples):
             replan = True
 
-        measures = replan and not self.is_window_distorted
+        is_window_usable = replan and not self.is_window_distorted
         if replan:
             self.is_window_distorted = False
-        if window_samples > 0 and (measures or not self._sample_s):
+        # Until there is a first estimate of the speed, any window will do.
+        if window_samples > 0 and (is_window_usable or not self._sample_s):
             measured_s = max(window_s, 0.0) / window_samples
             # At most double the estimate, so that a file system stall does not end the run early.
             limit_s = 2.0 * self._sample_s if self._sample_s else math.inf
             self._sample_s = min(measured_s, limit_s)
         self._window_start = (used_s, samples) if replan else (start_s, start_samples)
 
-        if left_s > self._decay_s:
+        if left_s > self._decay_s:  # too early for the decay
             if is_first_update and decaying:  # resumed with a larger budget
                 self.segment = LrDecaySegment(samples)
                 return self.segment

@@ -26,6 +26,8 @@ MeasurementKind = Literal["noise", "times", "epoch", "oracle"]
 """
 DEFAULT_DELTA = 0.25
 """The fraction of extra samples that the gradient diversity's bound on the batch size allows."""
+_EPOCH_DIVERSITY = frozenset({"epoch", "oracle"})
+"""The two ways to measure the gradient diversity of a whole epoch."""
 
 
 class BatchTable(KindConfig):
@@ -90,7 +92,7 @@ class BatchTable(KindConfig):
             epoch: Index of the epoch, from 0.
             batch: Global batch size during that epoch.
         """
-        return not self.needs.isdisjoint({"epoch", "oracle"})
+        return not self.needs.isdisjoint(_EPOCH_DIVERSITY)
 
     @property
     def largest(self) -> int:
@@ -115,6 +117,7 @@ class BatchTable(KindConfig):
 
     @model_validator(mode="after")
     def _check_measurement_enabled(self) -> BatchTable:
+        # The estimator "epoch" adds up the noise measurements of the steps.
         if self.measure == "off" and self.needs & {"noise", "epoch"}:
             raise ValueError(
                 f'measure = "off" and kind = "{getattr(self, "kind", "")}" contradict: this policy '
@@ -128,10 +131,11 @@ class BatchTable(KindConfig):
             raise ValueError(
                 'metric = "optimizer" has no effect with measure = "off"; drop one of the two'
             )
-        if self.metric == "optimizer" and self.needs & {"epoch", "oracle"}:
+        if self.metric == "optimizer" and self.needs & _EPOCH_DIVERSITY:
             raise ValueError(
-                f'kind = "{self.kind}" decides by the gradient diversity of a whole epoch, over '
-                'which the denominator of metric = "optimizer" changes; drop metric, or set kind = '
+                f'kind = "{self.kind}" decides by the gradient diversity of a whole epoch, and '
+                'cannot use metric = "optimizer", which rescales the gradients differently at '
+                "every step; drop metric, or set kind = "
                 '"diversity", "goodput", "normtest" or "cosine"'
             )
         return self
@@ -164,10 +168,11 @@ class BatchTable(KindConfig):
             ValueError: the sections are incompatible; the message says what is allowed.
         """
         kind = getattr(self, "kind", "")
-        if self.needs & {"epoch", "oracle"} and not exact:
+        if self.needs & _EPOCH_DIVERSITY and not exact:
             raise ValueError(
-                f'batch.kind = "{kind}" adds up the mean gradients of all ranks, which no rank has '
-                'here: set exchange.kind = "dense", scope = "world" and no optimizer.sharded, or '
+                f'batch.kind = "{kind}" needs the exact mean gradient on every rank, which this '
+                "configuration does not provide: "
+                'set exchange.kind = "dense", scope = "world" and no optimizer.sharded, or '
                 'batch.kind = "diversity", "goodput", "normtest", "cosine", "adabatch" or "fixed"'
             )
         if self.adaptive and own_pace:
@@ -226,12 +231,12 @@ class AdaptiveTable(BatchTable):
         super().check_initial_size()
         if self.batch_max < self.batch_global:
             raise ValueError(
-                f"batch_max = {self.batch_max} is below the start, batch_global = "
+                f"batch_max = {self.batch_max} is below the starting size, batch_global = "
                 f"{self.batch_global}; raise batch_max or lower batch_global"
             )
         if self.smallest > self.batch_global:
             raise ValueError(
-                f"batch_min = {self.batch_min} is above the start, batch_global = "
+                f"batch_min = {self.batch_min} is above the starting size, batch_global = "
                 f"{self.batch_global}; lower batch_min or raise batch_global"
             )
 
@@ -335,13 +340,14 @@ class Seesaw(AdaptiveTable):
         if lr.kind != "none":
             raise ValueError(
                 f'batch.kind = "seesaw" and lr.kind = "{lr.kind}" both scale the learning rate '
-                'with the batch; set lr.kind = "none", drop lr.reference_batch, and give as '
-                "lr.base the peak for batch_global"
+                'with the batch; set lr.kind = "none", drop lr.reference_batch, and set '
+                "lr.base to the peak learning rate for batch_global"
             )
         if train.budget is not None:
             raise ValueError(
-                'batch.kind = "seesaw" follows a schedule in samples, and with train.budget the '
-                "schedule follows the clock: give train.samples or epochs"
+                'batch.kind = "seesaw" cannot be used with train.budget, because it needs a '
+                "learning rate schedule in samples, not one that follows the clock: "
+                "give train.samples or epochs"
             )
         if lr.schedule == "constant":
             lowest = 1.0
@@ -352,7 +358,7 @@ class Seesaw(AdaptiveTable):
         else:
             lowest = lr.final_fraction
             remedy = "set lr.final_fraction below 0.5"
-        # The other schedules reach their final fraction only after the last step.
+        # A final fraction of exactly 0.5 is too high: it is reached only after the last step.
         if lowest > 0.5 or lr.final_fraction == 0.5:
             raise ValueError(
                 'batch.kind = "seesaw" doubles the batch where the learning rate has halved, which '
@@ -523,6 +529,8 @@ class Replay(BatchTable):
     @model_validator(mode="before")
     @classmethod
     def _default_to_first_listed_size(cls, values: Any) -> Any:
+        # If the plan is a list, its first pair's batch size is the default of batch_global.
+        # A malformed plan passes through, and `_check_listed_plan` reports it.
         match values:
             case {"plan": [[_, int(first)], *_]} if first >= 1 and not isinstance(first, bool):
                 return {"batch_global": first, **values}
@@ -537,9 +545,11 @@ class Replay(BatchTable):
         if not isinstance(plan, list) or not plan:
             raise ValueError(f"must be a path, or a list of {example}")
         for entry in plan:
-            if not isinstance(entry, list) or [type(number) for number in entry] != [int, int]:
+            is_pair = isinstance(entry, list) and len(entry) == 2
+            if not is_pair or any(type(number) is not int for number in entry):
                 raise ValueError(f"{entry!r} is not a pair of integers; list {example}")
-            if entry[1] < 1:
+            _, batch_size = entry
+            if batch_size < 1:
                 raise ValueError(f"{entry} has a batch size below 1; list {example}")
         if plan[0][0] != 0:
             raise ValueError(f"starts at sample {plan[0][0]}, and must start at 0; list {example}")

@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import DiveBatch
 
 
+# A key in checkpoints, which keeps its released name.
+_LAST_RESIZE_EPOCH_KEY = "resized"
+
+
 class DiveBatchPolicy:
     """Batch size policy that grows the batch with each measured epoch's gradient diversity.
 
@@ -69,13 +73,15 @@ class DiveBatchPolicy:
 
     def state(self) -> State:
         """Return the batch size and the epoch of the last decision, for the checkpoint. Local."""
-        return State(counters={"batch": self.batch_size, "resized": self.last_resize_epoch})
+        return State(
+            counters={"batch": self.batch_size, _LAST_RESIZE_EPOCH_KEY: self.last_resize_epoch}
+        )
 
     def load_state(self, state: State) -> None:
         """Restore the batch size from a checkpoint, clamped to the configured bounds. Local."""
         batch = state.counters.get("batch") or self._config.batch_global
         self.batch_size = self._config.within(int(batch))
-        self.last_resize_epoch = int(state.counters.get("resized") or 0)
+        self.last_resize_epoch = int(state.counters.get(_LAST_RESIZE_EPOCH_KEY) or 0)
 
     def _lr_factor(self) -> float:
         return self.batch_size / self._config.batch_global if self._config.rescale_lr else 1.0

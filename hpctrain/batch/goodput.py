@@ -59,6 +59,10 @@ _MAX_TRIAL_STEPS = 128
 """Number of steps after which a trial ends without those reports, as in a loop that logs no loss.
 """
 
+# Keys in checkpoints, which keep their released names.
+_TRIAL_WORLD_SIZE_KEY = "tried"
+_PRE_TRIAL_BATCH_KEY = "base"
+
 
 class GoodputBatchSizePolicy(PeriodicBatchPolicy):
     """Chooses the batch size with the most training progress per second (goodput, as in Pollux).
@@ -114,11 +118,11 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         if times is None:
             return self.keep_batch_size("the times of a step are not known yet", facts)
         low, point, high = self._calibrated_noise_interval(noise)
-        since = seen.step - (self.last_change_step or 0)
+        steps_since_change = seen.step - (self.last_change_step or 0)
         guard = self.guard
         interval = scaling.format_noise_interval(noise)
         override = guard.propose_batch_size_override(
-            self.batch_size, seen, since, high, interval, self._sizes
+            self.batch_size, seen, steps_since_change, high, interval, self._sizes
         )
         if override is not None:
             facts["action"] = override.action
@@ -126,12 +130,14 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
                 return self.keep_batch_size(override.reason, facts)
             self.pre_trial_batch = None
             return self.change_batch_size(override.batch, override.reason, facts)
-        if self.last_change_step is not None and since < self._config.cool_down_steps:
+        if self.last_change_step is not None and steps_since_change < self._config.cool_down_steps:
             return self.keep_batch_size("the last change is too recent", facts)
+        # Each all-reduced report brings one loss, so the losses count the reports.
         reports = sum(step > (self.last_change_step or 0) for step, _ in seen.losses)
-        awaits_times = reports < _MAX_TRIAL_REPORTS and since < _MAX_TRIAL_STEPS
+        awaits_times = reports < _MAX_TRIAL_REPORTS and steps_since_change < _MAX_TRIAL_STEPS
         if self.pre_trial_batch and times.from_one_size and awaits_times:
             return self.keep_batch_size("the trial is still running", facts)
+        # After a timing trial, decide as if the batch size had never been doubled.
         base = self.pre_trial_batch or self.batch_size
         self.pre_trial_batch = None
         sizes = [b for b in self._sizes if guard.rollback.is_batch_size_allowed(b, seen.samples)]
@@ -139,9 +145,9 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         target, gain, reason = scaling.select_batch_size(
             base, (low, point, high), times, sizes, floor=floor, min_gain=self._config.min_gain
         )
-        untimed = times.from_one_size and self.trial_world_size != seen.ranks
+        needs_second_size = times.from_one_size and self.trial_world_size != seen.ranks
         can_double = 2 * base in sizes and 2 * base <= scaling.max_efficient_batch_size(low, floor)
-        trial = target == base and untimed and can_double
+        trial = target == base and needs_second_size and can_double
         if trial:
             self.trial_world_size = seen.ranks
             self.pre_trial_batch = base
@@ -169,7 +175,10 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         """
         state = super().state()
         state.counters["resolved"] = self.noise_resolved
-        state.counters |= {"tried": self.trial_world_size, "base": self.pre_trial_batch}
+        state.counters |= {
+            _TRIAL_WORLD_SIZE_KEY: self.trial_world_size,
+            _PRE_TRIAL_BATCH_KEY: self.pre_trial_batch,
+        }
         state.counters |= State.nested({"guard": self.guard.state()}).counters
         if self._config.metric != "euclidean":
             state.counters["metric"] = self._config.metric
@@ -185,14 +194,16 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         not_larger = [size for size in self._sizes if size <= self.batch_size]
         self.batch_size = max(not_larger, default=self._sizes[0])
         self.noise_resolved = bool(state.counters.get("resolved"))
-        self.trial_world_size = int(state.counters.get("tried") or 0)
+        self.trial_world_size = int(state.counters.get(_TRIAL_WORLD_SIZE_KEY) or 0)
         self.guard.load_state(state.below("guard"))
         growths = self.guard.rollback.growths
         if state.counters.get("metric", "euclidean") != self._config.metric:
             growths = [(before, 0.0) for before, _ in growths]
             self.noise_resolved = False
-        self.guard.rollback.growths = [growth for growth in growths if growth[0] in self._sizes]
-        base = int(state.counters.get("base") or 0)
+        self.guard.rollback.growths = [
+            (before, low) for before, low in growths if before in self._sizes
+        ]
+        base = int(state.counters.get(_PRE_TRIAL_BATCH_KEY) or 0)
         self.pre_trial_batch = base if base in self._sizes else None
 
     def _calibrated_noise_interval(self, noise: NoiseEstimate) -> tuple[float, float, float]:
@@ -210,9 +221,10 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
 
     def _limiting_batch_size_bound(self, size: int, b_s: float, times: StepTimes) -> str | None:
         """Return the name of the bound that keeps the batch size from its optimum, or None."""
-        floor = scaling.max_efficient_batch_size(b_s, self._config.efficiency_floor)
+        largest_efficient = scaling.max_efficient_batch_size(b_s, self._config.efficiency_floor)
+        # One decision can at most quadruple or halve the size. The names go into the batch plan.
         above = {
-            "efficiency_floor": floor,
+            "efficiency_floor": largest_efficient,
             "batch_max": self._config.batch_max,
             "4 times": 4 * size,
         }

@@ -49,6 +49,7 @@ class GradientCosineBatchPolicy(PeriodicBatchPolicy):
         facts: DecisionFacts = {**gradient_noise_log_fields(noise), "action": "keep"}
         if noise is None:
             return self.keep_batch_size("the gradient noise is not known yet", facts)
+        # The expected squared norm of the mean gradient of half a batch.
         half_sq = noise.mu2 + 2.0 * noise.s2 / self.batch_size
         cosine = noise.mu2 / half_sq if half_sq > 0.0 else -1.0
         facts["cosine"] = cosine

@@ -56,6 +56,7 @@ from hpctrain.errors import ConfigError
 _ONECYCLE_WARMUP = 0.3
 _ONECYCLE_INITIAL = 1.0 / 25.0
 _EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0}
+"""The power of batch / reference_batch for each kind; "stich" has a formula of its own."""
 
 
 def adascale_lr_factor(batch: float, reference: float, b_simple: float) -> float:
@@ -146,8 +147,8 @@ class LrConfig(Table):
             )
         if self.kind != "none" and self.reference_batch is None:
             raise ValueError(
-                f'kind = "{self.kind}" needs reference_batch, the samples of an '
-                "update for which base was chosen"
+                f'kind = "{self.kind}" needs reference_batch, the batch size '
+                "for which base was chosen"
             )
         if self.kind == "stich" and self.critical_batch is None:
             raise ValueError(
@@ -248,7 +249,8 @@ class LrConfig(Table):
             slowdown = 1.0 + critical / batch_update + 2.0 * delay
             peak = self.base * (1.0 + critical / self.reference_batch) / slowdown
             return float(peak * ramp * decay_factor * gain)
-        scale = (batch_update / (self.reference_batch or batch_update)) ** _EXPONENT[self.kind]
+        reference_batch = self.reference_batch or batch_update  # kind = "none" has none
+        scale = (batch_update / reference_batch) ** _EXPONENT[self.kind]
         return float(self.base * scale * ramp * decay_factor * gain)
 
     def decay_at(self, samples_seen: int, total_samples: int, samples_per_epoch: int) -> float:
@@ -269,9 +271,10 @@ class LrConfig(Table):
         if self.schedule == "step":
             passed = sum(samples_seen >= epoch * samples_per_epoch for epoch in self.milestones)
             return self.gamma**passed
-        if ":" in self.schedule:
-            epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
-            return call_custom_lr_schedule(self.schedule, *epochs)
+        if ":" in self.schedule:  # "package.module:function"
+            epoch = samples_seen / samples_per_epoch
+            epochs = total_samples / samples_per_epoch
+            return call_custom_lr_schedule(self.schedule, epoch, epochs)
         return 1.0
 
     def _warmup_length(self, total_samples: int, samples_per_epoch: int) -> float:

@@ -12,6 +12,11 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable
 
 
+# Keys in checkpoints, which keep their released names.
+_LAST_CHECK_STEP_KEY = "looked"
+_LAST_CHANGE_STEP_KEY = "changed"
+
+
 class PeriodicBatchPolicy(ABC):
     """Base class of policies that reconsider the global batch size every few steps.
 
@@ -70,8 +75,8 @@ class PeriodicBatchPolicy(ABC):
         return State(
             counters={
                 "batch": self.batch_size,
-                "looked": self.last_check_step,
-                "changed": self.last_change_step,
+                _LAST_CHECK_STEP_KEY: self.last_check_step,
+                _LAST_CHANGE_STEP_KEY: self.last_change_step,
             }
         )
 
@@ -81,6 +86,6 @@ class PeriodicBatchPolicy(ABC):
         saved_batch = int(counters.get("batch") or self._config.batch_global)
         # The run may resume with other bounds than it was saved with.
         self.batch_size = self._config.within(saved_batch)
-        self.last_check_step = int(counters.get("looked") or 0)
-        changed = counters.get("changed")
+        self.last_check_step = int(counters.get(_LAST_CHECK_STEP_KEY) or 0)
+        changed = counters.get(_LAST_CHANGE_STEP_KEY)
         self.last_change_step = None if changed is None else int(changed)

@@ -73,6 +73,7 @@ class PlateauTest:
         line = linear_regression(steps, values)
         residuals = [y - line.intercept - line.slope * x for x, y in window]
         mean_step = fmean(steps)
+        # The squared standard error of the slope. The line takes two degrees of freedom.
         residual_variance = sum(r * r for r in residuals) / (WINDOW - 2)
         error_sq = residual_variance / sum((x - mean_step) ** 2 for x in steps)
         return bool(line.slope > -2.0 * error_sq**0.5)

@@ -30,6 +30,9 @@ PLAN_FILENAME = "batch_plan.jsonl"
 PLAN_FORMAT_VERSION = 1
 """Newest format version of the batch plan that can be read."""
 
+# A key in checkpoints, which keeps its released name.
+_N_REPLAYED_KEY = "told"
+
 
 def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
     """Create a policy that repeats the batch sizes which an earlier run recorded. Local.
@@ -43,8 +46,9 @@ def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
     if isinstance(config.plan, str) and lines[0].batch_global != config.batch_global:
         path = Path(config.plan).expanduser()
         raise ConfigError(
-            f"{path} starts with batch_global = {lines[0].batch_global}, and [batch] with "
-            f"{config.batch_global}; set batch.batch_global = {lines[0].batch_global}"
+            f"{path} starts with batch_global = {lines[0].batch_global}, but the "
+            f"configuration has {config.batch_global}; "
+            f"set batch.batch_global = {lines[0].batch_global}"
         )
     return BatchSizeReplayPolicy(lines)
 
@@ -99,6 +103,7 @@ def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
         NewerFormat: a newer hpctrain wrote it.
     """
     try:
+        # A directory passes, since `read_text` then raises its own error.
         if not path.is_dir() and (path.stat().st_size > MAX_PLAN_BYTES or not path.is_file()):
             raise OSError(f"it must be a regular file of at most {MAX_PLAN_BYTES >> 20} MiB")
         texts = path.read_text("utf-8").splitlines()
@@ -168,11 +173,11 @@ class BatchSizeReplayPolicy:
 
         Local.
         """
-        return State(counters={"told": self.n_replayed})
+        return State(counters={_N_REPLAYED_KEY: self.n_replayed})
 
     def load_state(self, state: State) -> None:
         """Restore the position in the recorded batch size decisions from a checkpoint. Local."""
-        self.n_replayed = int(state.counters.get("told") or 0)
+        self.n_replayed = int(state.counters.get(_N_REPLAYED_KEY) or 0)
 
 
 def _read_format_version(text: str) -> object:

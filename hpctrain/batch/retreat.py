@@ -34,6 +34,10 @@ RECOVERY_STEPS = 30
 _MIN_LOSSES = 5
 """Minimum number of recent losses, and of baseline losses, needed to compare them."""
 
+# Keys in checkpoints, which keep their released names.
+_BLOCKED_BATCH_KEY = "barred"
+_ROLLED_BACK_KEY = "went_back"
+
 
 @dataclass
 class BatchIncreaseRollback:
@@ -61,7 +65,7 @@ class BatchIncreaseRollback:
         if after > before:
             self.growths.append((before, low))
         else:
-            self.growths = [growth for growth in self.growths if growth[0] < after]
+            self.growths = [(size, b_s) for size, b_s in self.growths if size < after]
 
     def noise_scale_dropped(self, high: float) -> bool:
         """Return True if the gradient noise scale has collapsed since the batch size last grew.
@@ -89,6 +93,7 @@ class BatchIncreaseRollback:
         earlier = values[-count - BASELINE_LOSSES : -count]
         if not self.growths or min(len(recent), len(earlier)) < _MIN_LOSSES:
             return False
+        # The standard error of the difference between the two means.
         error = stdev(earlier) * (1.0 / len(recent) + 1.0 / len(earlier)) ** 0.5
         return bool(fmean(recent) > fmean(earlier) + SIGMAS * error)
 
@@ -116,7 +121,7 @@ class BatchIncreaseRollback:
         """
         self.blocked_batch = batch
         self.blocked_until = BACKOFF_FACTOR * samples
-        self.growths = [growth for growth in self.growths if growth[0] < fallback]
+        self.growths = [(size, b_s) for size, b_s in self.growths if size < fallback]
 
     def is_batch_size_allowed(self, batch: int, samples: int) -> bool:
         """Return True unless this batch size is still forbidden because it harmed training.
@@ -129,15 +134,16 @@ class BatchIncreaseRollback:
 
     def state(self) -> State:
         """Return the past batch size increases and the forbidden size, for the checkpoint."""
-        blocked = {"barred": self.blocked_batch, "until": self.blocked_until}
+        blocked = {_BLOCKED_BATCH_KEY: self.blocked_batch, "until": self.blocked_until}
         growths = json.dumps(self.growths)
-        return State(counters={**blocked, "went_back": self.rolled_back, "growths": growths})
+        return State(counters={**blocked, _ROLLED_BACK_KEY: self.rolled_back, "growths": growths})
 
     def load_state(self, state: State) -> None:
         """Restore the past batch size increases and the forbidden size from a checkpoint."""
         counters = state.counters
-        self.blocked_batch = None if counters["barred"] is None else int(counters["barred"])
+        blocked_batch = counters[_BLOCKED_BATCH_KEY]
+        self.blocked_batch = None if blocked_batch is None else int(blocked_batch)
         self.blocked_until = int(counters["until"] or 0)
-        self.rolled_back = bool(counters["went_back"])
+        self.rolled_back = bool(counters[_ROLLED_BACK_KEY])
         growths = json.loads(str(counters["growths"]))
         self.growths = [(int(before), float(low)) for before, low in growths]

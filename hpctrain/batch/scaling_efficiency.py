@@ -191,6 +191,7 @@ def select_batch_size(
         reason = f"efficiency is {share} at {batch}, less than {format_percent(floor)}"
         return smaller[-1], relative_goodput_gain(smaller[-1], batch, point, times), reason
     limit = max(max_efficient_batch_size(point, floor), batch)
+    # One decision can at most halve or quadruple the batch size.
     nearby = [size for size in sizes if batch / 2 <= size <= 4 * batch and size <= limit]
     target = max(nearby, key=lambda size: compute_goodput(size, point, times), default=batch)
     if target == batch:

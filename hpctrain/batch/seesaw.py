@@ -41,6 +41,7 @@ class SeesawPolicy:
         """Return the batch size and learning rate factor that the schedule has reached. Local."""
         config = self._config
         batch = start = config.batch_global
+        # After k doublings, batch / start is 2^k. Double again if the factor has halved once more.
         while batch < config.batch_max and seen.lr_decay * batch / start <= 0.5:
             batch = min(2 * batch, config.batch_max)
         gain = math.sqrt(batch / start)

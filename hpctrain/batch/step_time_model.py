@@ -46,6 +46,9 @@ _BATCH_TOLERANCE = 0.1
 When several steps are reduced at once, an epoch's short last batch lowers their mean.
 """
 
+# A key in checkpoints, which keeps its released name.
+_N_STEPS_KEY = "added"
+
 
 @dataclass
 class _StepTimesAtBatchSize:
@@ -83,8 +86,10 @@ class StepTimeEstimator:
         `planned` is the intended batch size, which stands for a mean batch size close to it.
         """
         timed = sums.steps_timed - previous.steps_timed
+        # A profiler distorts the times, so intervals with profiled steps are left out.
         if timed <= 0 or sums.steps_profiled != previous.steps_profiled:
             return
+        # `timed` counts each step once per rank, so this is the mean global batch size.
         samples = (sums.samples_timed - previous.samples_timed) * ranks / timed
         if planned and abs(samples / planned - 1.0) < _BATCH_TOLERANCE:
             samples = planned
@@ -110,6 +115,7 @@ class StepTimeEstimator:
         if batch_global < 1 or not (0.0 < compute_s < math.inf and 0.0 < step_s < math.inf):
             return self.step_times
         self._n_steps += 1
+        # Removing and reinserting keeps the sizes in the order of their last use.
         size = self._sizes.pop(batch_global, None) or _StepTimesAtBatchSize()
         size.last_step = self._n_steps
         size.timings.append((step_s, compute_s))
@@ -146,16 +152,16 @@ class StepTimeEstimator:
         ]
         if rows:
             rows_N4[: len(rows)] = torch.tensor(rows, dtype=torch.float64)
-        return State({"steps": Placed(rows_N4, resize="reset")}, {"added": self._n_steps})
+        return State({"steps": Placed(rows_N4, resize="reset")}, {_N_STEPS_KEY: self._n_steps})
 
     def load_state(self, state: State) -> None:
         """Restore the recorded step times; start empty if the world size changed. Local."""
         self._sizes = {}
-        self._n_steps = int(state.counters.get("added") or 0)
+        self._n_steps = int(state.counters.get(_N_STEPS_KEY) or 0)
         if "steps" not in state.tensors:
             return
         for batch, latest, step_s, compute_s in state.tensors["steps"].tensor.tolist():
-            if not math.isnan(batch):
+            if not math.isnan(batch):  # rows of NaN are padding
                 size = self._sizes.setdefault(int(batch), _StepTimesAtBatchSize(int(latest)))
                 size.timings.append((step_s, compute_s))
 

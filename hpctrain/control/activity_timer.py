@@ -142,7 +142,8 @@ class ActivityTimer:
         self._last_moment = mark.moment
 
         span = mark.span
-        if "steps" not in times.seconds and span not in ("steps", "checkpoints"):
+        is_before_first_step = "steps" not in times.seconds
+        if is_before_first_step and span not in ("steps", "checkpoints"):
             span = "startup"
         if span == "input":
             times.step_parts["input"] = times.step_parts.get("input", 0.0) + seconds

@@ -22,7 +22,8 @@ from hpctrain.transport.communicator import Communicator
 
 _SPEED = 0
 _HIGH_LOSS = 1
-"""The first number of a message. A speed is followed by the rank's largest rise of the loss."""
+"""The kinds of messages: (_SPEED, *RankSpeed, largest rise of the loss), (_HIGH_LOSS, *HighLoss).
+"""
 
 
 class AnomalyMonitor:
@@ -71,7 +72,7 @@ class AnomalyMonitor:
         speed = None if own_s is None else RankSpeed(own_s, own_s - self._waited_s, samples)
         if medians := self._window.add_step(speed):
             self._send(_SPEED, *medians, self._losses.largest_rise)
-        if self._rank:
+        if self._rank != 0:
             return
         self._receive(self._mailbox.poll() if self._mailbox else [])
         window_steps = slow_node_detection.WINDOW_STEPS
@@ -95,7 +96,7 @@ class AnomalyMonitor:
 
     def _send(self, *numbers: float) -> None:
         message = np.array(numbers, np.float64)
-        if self._rank and self._mailbox:
+        if self._rank != 0 and self._mailbox:
             self._mailbox.post(0, message)
         else:
             self._receive([(0, message)])
@@ -106,7 +107,8 @@ class AnomalyMonitor:
             if kind == _HIGH_LOSS:
                 self._spikes.record_high_loss(rank, HighLoss(*numbers))
             else:
-                self._spikes.largest_rise = max(self._spikes.largest_rise, numbers.pop())
+                largest_rise = numbers.pop()
+                self._spikes.largest_rise = max(self._spikes.largest_rise, largest_rise)
                 self._slow_nodes.record_speed(rank, RankSpeed(*numbers))
 
 
@@ -124,6 +126,7 @@ class _CoreWaitClock:
         """Return the seconds waited so far; 0 if the kernel does not count them."""
         if self._file is not None:
             with contextlib.suppress(OSError):  # the thread may have ended
+                # The file is one short line: the time running, the time waiting, and a count.
                 _, waiting_ns, *_ = os.pread(self._file, 128, 0).split()
                 self._total_ns = int(waiting_ns)
         return self._total_ns / 1e9

@@ -39,6 +39,9 @@ _PER_INTERVAL_FIELDS = ("loss", "correct", "samples", "non_finite")
 _LOGGED_FIELDS = ("loss", "correct", "samples")
 """The per-interval sums that appear in the metrics file."""
 
+# A key in checkpoints, which keeps its released name.
+_UNLOGGED_SUMS_KEY = "unheard"
+
 
 @dataclass(frozen=True)
 class ReducedStepStats:
@@ -248,6 +251,7 @@ class ControlPlane:
         sums = None
         if done or step % REDUCE_EVERY_STEPS == 0:
             sums = self._swap_sums_allreduce(done)
+            # The sums that have just arrived are those that were in flight before this step.
             first, last = _steps_in_flight_after(step - 1)
             if done:
                 last = step
@@ -280,16 +284,16 @@ class ControlPlane:
             for sums in (self._in_flight, self._accumulated)
         ]
         tensor = torch.tensor(pending, dtype=torch.float64)
-        return State({"unheard": Placed(tensor, "per_rank", "sum")})
+        return State({_UNLOGGED_SUMS_KEY: Placed(tensor, "per_rank", "sum")})
 
     def load_state(self, state: State) -> None:
         """Restore the loss, accuracy and sample sums that were not yet logged at a checkpoint.
 
         They enter the next all-reduce. Checkpoints of earlier releases do not have them. Local.
         """
-        if "unheard" not in state.tensors or self.reduces_every_step:
+        if _UNLOGGED_SUMS_KEY not in state.tensors or self.reduces_every_step:
             return
-        in_flight, accumulated = state.tensors["unheard"].tensor.tolist()
+        in_flight, accumulated = state.tensors[_UNLOGGED_SUMS_KEY].tensor.tolist()
         self._in_flight = _sums_from_logged_fields(in_flight)
         self._accumulated = _sums_from_logged_fields(accumulated)
         if self.asynchronous:

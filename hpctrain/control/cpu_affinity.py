@@ -42,10 +42,16 @@ class CpuAffinity:
 def find_cpu_affinity(comm: Communicator) -> CpuAffinity:
     """Gather the CPU affinity of the node's ranks and return this rank's share. Collective."""
     local_cores = sorted(os.sched_getaffinity(0))
-    users = Counter(core for cores in comm.node().allgather_json(local_cores) for core in cores)
+    ranks_per_core = Counter(
+        core for cores in comm.node().allgather_json(local_cores) for core in cores
+    )
     # The 1e-6 keeps a sum such as six times 1/6 from being rounded down.
-    share = int(sum(1 / users[core] for core in local_cores) + 1e-6)
-    return CpuAffinity(max(1, share), len(users), max(len(users), _count_launcher_cores()))
+    share = int(sum(1 / ranks_per_core[core] for core in local_cores) + 1e-6)
+    return CpuAffinity(
+        rank_cores=max(1, share),
+        bound_cores=len(ranks_per_core),
+        available_cores=max(len(ranks_per_core), _count_launcher_cores()),
+    )
 
 
 def _count_launcher_cores() -> int:

@@ -46,17 +46,17 @@ def choose_device(
     rank_if_lacking = comm.rank if index is None else comm.size
     minima = np.array([not visible, rank_if_lacking], dtype=np.int32)
     comm.allreduce(minima, "min")
-    none_anywhere, without = minima.tolist()
+    none_anywhere, first_lacking = minima.tolist()
     if setting == "auto" and none_anywhere:
         _warn_about_unused_gpus(comm)
         return torch.device("cpu")
-    if index is None or without < comm.size:
+    if index is None or first_lacking < comm.size:
         _raise_if_nodes_differ(comm, has_gpu=index is not None)
         raise BackendError(
-            f'train.device = "{setting}" needs a GPU for each rank, and rank {without} on '
-            f"{comm.topology.hosts[without]} finds none that is not another rank's. Start fewer "
-            'ranks per node, ask the scheduler for more GPUs, set train.device = "cpu", or let '
-            "ranks share GPUs with train.share_gpus = true"
+            f'train.device = "{setting}" needs a GPU for each rank, and rank {first_lacking} on '
+            f"{comm.topology.hosts[first_lacking]} finds none that is not another rank's. Start "
+            'fewer ranks per node, ask the scheduler for more GPUs, set train.device = "cpu", or '
+            "let ranks share GPUs with train.share_gpus = true"
         )
     device = torch.device("cuda", index)
     torch.cuda.set_device(device)
@@ -73,7 +73,7 @@ def _raise_if_nodes_differ(comm: Communicator, *, has_gpu: bool) -> None:
     complete = [ranks for ranks in nodes if all(have_gpu[rank] for rank in ranks)]
     most_ranks = max(map(len, complete), default=0)
     if any(len(ranks) > most_ranks for ranks in nodes):
-        return
+        return  # a node may simply have too many ranks
     rank = have_gpu.index(False)
     error = MissingGpuError(
         f"rank {rank} on {comm.topology.hosts[rank]} needs a GPU and finds none, unlike the "
@@ -102,7 +102,7 @@ def _warn_about_unused_gpus(comm: Communicator) -> None:
                 'built for them; or set train.device = "cpu"'
             )
         if files:
-            break
+            break  # one warning is enough
 
 
 def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) -> None:
@@ -141,7 +141,7 @@ def apply_tf32_and_determinism(
     if train.precision != "float32" and train.device == "auto" and device.type == "cpu":
         raise ConfigError(
             f'train.precision = "{train.precision}" is for GPUs and this run is on the CPU; set it '
-            'to "float32", or say train.device = "cpu" with "bfloat16"'
+            'to "float32", or set train.device = "cpu" explicitly to use "bfloat16" there'
         )
     deterministic = torch.get_deterministic_debug_mode()
     threads = torch.get_num_threads()
@@ -173,12 +173,12 @@ def _allow_tf32(*, allowed: bool) -> Iterator[None]:
         operations = [torch.backends.cuda.matmul, mkldnn.matmul, cudnn.conv, cudnn.rnn]
     precisions = [operation.fp32_precision for operation in operations]
     # These are torch's defaults, which `fp32_precision` leaves unchanged.
-    products = "highest"
-    convolutions = True
+    matmul_precision = "highest"
+    cudnn_allowed_tf32 = True
     with suppress(RuntimeError):
-        products = torch.get_float32_matmul_precision()
+        matmul_precision = torch.get_float32_matmul_precision()
     with suppress(RuntimeError):
-        convolutions = cudnn.allow_tf32
+        cudnn_allowed_tf32 = cudnn.allow_tf32
     torch.set_float32_matmul_precision("high" if allowed else "highest")
     cudnn.allow_tf32 = allowed
     for operation in operations:
@@ -186,8 +186,8 @@ def _allow_tf32(*, allowed: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.set_float32_matmul_precision(products)
-        cudnn.allow_tf32 = convolutions
+        torch.set_float32_matmul_precision(matmul_precision)
+        cudnn.allow_tf32 = cudnn_allowed_tf32
         for operation, precision in zip(operations, precisions, strict=True):
             operation.fp32_precision = "none"  # inherits from the backend, as it may have before
             if operation.fp32_precision != precision:
@@ -228,9 +228,9 @@ def set_thread_count(configured: int | None, comm: Communicator) -> int:
     cores_of_all = comm.node().allgather_json(local_cores)
     if configured is None and "OMP_NUM_THREADS" in os.environ:
         return torch.get_num_threads()
-    users = Counter(core for cores in cores_of_all for core in cores)
+    ranks_per_core = Counter(core for cores in cores_of_all for core in cores)
     # The 1e-6 keeps a sum such as six times 1/6 from being rounded down.
-    own_cores = int(sum(1 / users[core] for core in local_cores) + 1e-6)
+    own_cores = int(sum(1 / ranks_per_core[core] for core in local_cores) + 1e-6)
     threads = configured or max(1, own_cores)
     torch.set_num_threads(threads)
     return threads

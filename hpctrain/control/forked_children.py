@@ -24,6 +24,7 @@ _POOL_MODULES = ("multiprocessing.pool", "multiprocessing.managers", "concurrent
 
 def restore_handlers_in_children(find_handlers: Callable[[], dict[int, Any]]) -> None:
     """Install in every forked child the handlers that `find_handlers` returns, by signal. Local."""
+    # What `prepare` leaves for the hooks after the fork; several threads may fork at once.
     fork = threading.local()
 
     def prepare() -> None:

@@ -101,6 +101,7 @@ class LossSpikeDetector:
         # Two independent normal values differ by 2 / sqrt(pi) deviations on average.
         self._deviation = float(np.abs(np.diff(values)).mean()) * math.sqrt(math.pi) / 2
         if self._n_losses == MIN_HISTORY_STEPS:
+            # No loss has been judged yet, so start from half the largest rise between two steps.
             self.largest_rise = float(np.diff(losses).max(initial=0.0)) / 2
 
 
@@ -151,7 +152,8 @@ class LossSpikeReporter:
     def _affected_ranks(self, by_rank: dict[int, HighLoss]) -> list[int]:
         """Return the ranks that had a spike at one step; none if their losses were only noise."""
         spikes = {rank: high for rank, high in by_rank.items() if high.is_spike}
-        if spikes and 2 * len(by_rank) > self._topology.size:
+        is_high_on_most_ranks = 2 * len(by_rank) > self._topology.size
+        if spikes and is_high_on_most_ranks:
             return sorted(by_rank)
         least_rise = RISE_FACTOR * self.largest_rise
         return sorted(rank for rank, high in spikes.items() if high.loss - high.mean > least_rise)

@@ -126,6 +126,7 @@ class RunManager:
             saved_step=saved_step,
             refused=refused,
         )
+        # A logger without a display or a metrics file, until `start_metrics_logger` replaces it.
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
 
@@ -133,7 +134,7 @@ class RunManager:
         """Use the all-reduce algorithm of the resumed run until it closes. Local."""
         stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
         saved_mode = str(stored.counters.get("ring", "never"))  # 0.7.0 had no ring with this MPI
-        self._cleanup.callback(setattr, ring, "mode", ring.mode)
+        self._cleanup.callback(setattr, ring, "mode", ring.mode)  # restores the present mode
         if not ring.resume(saved_mode) and self._comm.rank == 0:
             warn_user(
                 "warning: the all-reduce may round differently than before the checkpoint. For an "
@@ -214,7 +215,8 @@ class RunManager:
             return
         if self._comm.size > 1:
             parts = writers.predict_own_tensors(self._comm, parts)
-        if self._is_compact:  # what it reduces is divided only at the save
+        # A compact checkpoint divides the other tensors among the ranks only when it is saved.
+        if self._is_compact:
             parts = {
                 part: State({n: p for n, p in state.tensors.items() if p.placement == "replicated"})
                 for part, state in parts.items()

@@ -54,7 +54,7 @@ class SpeedWindow:
         self.n_steps += 1
         if speed and speed.samples > 0:
             self._speeds.append(speed)
-        if self.n_steps % WINDOW_STEPS:
+        if self.n_steps % WINDOW_STEPS != 0:
             return None
         speeds = self._speeds
         self._speeds = []
@@ -100,6 +100,7 @@ class SlowNodeDetector:
         if not nodes:
             return None
         self._named_nodes |= nodes
+        # On these nodes, also name the ranks that have been slow for only half as long.
         ranks = [int(r) for r in np.flatnonzero(counts >= SLOW_WINDOWS / 2) if node_of[r] in nodes]
         return self._describe(ranks, median(own_s[ranks]), median(expected_s[ranks]))
 

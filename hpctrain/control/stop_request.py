@@ -127,8 +127,8 @@ def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> 
     if environment.get(STOP_SIGNAL_ENV) == "USR1":
         return  # Lightning installs its handler only if there is none
     launch = detect_launcher_from_env(environment)
-    started = SIGNAL_BLOCKED_ENV in environment or launch.in_batch_job or launch.family != "none"
-    if started and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+    is_in_job = SIGNAL_BLOCKED_ENV in environment or launch.in_batch_job or launch.family != "none"
+    if is_in_job and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         catch_early_sigusr1()
     if SIGNAL_BLOCKED_ENV in environment:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
@@ -142,6 +142,7 @@ def block_sigusr1_until_import() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     os.environ[SIGNAL_BLOCKED_ENV] = "1"
     if _early_signal:
+        # The flag would be lost in the exec, whereas a pending signal survives it.
         os.kill(os.getpid(), signal.SIGUSR1)
 
 
@@ -187,7 +188,8 @@ class StopRequestWatcher:
         self._start_s = process_start_time_s() if start_s is None else start_s
         self._walltime_end_s = math.inf if walltime_s is None else self._start_s + walltime_s
         slurm_end = environment.get("SLURM_JOB_END_TIME", "")
-        known = stop_file is not None and slurm_end.isdigit() and int(slurm_end) > 0
+        is_rank_0 = stop_file is not None
+        known = is_rank_0 and slurm_end.isdigit() and int(slurm_end) > 0
         self._slurm_end_s = float(slurm_end) if known else math.inf
         self._job = environment.get("SLURM_JOB_ID", "")
         self._queried_end_s = math.inf
@@ -297,7 +299,7 @@ class StopRequestWatcher:
     def _handle_signal(self, number: int, frame: FrameType | None) -> None:
         global _early_signal
         code = _SIGNALS[signal.Signals(number)]
-        if code == INT and self._signaled == INT:
+        if code == INT and self._signaled == INT:  # a second Ctrl-C kills
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
         self._signaled = max(self._signaled, code)

@@ -55,8 +55,8 @@ def within_rank_grad_variance(
     """
     if micro_batches <= ranks:
         raise ValueError(
-            f"noise inside ranks needs a rank with two micro-batches; got {micro_batches:g} on "
-            f"{ranks:g} rank(s)"
+            "estimating the gradient noise inside ranks needs a rank with two micro-batches; "
+            f"got {micro_batches:g} on {ranks:g} rank(s)"
         )
     return (micro_weighted_sq - rank_weighted_sq) / (micro_batches - ranks)
 
@@ -85,7 +85,7 @@ def estimate_rank_data_skew(between_n: FloatArray, within_n: FloatArray) -> Data
         return None
     scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
     weight_n = nonzero.astype(float)
-    start = np.array([0])
+    start = np.array([0])  # a single window, which covers all steps
     ratio = windowed_ratio_confidence(weight_n, between_n * scale_n, within_n * scale_n, start)
     low = float(ratio.low[0])
     return DataSkew(float(ratio.numerator[0] / ratio.denominator[0]), low, low > SKEW_THRESHOLD)

@@ -51,8 +51,9 @@ def choose_noise_estimator(
         return "pieces"  # there is no other rank's gradient to compare with
     if asynchronous:
         raise ConfigError(
-            "gradient noise compares the gradients that all ranks take at the same step, and with "
-            "asynchronous [[sync]] rules ranks take different steps: set batch.measure = "
+            "the gradient noise cannot be measured with asynchronous [[sync]] rules, because "
+            "the ranks take different steps and their gradients cannot be compared: "
+            "set batch.measure = "
             '"off" with batch.kind = "fixed" and another lr.kind than "adascale", or '
             "make the rules synchronous (asynchronous = false)"
         )

@@ -67,6 +67,7 @@ def measure_diversity(
     start, end = shard_bounds(len(chosen), comm.rank, comm.size)
     per_sample = PerSample(flat.module, _make_per_sample_loss_fn(spec))
     sizes = per_sample.sizes
+    # Both sums are views of one vector, so that one all-reduce carries them.
     sums = torch.zeros(len(sizes) + sum(sizes), dtype=torch.float64)
     sq_L, sum_P = sums.split([len(sizes), sum(sizes)])
     device = flat.params_P.device
@@ -117,6 +118,7 @@ def measure_effective_rank(
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
     for first, rows in enumerate(blocks):
+        # The ranks take turns with the rows of blocks, and the all-reduce joins their results.
         if first % comm.size != comm.rank:
             continue
         left = block_gradients(rows)
@@ -142,8 +144,8 @@ def choose_sample_indices(population: int, count: int | None, seed: int) -> np.n
     size = population if count is None else count
     if not 2 <= size <= population:
         raise UsageError(
-            f"{size} samples: gradient diversity needs 2 or more, and the training set has "
-            f"{population:,}"
+            f"cannot measure on {size} samples: gradient diversity needs 2 or more, and the "
+            f"training set has {population:,}"
         )
     if size == population:
         return np.arange(population)
@@ -179,6 +181,7 @@ def _make_per_sample_loss_fn(spec: Spec) -> SampleLoss:
     """Return a function that computes each sample's loss for the dataset's task."""
 
     def loss(module: nn.Module, inputs: BatchData, targets: BatchData) -> Tensor:
-        return per_sample_loss(module, spec, inputs, targets)[0]
+        loss_B, _ = per_sample_loss(module, spec, inputs, targets)
+        return loss_B
 
     return loss

@@ -64,8 +64,8 @@ class PerSampleGradientStats:
         """Per-sample gradient variance (trace of the covariance) over the full dataset."""
         m = self.samples
         n = self.population
-        scattered = (self.sum_sq - self.sum_norm_sq / m) / (m - 1)
-        return max(scattered, 0.0) * (n - 1) / n
+        sample_variance = (self.sum_sq - self.sum_norm_sq / m) / (m - 1)
+        return max(sample_variance, 0.0) * (n - 1) / n
 
     @property
     def noise(self) -> float:
@@ -99,7 +99,8 @@ class PerSampleGradientStats:
         If not `resolved`, it is an underestimate that uses the uncorrected |gbar|². It is inf if
         the gradients cancel, and NaN if all are zero.
         """
-        return _safe_divide(self.s2, self.mu2 if self.resolved else self.mu2 + self.noise) + 1.0
+        mean_sq = self.mu2 if self.resolved else self.mu2 + self.noise
+        return _safe_divide(self.s2, mean_sq) + 1.0
 
     @property
     def delta_s(self) -> float:
@@ -141,8 +142,9 @@ def from_sums(
     """
     if len(names) != len(sizes) or sq_L.shape != (len(names),) or sum_P.shape != (sum(sizes),):
         raise ValueError(
-            f"{len(names)} names, {len(sizes)} sizes and {sum(sizes)} entries; got sums of "
-            f"{tuple(sq_L.shape)} and {tuple(sum_P.shape)}"
+            f"{len(names)} names, {len(sizes)} sizes and {sum(sizes)} entries do not match "
+            f"sq_L of shape {tuple(sq_L.shape)} and sum_P of shape {tuple(sum_P.shape)}; each "
+            "name needs one size and one element of sq_L, and each entry one element of sum_P"
         )
     norm_sq = [float(part @ part) for part in sum_P.split(list(sizes))]
     layers = [

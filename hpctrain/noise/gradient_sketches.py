@@ -41,6 +41,8 @@ _PARAMETER_STRIDE = _CHUNK << 32
 """The distance between the start indices of two parameters, so large that they share no chunk."""
 _HEADER_SIZE = 3
 """The all-reduce sums 1, b_j and b_j |S g_j|² of each rank j, followed by the vector b_j S g_j."""
+SEED_STRIDE = 1_000_003
+"""Multiplies a seed before a counter is added, to keep the results of nearby seeds apart."""
 
 
 class GradientRandomProjection:
@@ -109,7 +111,8 @@ class GradientRandomProjection:
         if not self._by_parameter and n_chunks > len(self._flat_draws):
             # The gradient's length is unknown here, and doubling keeps the repeated draws few.
             count = max(n_chunks, 2 * len(self._flat_draws))
-            self._flat_draws = draw_once_per_seed(self._seed * 1_000_003 + 1, count, 2 * _CHUNK)
+            first_seed = self._seed * SEED_STRIDE + 1
+            self._flat_draws = draw_once_per_seed(first_seed, count, 2 * _CHUNK)
 
         # The chunks in [first_chunk, stop_chunk) lie wholly within the slice.
         first_chunk = _count_chunks(start)

@@ -7,6 +7,7 @@ from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 def format_compact_number(number: float) -> str:
     """Format a positive number with two or three digits: 9.3, 870, 3.1k, 33k, 1.2M. Local, pure."""
+    # The limits are the values from which a number would be rounded to 10.0 or to 1000.
     for unit in ("", "k", "M", "G"):
         if number < 9.95:
             return f"{number:.1f}{unit}"

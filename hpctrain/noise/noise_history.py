@@ -32,6 +32,10 @@ MAX_INTERVAL = 64
 _MEASUREMENTS_PER_DOUBLING = 32
 _MAX_SCHEDULED_INTERVAL = 16
 
+# Keys in checkpoints, which keep their released names.
+_SKEW_HISTORY_KEY = "looks"
+_PENDING_SUMS_KEY = "arrived"
+
 
 def scheduled_interval(step: int) -> int:
     """Return the number of steps between two measurements at this point of a run. Local, pure.
@@ -39,6 +43,7 @@ def scheduled_interval(step: int) -> int:
     The gradient diversity changes fast at first, and ever more slowly afterward. So the interval is
     1 for the first 64 steps, and then doubles whenever the step count does, up to 16.
     """
+    # This is 0 before step 64, 1 before step 128, 2 before step 256, and so on.
     doublings = (step // (2 * _MEASUREMENTS_PER_DOUBLING)).bit_length()
     return min(1 << doublings, _MAX_SCHEDULED_INTERVAL)
 
@@ -152,7 +157,7 @@ class NoiseHistory:
         if self._reducer is None:
             return
         sums = self._reducer.wait_for_gradient_stats()
-        if sums is not None and sums.groups >= 2:
+        if sums is not None and sums.groups >= 2:  # a variance needs two groups
             self._pending_sums = sums
 
     def collect_metrics(self) -> dict[str, float | None]:
@@ -189,9 +194,9 @@ class NoiseHistory:
         counters: dict[str, Counter] = {"every": self._throttle.interval}
         if self._scaled:
             counters["metric"] = "optimizer"
-        counters |= _grad_stats_to_counters("arrived", self._pending_sums)
+        counters |= _grad_stats_to_counters(_PENDING_SUMS_KEY, self._pending_sums)
         counters |= _grad_stats_to_counters("latest", self.latest)
-        state = State({"looks": Placed(skew_history)}, counters)
+        state = State({_SKEW_HISTORY_KEY: Placed(skew_history)}, counters)
         average = State.nested({"average": self._average.state()})
         return State(state.tensors | average.tensors, state.counters | average.counters)
 
@@ -204,11 +209,11 @@ class NoiseHistory:
             return
         self._average.load_state(state.below("average"))
         self._skew_history.clear()
-        for between_ranks, within_ranks in state.tensors["looks"].tensor.tolist():
+        for between_ranks, within_ranks in state.tensors[_SKEW_HISTORY_KEY].tensor.tolist():
             self._skew_history.append((between_ranks, within_ranks))
         self._update_data_skew()
         self._throttle.interval = int(state.counters["every"] or 1)
-        self._pending_sums = _grad_stats_from_checkpoint(state.below("arrived"))
+        self._pending_sums = _grad_stats_from_checkpoint(state.below(_PENDING_SUMS_KEY))
         self.latest = _grad_stats_from_checkpoint(state.below("latest"))
 
     def _has_metric_of(self, state: State) -> bool:

@@ -27,7 +27,7 @@ from hpctrain.data.loading.loader import MicroBatches, RankBatch
 from hpctrain.noise.data_skew import within_rank_grad_variance
 from hpctrain.noise.estimator_choice import NoiseEstimatorKind
 from hpctrain.noise.grad_norms import GradNormMeter, SquaredGradNormSums
-from hpctrain.noise.gradient_sketches import GradientRandomProjection
+from hpctrain.noise.gradient_sketches import SEED_STRIDE, GradientRandomProjection
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.optimizer_metric import WARMUP_STEPS, OptimizerMetric
@@ -126,7 +126,7 @@ class GradientNoiseMonitor(NoiseHistory):
         if self._reducer is not None:
             self._add_last_sketch()
             # All ranks need the same signs, or their sketches could not be summed.
-            self._sketch = GradientRandomProjection(self._seed * 1_000_003 + step)
+            self._sketch = GradientRandomProjection(self._seed * SEED_STRIDE + step)
         self._meter.install_backward_hooks(
             batch.batch_replica,
             pieces=self._measures_micro_batches(step),
@@ -282,6 +282,7 @@ class GradientNoiseMonitor(NoiseHistory):
         if sums.groups < 2:  # a short batch may reach only one rank
             return None
         assert self.current_step.mean_sq is not None, "measure_reduced_grad_norm comes first"
+        # The last element is the norm in the metric of the noise.
         mean_sq = float(self.current_step.mean_sq.wait_and_get_tensor()[-1])
         group_sums = GroupSums(sums.groups, samples, sums.weighted_sq, mean_sq)
         self._add_to_noise_average(group_sums)

@@ -50,7 +50,9 @@ class GroupSums:
             ValueError: there are fewer than two groups, so the variance is undefined.
         """
         if self.groups < 2:
-            raise ValueError(f"noise needs two groups of samples; got {self.groups:g}")
+            raise ValueError(
+                f"estimating the gradient noise needs two groups of samples; got {self.groups:g}"
+            )
         # This equals sum_j b_j |g_j - gbar|², which has K - 1 degrees of freedom.
         between_groups_sq = self.weighted_sq - self.samples * self.mean_sq
         s2 = between_groups_sq / (self.groups - 1.0)

@@ -73,7 +73,8 @@ def read_torch_second_moment(
     values = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # the former with amsgrad
     values = view_as_real_if_complex(values)  # real and imaginary parts have their own moments
     step = state["step"] if "step" in state else group["step"]
-    return SecondMoment(values, 1.0 - group["betas"][1] ** step, group["eps"])
+    beta2 = group["betas"][1]
+    return SecondMoment(values, 1.0 - beta2**step, group["eps"])
 
 
 def second_moment_from_momentum(momentum_N: Tensor, beta: float) -> SecondMoment:
@@ -118,7 +119,8 @@ class OptimizerMetric:
         for first in range(start, stop, _BLOCK_SIZE):
             last = min(first + _BLOCK_SIZE, stop)
             block_N = flat.grads_P[first:last].clone()
-            for position in range(bisect_right(self._starts, first) - 1, len(flat.slices)):
+            first_parameter = bisect_right(self._starts, first) - 1
+            for position in range(first_parameter, len(flat.slices)):
                 where = flat.slices[position]
                 if where.start >= last:
                     break
@@ -131,11 +133,14 @@ class OptimizerMetric:
     def scale_parameter_gradient(self, position: int, grad: Tensor) -> Tensor:
         """Return a dense gradient, shaped like parameter `position`, divided by its denominator."""
         denominator = self._denominator(position, 0, grad.numel())
-        return grad / (self._flat.view(position, denominator) if denominator.ndim else denominator)
+        if denominator.ndim > 0:
+            denominator = self._flat.view(position, denominator)
+        return grad / denominator
 
     def _denominator(self, position: int, start: int, stop: int) -> Tensor:
         """Return the denominators of a parameter's elements [start, stop): (N,), or a scalar."""
         if position not in self._moments:
+            # Without a second moment the floor is inf, which scales the gradient to zero.
             moment = self._second_moment(position) or SecondMoment(self._flat.grads_P.new_zeros(()))
             self._moments[position] = moment, moment.compute_floor()
         moment, floor = self._moments[position]

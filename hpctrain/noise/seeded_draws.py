@@ -23,7 +23,7 @@ def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
         seeded = map(torch.Generator().manual_seed, seeds_N.tolist())
         draws = [int(torch.randint(below, (), generator=g, device="cpu")) for g in seeded]
         return np.array(draws, np.int64)
-    # The generator's twist step, for the first word only.
+    # The generator's twist step, for the first word only. All constants are those of MT19937.
     word_N = _next_state_word(seeds_N, 1)
     joined_N = (seeds_N & 0x80000000) | (word_N & 0x7FFFFFFF)
     for position in range(2, 398):
@@ -38,5 +38,6 @@ def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
 
 
 def _next_state_word(word_N: np.ndarray, position: int) -> np.ndarray:
+    """Return the word at `position` of MT19937's initial state, given the word before it."""
     following_N: np.ndarray = (word_N ^ (word_N >> 30)) * np.uint32(1812433253) + position
     return following_N

@@ -56,6 +56,11 @@ from hpctrain.transport.tensor_collectives import NcclCollectives
 _GRADIENT_NORM_DECAY = 0.9**8  # GRAWA's smoothing factor, 0.43
 _MAX_PERIOD_FACTOR = 4
 
+# Keys in checkpoints, which keep their released names.
+_OUTER_MOMENTUM_KEY = "slow"
+_LR_SUMS_KEY = "round"
+_LR_SUMS_BY_PARAMETER_KEY = "round_by_parameter"
+
 
 class LocalSgdRule(ShardedRule):
     """Local SGD: model replicas train independently and average their parameters every few steps.
@@ -113,6 +118,7 @@ class LocalSgdRule(ShardedRule):
         """
         if self._config.outer is not None and at.lr_by_parameter is not None:
             rates_T = torch.tensor(at.lr_by_parameter, dtype=torch.float64, device="cpu")
+            # Earlier steps of the round without rates by parameter count with the common rate.
             earlier = self._lr_sums[0] if self._lr_sums_T is None else self._lr_sums_T
             self._lr_sums_T = earlier + rates_T
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
@@ -154,6 +160,7 @@ class LocalSgdRule(ShardedRule):
         """Return the round's metrics and mean learning rate, and adapt the period. Collective."""
         vectors = [local_K, mean_K] if self._start_K is None else [local_K, mean_K, self._start_K]
         squares_MS, lr = self._gather_squares(vector_ops.squared_distances(vectors))
+        # The columns are |x_i - mean|^2 and, with a start, |x_i - start|^2 and |mean - start|^2.
         return self._make_metrics(lr, *squares_MS.mean(0).tolist()), lr
 
     def _gather_squares(self, squares_S: Tensor) -> tuple[np.ndarray, float]:
@@ -162,7 +169,9 @@ class LocalSgdRule(ShardedRule):
         lr_sum, n_steps = self._lr_sums
         stats_MS = self.members.gather([float(lr_sum / n_steps), *own])
         # The replicas' rates may differ with their samples, but all must take the same step.
-        return stats_MS[:, 1:], float(stats_MS[:, 0].max())
+        lr_M = stats_MS[:, 0]
+        squares_MS = stats_MS[:, 1:]
+        return squares_MS, float(lr_M.max())
 
     def _make_metrics(self, lr: float, consensus_sq: float, *changes_sq: float) -> dict[str, float]:
         """Return a round's metrics from its mean squared distances, and adapt the period. Local.
@@ -199,6 +208,7 @@ class LocalSgdRule(ShardedRule):
         assert self._start_K is not None
         assert self._outer_momentum_K is not None
         rates = self._take_rates_by_parameter()
+        # The relative error of averaging parameters that are equal on all replicas.
         rounding = math.sqrt(self.members.size) * torch.finfo(mean_K.dtype).eps
         for where, rate in self._payload.split_by_value(rates, lr):
             own = self.params.locate(where)
@@ -210,8 +220,10 @@ class LocalSgdRule(ShardedRule):
                 ):
                     self._config.outer.step(x, average, u, rate)
             elif vector_ops.distance(mean, start) > rounding * vector_ops.norm(start):
-                start.copy_(mean)  # they had moved before a resume
+                # Their rate was 0, but they had moved before a resume, so keep the average.
+                start.copy_(mean)
             else:
+                # Their rate was 0, so the rounding error of the average must not move them.
                 mean.copy_(start)
 
     def _weighted_mean(
@@ -256,13 +268,15 @@ class LocalSgdRule(ShardedRule):
         tensors = {}
         if self._start_K is not None:
             tensors["start"] = self.params.for_checkpoint(self._start_K, is_common=True)
-            tensors["round"] = Placed(self._lr_sums, "per_rank", "reset")
+            tensors[_LR_SUMS_KEY] = Placed(self._lr_sums, "per_rank", "reset")
         if self._lr_sums_T is not None:
-            tensors["round_by_parameter"] = Placed(self._lr_sums_T, "per_rank", "reset")
+            tensors[_LR_SUMS_BY_PARAMETER_KEY] = Placed(self._lr_sums_T, "per_rank", "reset")
         if self._config.weights == "inverse_gradient_norm":
             tensors["gradient_norm"] = Placed(self._grad_norm)
         if self._outer_momentum_K is not None:
-            tensors["slow"] = self.params.for_checkpoint(self._outer_momentum_K, is_common=True)
+            tensors[_OUTER_MOMENTUM_KEY] = self.params.for_checkpoint(
+                self._outer_momentum_K, is_common=True
+            )
         counters = self._trigger.checkpoint_counters() | {"factor": self._period_factor}
         if self._reference is not None:
             counters |= {"first_diversity": self._reference[0], "first_lr": self._reference[1]}
@@ -270,12 +284,13 @@ class LocalSgdRule(ShardedRule):
 
     def load_state(self, state: State) -> None:
         """Restore the local SGD state, including the averaging period, from a checkpoint. Local."""
+        # `state()` returns the live tensors. Those marked "reset" may be missing after a resize.
         for name, placed in self.state().tensors.items():
             if placed.pieces:
                 placed.tensor.copy_(self.params.from_checkpoint(state.tensors[name]))
             elif name in state.tensors or placed.resize != "reset":
                 placed.tensor.copy_(state.tensors[name].tensor)
-        sums = state.tensors.get("round_by_parameter")
+        sums = state.tensors.get(_LR_SUMS_BY_PARAMETER_KEY)
         self._lr_sums_T = None if sums is None else sums.tensor.clone()
         counters = state.counters
         self._trigger.load_checkpoint_counters(counters)
@@ -316,6 +331,7 @@ class LocalSgdRule(ShardedRule):
             return 1.0
         norm = self._context.gradient_norm()
         if norm:
+            # The first norm starts the moving average.
             share = 1.0 - _GRADIENT_NORM_DECAY if float(self._grad_norm) else 1.0
             self._grad_norm += share * (norm - self._grad_norm)
         norms_M = self.members.gather(self._grad_norm.tolist())[:, 0]

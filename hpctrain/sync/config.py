@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 _INT4_BYTES = 0.5 + 2 / 256
 """Bytes per element of a 4-bit message, with its scales."""
+_TRAFFIC_WARNING_RATIO = 1.1
+"""Top-k rounds get a warning from this multiple of the traffic of 4-bit rounds."""
 
 SavedVectors = list[tuple[int, int]]
 """Pairs of a number of vectors of the model's size, and of how many copies of them differ."""
@@ -81,7 +83,8 @@ class RuleTable(KindConfig):
     def _check_period_schedule(self) -> RuleTable:
         if self.schedule:
             epochs = [epoch for epoch, _ in self.schedule]
-            if epochs[0] != 0 or sorted(set(epochs)) != epochs:
+            is_increasing = epochs == sorted(set(epochs))  # in order, and without repeats
+            if epochs[0] != 0 or not is_increasing:
                 raise ValueError(
                     f"schedule must start at epoch 0 and increase; got epochs {epochs}"
                 )
@@ -245,7 +248,10 @@ class Average(RuleTable):
     @model_validator(mode="after")
     def _check_outer_optimizer(self) -> Average:
         if self.outer is not None and self.pull != 1.0:
-            raise ValueError("[sync.outer] gives all replicas the same parameters; drop pull")
+            raise ValueError(
+                "a pull below 1 cannot be used here, because [sync.outer] gives all replicas the "
+                "same parameters; drop pull"
+            )
         if self.outer is not None and self.weights != "equal":
             raise ValueError('[sync.outer] requires weights = "equal"')
         is_orthogonal = isinstance(self.outer, Orthogonal)
@@ -257,17 +263,22 @@ class Average(RuleTable):
             )
         if self.rule and not is_orthogonal:
             raise ValueError(
-                'rule needs an orthogonal outer step; drop it, or set kind = "ortholoco"'
+                'the key rule needs an orthogonal outer step; drop it, or set kind = "ortholoco"'
             )
         if self.rule == "scheduled" and self.every == "auto" and self.adapt != "off":
-            raise ValueError('rule = "scheduled" chooses the period; drop adapt, or give every')
+            raise ValueError(
+                'rule = "scheduled" chooses the period, and so does adapt; drop adapt, or set '
+                "the key every to a number"
+            )
         return self
 
     @property
     def is_scheduled(self) -> bool:
         """True if a new run makes orthogonal outer steps by the rule "scheduled". Local."""
-        if self.rule or not isinstance(self.outer, Orthogonal):
+        if self.rule:
             return self.rule == "scheduled"
+        if not isinstance(self.outer, Orthogonal):
+            return False
         has_own_period = self.every != "auto" or self.schedule or self.adapt != "off"
         return not has_own_period and self.outer.lr is None
 
@@ -337,9 +348,9 @@ class Average(RuleTable):
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
         """Return each group's start of the round and outer optimizer, if it keeps them. Local."""
         if self.is_scheduled:
-            return [(3, n_groups)]
+            return [(3, n_groups)]  # the start, the momentum and the previous mean change
         if self.outer:
-            return [(2, n_groups)]
+            return [(2, n_groups)]  # the start and the momentum
         keeps_start = self.adapt == "diversity" or self.wire_dtype == "int4"
         return [(1 if keeps_start else 0, n_groups)]
 
@@ -656,8 +667,10 @@ class Qsparse(RuleTable):
     def traffic_warning(self, count: int) -> str:
         """Return a warning if 4-bit rounds with the same period would send less. Local."""
         entry_bytes = 6 if self.value == "float32" else 4  # the value and a 16-bit offset
+        # A node receives one top-k message per node, but the 4-bit vector only twice: in the
+        # reduce-scatter and in the all-gather.
         ratio = entry_bytes * self.density * count / (2 * _INT4_BYTES)
-        if ratio < 1.1:
+        if ratio < _TRAFFIC_WARNING_RATIO:
             return ""
         return (
             f"on {count} nodes, top-k rounds send {ratio:.2g} times as much as 4-bit rounds, whose "
@@ -738,6 +751,7 @@ def expand_preset(rule: RuleTable) -> RuleTable:
     """
     if not is_preset(rule):
         return rule
+    # The preset's default of `every` would count as given, and conflict with a schedule.
     omitted = {"kind", "every"} if rule.schedule else {"kind"}
     return _RULE_OF_PRESET[type(rule)](**rule.model_dump(exclude=omitted))
 

@@ -46,7 +46,8 @@ class DownpourRule(ParameterServerRule):
         The change that this replica made since its last push is added on top of the fetched values.
         """
         delta_P = vector_N[: len(self._base_P)] - self._base_P
-        self._save_baseline_params(vector_N.copy_(self.centre.fetched_N))
+        vector_N.copy_(self.centre.fetched_N)
+        self._save_baseline_params(vector_N)
         vector_N[: len(delta_P)] += delta_P
 
     def push_update_to_server(self) -> None:
@@ -72,7 +73,9 @@ class DownpourRule(ParameterServerRule):
         self.centre.drain_messages()
         self.push_update_to_server()
         self.centre.drain_messages()
-        self._save_baseline_params(self._payload.pack().copy_(self.centre.gather_shards()))
+        vector_N = self._payload.pack()
+        vector_N.copy_(self.centre.gather_shards())
+        self._save_baseline_params(vector_N)
         self._payload.unpack()
 
     def load_state(self, state: State) -> None:

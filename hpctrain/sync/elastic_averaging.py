@@ -112,6 +112,7 @@ class AsyncElasticAveragingRule(ParameterServerRule):
         n_params = self._payload.n_params
         center_N = self.centre.fetched_N
         update_N = vector_N.clone()
+        # Parameters are sent as the difference e, but buffers and momentum as their values.
         update_N[:n_params].sub_(center_N[:n_params]).mul_(self._alpha)
         vector_N.lerp_(center_N, self._alpha)
         self.centre.push_update(update_N)

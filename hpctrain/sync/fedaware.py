@@ -38,6 +38,10 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import FedAware
 
 
+# A key in checkpoints, which keeps its released name.
+_DELTA_EMA_KEY = "moved"
+
+
 def min_norm_convex_weights(
     gram_MM: np.ndarray, tolerance: float = 1e-5, max_iters: int = 1000
 ) -> np.ndarray:
@@ -53,7 +57,7 @@ def min_norm_convex_weights(
     """
     size = len(gram_MM)
     weights = np.zeros(size)
-    best = (np.inf, 0, 0, 1.0)
+    best = (np.inf, 0, 0, 1.0)  # the best pair so far: squared norm, i, j and the weight of i
     for i in range(size):
         for j in range(i, size):
             aa = gram_MM[i, i]
@@ -120,6 +124,7 @@ class FedAwareRule(PeriodicRule):
         if not np.isfinite(norms_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
         unit_P = self._delta_ema_P / norm if norm else self._delta_ema_P.clone()
+        # Each rank gets one piece of every u_i, and adds its share to their Gram matrix.
         rows_MK = members.exchange_pieces(unit_P.numpy())
         rows64 = rows_MK.astype(np.float64)
         gram_MM = rows64 @ rows64.T
@@ -129,16 +134,17 @@ class FedAwareRule(PeriodicRule):
         weights_M = np.zeros(members.size)
         if active.any():
             weights_M[active] = min_norm_convex_weights(gram_MM[np.ix_(active, active)])
-        members.join_pieces((weights_M @ rows64).astype(rows_MK.dtype), unit_P.numpy())
+        direction_P = unit_P  # u_i is no longer needed, so d takes its memory
+        members.join_pieces((weights_M @ rows64).astype(rows_MK.dtype), direction_P.numpy())
         square = float(weights_M @ gram_MM @ weights_M)
         if self._config.form == "projection":
             members.mean(delta_P.numpy())
-            scale = float(vector_ops.dot(delta_P, unit_P)) / square if square else 0.0
+            scale = float(vector_ops.dot(delta_P, direction_P)) / square if square else 0.0
         else:
             scale = delta_norms_M.mean() if self._config.length == "mean" else 1.0
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
-        self._start_P.sub_(unit_P, alpha=self._config.lr * scale)
+        self._start_P.sub_(direction_P, alpha=self._config.lr * scale)
         vector_N[:n_params] = self._start_P
         metrics = {"direction_norm": math.sqrt(max(square, 0.0))}
         self.record_sync_round(at, metrics | {"largest_weight": float(weights_M.max())})
@@ -154,7 +160,7 @@ class FedAwareRule(PeriodicRule):
         It holds the parameters after the last synchronization, and the moving average of this
         replica's updates.
         """
-        tensors = {"start": Placed(self._start_P), "moved": Placed(self._delta_ema_P)}
+        tensors = {"start": Placed(self._start_P), _DELTA_EMA_KEY: Placed(self._delta_ema_P)}
         return State(tensors, self._trigger.checkpoint_counters())
 
     def load_state(self, state: State) -> None:
@@ -163,5 +169,5 @@ class FedAwareRule(PeriodicRule):
         If the world size changed, every replica gets the mean of the old moving averages. Local.
         """
         self._start_P.copy_(state.tensors["start"].tensor)
-        self._delta_ema_P.copy_(state.tensors["moved"].tensor)
+        self._delta_ema_P.copy_(state.tensors[_DELTA_EMA_KEY].tensor)
         self._trigger.load_checkpoint_counters(state.counters)

@@ -36,6 +36,10 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import Gossip
 
 
+# A key in checkpoints, which keeps its released name.
+_N_ROUNDS_KEY = "held"
+
+
 class GossipRule(PeriodicRule):
     """Gossip averaging: sets each replica to a weighted mean of itself and its neighbors."""
 
@@ -51,7 +55,7 @@ class GossipRule(PeriodicRule):
         The weighted average replaces `vector_N` in place. Collective over the group.
         """
         members = self.members
-        metrics = self._metrics
+        metrics = self._metrics  # the last measurement is logged until there is a new one
         if self._config.measure_every and self._n_rounds % self._config.measure_every == 0:
             metrics = {"consensus_distance": self._consensus_distance(vector_N)}
         weights = self._current_mixing_matrix()
@@ -70,12 +74,12 @@ class GossipRule(PeriodicRule):
 
     def state(self) -> State:
         """Return the number of gossip steps and the time of the last, to checkpoint. Local."""
-        return State(counters=self._trigger.checkpoint_counters() | {"held": self._n_rounds})
+        return State(counters=self._trigger.checkpoint_counters() | {_N_ROUNDS_KEY: self._n_rounds})
 
     def load_state(self, state: State) -> None:
         """Restore the number of gossip steps and the time of the last from a checkpoint. Local."""
         self._trigger.load_checkpoint_counters(state.counters)
-        self._n_rounds = int(state.counters.get("held") or 0)
+        self._n_rounds = int(state.counters.get(_N_ROUNDS_KEY) or 0)
 
     def _current_mixing_matrix(self) -> np.ndarray:
         if self._config.matrix is not None:

@@ -42,15 +42,17 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
         return _circulant_mixing_matrix(size, [2 ** (step % n_offsets)])
     if graph == "exponential":
         return _circulant_mixing_matrix(size, [2**k for k in range(math.ceil(math.log2(size)))])
-    rows = 1
+    rows = 1  # a ring is a torus with one row
     if graph == "grid":
         rows = max(r for r in range(1, math.isqrt(size) + 1) if size % r == 0)
     columns = size // rows
     linked = np.zeros((size, size), bool)
     for i in range(size):
         row, column = divmod(i, columns)
-        linked[i, ((row + 1) % rows) * columns + column] = True
-        linked[i, row * columns + (column + 1) % columns] = True
+        below = ((row + 1) % rows) * columns + column
+        linked[i, below] = True
+        right = row * columns + (column + 1) % columns
+        linked[i, right] = True
     linked |= linked.T
     np.fill_diagonal(linked, val=False)
     return _metropolis_mixing_matrix(linked)

@@ -45,10 +45,12 @@ def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> li
         stacks = _find_stacked_experts(flat.module)
     matrices = []
     for position, weight in enumerate(flat.parameters):
+        # With fewer rows than elements, there is more than one column.
         is_matrix = weight.ndim > 1 and 1 < weight.shape[0] < weight.numel()
         if not is_matrix or weight.is_complex() or weight in excluded:
             continue
         placements = getattr(weight, "placements", ())
+        # Only a sharded placement has a `dim`.
         if any(getattr(placement, "dim", 0) != 0 for placement in placements):
             raise ConfigError(
                 f'an orthogonal outer step needs matrices that are sharded by rows, and "'
@@ -94,6 +96,7 @@ def _split_into_experts(weight: Tensor, where: slice) -> list[slice]:
     start = where.start
     shard = shard_for_checkpoint(weight).pieces if is_dtensor(weight) else None
     if shard and shard.spans:
+        # Go back to where the first expert would begin if this rank held all of them.
         start -= shard.spans[0].start
     size = weight.shape[1:].numel()
     ranges = []

@@ -52,6 +52,8 @@ class HierarchicalAllreduce:
         slices = [part_K[where] for where in self.slices(len(part_K))]
         others = [owner for owner in range(self._n_slices) if owner != node.rank]
         is_owner = node.rank < self._n_slices
+
+        # Reduce-scatter within the node: each owner sums its slice, in the order of the ranks.
         for blocks in self._iter_blocks(slices):
             for owner in others:
                 self._slot(node.rank, owner, blocks)[:] = blocks[owner]
@@ -64,6 +66,8 @@ class HierarchicalAllreduce:
                 blocks[node.rank][:] = summands[0]
         if is_owner and self._across.topology.n_nodes > 1:
             by(self._across.cross(), slices[node.rank])
+
+        # All-gather within the node: each owner publishes its sum, and the others copy it.
         for blocks in self._iter_blocks(slices):
             if is_owner:
                 self._slot(node.rank, node.rank, blocks)[:] = blocks[node.rank]
@@ -84,6 +88,7 @@ class HierarchicalAllreduce:
             yield [part[start : start + length] for part in slices]
 
     def _slot(self, rank: int, owner: int, blocks: list[np.ndarray]) -> np.ndarray:
+        """Return the place for the block of `owner` in the shared memory of `rank`."""
         start = owner * self._slot_bytes
         block = blocks[owner]
         return self._window.slices[rank][start : start + block.nbytes].view(block.dtype)

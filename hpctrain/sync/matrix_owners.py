@@ -34,7 +34,7 @@ class _Route:
     @property
     def travels(self) -> bool:
         """True if a piece lies on another rank than the root."""
-        return not self.lengths.keys() <= {self.root}
+        return any(rank != self.root for rank in self.lengths)
 
     def locate_foreign(self, whole_N: Tensor) -> dict[int, Tensor]:
         """Return the views of the joined vector that come from other ranks than the root."""
@@ -74,6 +74,8 @@ class MatrixOwners:
         self._across = members.connect(members.across) if members.across else None
         self._shards = members.connect(members.shards)
         pieces = [count_overlaps(matrix.where, slices) for matrix in matrices]
+        # JSON has no integer keys, so the lengths travel as pairs. Afterward,
+        # by_matrix[matrix][shard][replica] is the number of elements that lie there.
         reports = members.shards.allgather_json([list(lengths.items()) for lengths in pieces])
         by_matrix = [list(map(dict, by_shard)) for by_shard in zip(*reports, strict=True)]
         owners = assign_owners(by_matrix, members.size, balanced=balanced)
@@ -84,8 +86,11 @@ class MatrixOwners:
             sizes = {s: sum(held.values()) for s, held in enumerate(by_matrix[number]) if held}
             start = max(matrix.where.start - first, 0)
             own = slice(start, start + lengths.get(members.rank, 0))
-            routes = _Route(replica, lengths), _Route(shard, sizes)
-            self._matrices.append(_Matrix(matrix.position, matrix.rows, own, *routes))
+            between_replicas = _Route(replica, lengths)
+            within_replica = _Route(shard, sizes)
+            self._matrices.append(
+                _Matrix(matrix.position, matrix.rows, own, between_replicas, within_replica)
+            )
 
     def transform(
         self, slice_L: Tensor, apply: Callable[[Tensor], None], is_chosen: Callable[[int], bool]
@@ -100,6 +105,7 @@ class MatrixOwners:
         matrices = [matrix for matrix in self._matrices if is_chosen(matrix.position)]
         outer = [(matrix.between_replicas, slice_L[matrix.own]) for matrix in matrices]
         if self._across is None:  # a surplus rank has no pieces, but NCCL needs all ranks' calls
+            # Its `slice_L` is empty, and stands for its part of each matrix of this replica.
             parts = {
                 i: slice_L for i, (route, _) in enumerate(outer) if route.root == self._replica
             }
@@ -193,11 +199,11 @@ def _transfer(
     sources, send_counts = _sort_by_rank(sends, links.comm.size)
     targets, receive_counts = _sort_by_rank(receives, links.comm.size)
     outgoing = torch.empty(sum(send_counts), dtype=torch.bfloat16, device=device)
-    for half, source in zip(outgoing.split(list(map(len, sources))), sources, strict=True):
-        half.copy_(source)
+    for in_bfloat16, source in zip(outgoing.split(list(map(len, sources))), sources, strict=True):
+        in_bfloat16.copy_(source)
     incoming = links.exchange_rows(outgoing, send_counts, receive_counts)
-    for half, target in zip(incoming.split(list(map(len, targets))), targets, strict=True):
-        target.copy_(half)
+    for in_bfloat16, target in zip(incoming.split(list(map(len, targets))), targets, strict=True):
+        target.copy_(in_bfloat16)
 
 
 def _sort_by_rank(pairs: Sequence[tuple[int, Tensor]], size: int) -> tuple[list[Tensor], list[int]]:

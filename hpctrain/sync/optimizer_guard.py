@@ -23,7 +23,7 @@ from hpctrain.params.dtensor import local_shard
 
 _SAMPLED_PARAMETERS = 8
 _SAMPLED_ELEMENTS = 1024
-"""Of each sampled parameter."""
+"""The most elements that are read of each sampled parameter."""
 _MIN_MOVED_ELEMENTS = 16
 """A step can return fewer elements to their former values by chance."""
 _SURVIVING_SHARE = 0.6
@@ -57,6 +57,7 @@ class OptimizerGuard:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._optimizers: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        """An ordered set that does not keep the optimizers alive."""
         self._round_exit = ExitStack()
         self._rules_are_running = False
         self._is_in_round = False
@@ -115,6 +116,7 @@ class OptimizerGuard:
     def _sampling_round(self) -> Iterator[None]:
         steps = self._steps
         self._steps = 0
+        # After a round of a single step, an ordinary step looks like one from a stale copy.
         is_checked = steps > 1 and self._checked_rounds < _MAX_CHECKED_ROUNDS
         parameters = self._choose_parameters() if is_checked else []
         before_K = _sample(parameters) if parameters else None
@@ -142,6 +144,7 @@ class OptimizerGuard:
         written_K = last.after_K - last.before_K
         if written_K.count_nonzero() < _MIN_MOVED_ELEMENTS:
             return
+        # The share of the round's change that is left after the next step.
         left = float((last.next_step_K - last.before_K).norm() / written_K.norm())
         self._checked_rounds += 1
         ordinarily_left = 1.0 - 1.0 / last.steps
@@ -151,7 +154,7 @@ class OptimizerGuard:
             names = ", ".join(type(o).__name__ for o in self._list_custom_optimizers())
             raise UsageError(
                 f"the next step of {names} has undone {self._undone_rounds} of "
-                f"{self._checked_rounds} synchronization rounds, so the replicas train apart. It "
+                f"{self._checked_rounds} synchronization rounds, so the replicas drift apart. It "
                 "seems to overwrite the parameters from master weights that hpctrain cannot find. "
                 "Keep these in optimizer.state[parameter], each with its parameter's shape, or "
                 "train float32 parameters under autocast with an optimizer that keeps no copy"

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import Average
 
 _MIN_ALIGNMENT = 0.1
+"""The lower limit of cos(m, O), by which the update is divided."""
 
 
 class OrthogonalOuterRule(LocalSgdRule):
@@ -111,7 +112,7 @@ class OrthogonalOuterRule(LocalSgdRule):
         if int4:
             int4.all_gather(change_K)
         self.params.write(self._start_K.add_(change_K))
-        self._average_extras(1.0)
+        self._average_extras(weight=1.0)
         self.record_sync_round(at, metrics)
 
     def _measure_and_step(
@@ -128,15 +129,19 @@ class OrthogonalOuterRule(LocalSgdRule):
         if previous_L is not None:
             products += [vector_ops.norm(previous_L) ** 2, vector_ops.dot(mean_L, previous_L)]
         products_MS, lr = self._gather_squares(torch.stack(products))
+        # Each replica has a whole change of its own, but only a slice of the mean change.
         local_sq = float(products_MS[:, 0].mean())
         mean_sq = float(products_MS[:, 1].sum())
-        metrics = self._make_metrics(lr, abs(local_sq - mean_sq), local_sq, mean_sq)
+        # The variance of the changes, which quantization can make slightly negative.
+        consensus_sq = abs(local_sq - mean_sq)
+        metrics = self._make_metrics(lr, consensus_sq, local_sq, mean_sq)
         outer_lr = outer.lr or outer_schedule.outer_lr(metrics["replica_diversity"])
         transform: Callable[[Tensor], None] = orthogonalize
         if previous_L is not None:
             previous_sq, inner = products_MS[:, 2:].sum(0).tolist()
             norms = math.sqrt(mean_sq * previous_sq)
-            drift = self._advance_schedule(at, inner / norms if norms else 0.0)
+            cosine = inner / norms if norms else 0.0
+            drift = self._advance_schedule(at, cosine)
             previous_L.copy_(mean_L)
             # The matrices reach their owners already multiplied by the outer learning rate.
             transform = partial(orthogonalize_with_drift, drift=drift / outer_lr)
@@ -147,6 +152,7 @@ class OrthogonalOuterRule(LocalSgdRule):
             if rate:  # parameters whose learning rate was 0 keep the mean change
                 momentum = self._momentum_L[own].lerp_(mean_L[own], 1.0 - outer.momentum)
                 mean_L[own].lerp_(momentum, outer.momentum).mul_(outer_lr)
+        # Only matrices whose learning rate was not 0 are orthogonalized.
         self._owners.transform(
             mean_L, transform, lambda position: bool(rates[position] if rates else lr)
         )
@@ -201,6 +207,7 @@ class OrthogonalOuterRule(LocalSgdRule):
     def load_state(self, state: State) -> None:
         """Restore the state, and the run's rule unless one is given. Collective."""
         counters = state.counters
+        # Only the rule "scheduled" saves its next period.
         was_fixed = bool(counters) and "next_period" not in counters
         if was_fixed and self._config.is_scheduled and self._config.rule is None:
             self._apply_settings(self._config.model_copy(update={"rule": "fixed"}))
@@ -217,12 +224,12 @@ def _largest_lr(at: TrainingStepInfo) -> float:
 
 def orthogonalize_with_drift(matrix: Tensor, drift: float) -> None:
     """Overwrite a matrix m with O / max(cos(m, O), 0.1) + drift * m, without a host sync."""
-    even = matrix.clone()
-    orthogonalize(even)
+    orthogonalized_update = matrix.clone()
+    orthogonalize(orthogonalized_update)
     squared_norm = vector_ops.norm(matrix.view(-1)) ** 2
-    inner = vector_ops.dot(matrix.view(-1), even.view(-1))
+    inner = vector_ops.dot(matrix.view(-1), orthogonalized_update.view(-1))
     alignment = inner / squared_norm.clamp_min(torch.finfo(squared_norm.dtype).tiny)
-    matrix.mul_(drift).add_(even.div_(alignment.clamp_min(_MIN_ALIGNMENT)))
+    matrix.mul_(drift).add_(orthogonalized_update.div_(alignment.clamp_min(_MIN_ALIGNMENT)))
 
 
 def orthogonalize(matrix: Tensor) -> None:
@@ -230,5 +237,6 @@ def orthogonalize(matrix: Tensor) -> None:
     tiny = torch.finfo(matrix.dtype).tiny
     norm = vector_ops.norm(matrix.view(-1)).clamp_min(tiny)
     result = torch.zeros_like(matrix)
+    # Without momentum, and added to zeros, the update is just the orthogonalized matrix.
     apply_muon_update(result, matrix.div_(norm), beta=0.0, alpha=1.0)
     torch.mul(result, norm / vector_ops.norm(result.view(-1)).clamp_min(tiny), out=matrix)

@@ -47,7 +47,7 @@ class SlowMo(Table):
             slow_P: (P,) the outer momentum buffer; updated in place.
             lr_inner: Mean learning rate of the inner optimizer over the round; positive.
         """
-        delta_P = mean_P.neg_().add_(start_P)
+        delta_P = mean_P.neg_().add_(start_P)  # start - mean, without a further vector
         slow_P.mul_(self.momentum).add_(delta_P, alpha=1.0 / lr_inner)
         start_P.sub_(slow_P, alpha=self.lr * lr_inner)
         mean_P.copy_(start_P)
@@ -72,7 +72,7 @@ class Nesterov(Table):
             slow_P: (P,) the outer momentum buffer; updated in place.
             lr_inner: Unused; SlowMo needs it.
         """
-        delta_P = mean_P.neg_().add_(start_P)
+        delta_P = mean_P.neg_().add_(start_P)  # start - mean, without a further vector
         slow_P.mul_(self.momentum).add_(delta_P)
         start_P.sub_(delta_P.add_(slow_P, alpha=self.momentum), alpha=self.lr)
         mean_P.copy_(start_P)

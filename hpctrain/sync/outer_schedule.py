@@ -24,7 +24,7 @@ SHORTEST_PERIOD = 3
 PERIOD_AT_PEAK = 4
 LONGEST_PERIOD = 64
 _MAX_MOMENTUM = 0.9999
-"""v(h) is 0 at a coefficient of 1."""
+"""Keeps beta below 1, where v(h) is 0 and the drift would divide by it."""
 
 
 def next_period(step: float, lr: float, lr_peak: float) -> int:
@@ -50,12 +50,13 @@ def drift(cosine: float, beta: float, steps: float, previous_steps: float) -> fl
         previous_steps: The length of the previous round, at least 1.
     """
     beta = min(beta, _MAX_MOMENTUM)
-    of_momentum = beta
+    # This is n of the module's docstring, and `variance` is v(h).
+    momentum_cosine = beta
     for length in (steps, previous_steps):
         renewed = 1.0 - math.pow(beta, length)
         variance = length * (1.0 - beta * beta) - 2.0 * beta * renewed
-        of_momentum *= renewed / math.sqrt(variance)
-    return max(0.0, (cosine - of_momentum) / (1.0 - of_momentum))
+        momentum_cosine *= renewed / math.sqrt(variance)
+    return max(0.0, (cosine - momentum_cosine) / (1.0 - momentum_cosine))
 
 
 def largest_momentum(groups: Iterable[Mapping[str, Any]]) -> float:
@@ -65,6 +66,7 @@ def largest_momentum(groups: Iterable[Mapping[str, Any]]) -> float:
     """
     largest = 0.0
     for group in groups:
+        # Optimizers call the coefficient betas[0], beta1 or momentum.
         betas = group.get("betas") or [group.get("beta1")]
         for coefficient in (betas[0], group.get("momentum")):
             largest = max(largest, float(coefficient or 0.0))

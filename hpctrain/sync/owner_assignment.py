@@ -33,6 +33,7 @@ def assign_owners(
     for number, by_shard in enumerate(matrices):
         sizes = [sum(pieces.values()) for pieces in by_shard]
         largest = [shard for shard, size in enumerate(sizes) if size == max(sizes)]
+        # Shards with equally large parts take turns.
         shards.append(largest[number % len(largest)])
         replicas.append(_find_middle(by_shard[shards[-1]]))
     if balanced:
@@ -69,6 +70,7 @@ def _balance(owners: list[int], held: Sequence[Counter[int]], n_replicas: int) -
     limit = max(_MAX_OVER_MEAN * sum(loads) / n_replicas, _NEGLIGIBLE_ELEMENTS)
     while max(loads) > limit:
         busiest = loads.index(max(loads))
+        # Of all moves that relieve the busiest replica, take the one whose taker ends lowest.
         load, matrix, taker = min(
             (loads[replica] + fetched(matrix, replica), matrix, replica)
             for matrix, owner in enumerate(owners)

@@ -78,6 +78,7 @@ class FlatParameterPacker:
         dtypes = {parameter.dtype.to_real() for parameter in flat.parameters}
         self.dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         self._is_rounded = dtypes != {self.dtype}
+        """True if some parameters have less precision than the vector."""
         extra = self._buffers_and_momentum()
         self.size = self.n_params + sum(part.numel() for part in extra)
         """Number of elements in the packed vector."""
@@ -89,6 +90,7 @@ class FlatParameterPacker:
     def drop_ignored_buffers(self, state: State) -> State:
         """Remove the buffers that DDP ignores from payloads that release 0.3.0 has saved. Local."""
         momentum = sum(part.numel() for part in self._momentum)
+        # Each part of such a payload, as its size and whether to keep it.
         parts = (self.n_params, True), *self._released_parts, (momentum, True)
         sizes, kept = zip(*parts, strict=True)
         tensors = dict(state.tensors)
@@ -172,7 +174,7 @@ class FlatParameterPacker:
         offset = 0
         for piece in self._iter_writable(where):
             source = values_K[offset : offset + len(piece)]
-            if source.data_ptr() != piece.data_ptr():
+            if source.data_ptr() != piece.data_ptr():  # `read` may have returned a view
                 piece.copy_(source, non_blocking=piece.is_cuda)
             offset += len(piece)
 

@@ -145,7 +145,7 @@ class ShardedParameterServer:
                 self._post_message(source, _MSG_SHARD, self.shard_K)
             elif kind == _MSG_UPDATE:
                 self._apply_update_to_shard(torch.from_numpy(content))
-            elif source in self._pending_owners:
+            elif source in self._pending_owners:  # a shard that this replica has requested
                 self.fetched_N[self._shard_slices[source]] = torch.from_numpy(content)
                 self._pending_owners.remove(source)
                 if not self._pending_owners:

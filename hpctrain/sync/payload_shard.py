@@ -77,6 +77,7 @@ class PayloadShard:
         A state that `is_common` to the replicas, such as their center, is written only once.
         """
         span = StridedRange.contiguous(self.where.start, self.where.stop)
+        # This describes one replica; `mark_state_per_replica` numbers them all later.
         layout = FlatVectorLayout(party=0, parties=1, spans=(span,))
         is_common = is_common and self._members.size > 1
         return Placed(state_K, "pieces", "keep", layout, is_common=is_common)
@@ -90,7 +91,7 @@ class PayloadShard:
 
 
 class WholePayload:
-    """The adapter for all other rules, which gives each rank the whole (N,) payload on the host."""
+    """Gives each rank the whole (N,) payload on the host, for rules that are not sharded."""
 
     def __init__(self, payload: FlatParameterPacker, members: ReplicaGroup) -> None:
         self._payload = payload

@@ -52,6 +52,10 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
 
 
+# A key in checkpoints, which keeps its released name.
+_RESIDUAL_KEY = "memory"
+
+
 def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     """Return the outer learning rate that gives a lasting parameter change the right total gain.
 
@@ -147,7 +151,7 @@ class QsparseLocalSgdRule(ShardedRule):
         """Return this rank's shards of the center and of the residual, to checkpoint. Local."""
         tensors = {
             "centre": self.params.for_checkpoint(self._center_K, is_common=True),
-            "memory": self.params.for_checkpoint(self._residual_K),
+            _RESIDUAL_KEY: self.params.for_checkpoint(self._residual_K),
         }
         return State(tensors, self._trigger.checkpoint_counters())
 
@@ -157,7 +161,7 @@ class QsparseLocalSgdRule(ShardedRule):
         If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
         """
         self._center_K.copy_(self.params.from_checkpoint(state.tensors["centre"]))
-        self._residual_K.copy_(self.params.from_checkpoint(state.tensors["memory"]))
+        self._residual_K.copy_(self.params.from_checkpoint(state.tensors[_RESIDUAL_KEY]))
         self._trigger.load_checkpoint_counters(state.counters)
 
     def _compress_change(self) -> tuple[SparseMessage, float]:

@@ -33,8 +33,9 @@ class EvalWeightSwapper:
         self._replicas = replicas
         self._comm = comm
         self._payload = FlatParameterPacker(flat, {}, replicas.replica_comm)
+        all_in_one_group = (0,) * comm.size
         self._group = ReplicaGroup(
-            comm, replicas.replica_of_rank, (0,) * comm.size, self._payload.size, pool
+            comm, replicas.replica_of_rank, all_in_one_group, self._payload.size, pool
         )
 
     @contextmanager

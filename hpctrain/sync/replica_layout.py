@@ -114,9 +114,9 @@ def check_replicas_not_split(of_rank: Sequence[int], group_of: Sequence[int], sc
         if group_of[rank] != group_of_first_rank:
             first = of_rank.index(replica)
             raise ConfigError(
-                f'a [[sync]] rule with scope = "{scope}" would cut a replica: ranks {first} and '
-                f"{rank} hold equal parameters and are in different groups. Use a wider scope, or "
-                'a narrower exchange.scope, such as "size:2"'
+                f'a [[sync]] rule with scope = "{scope}" would cut a replica in two: ranks {first} '
+                f"and {rank} train the same copy of the model, but are in different groups. Use a "
+                'wider scope, or a narrower exchange.scope, such as "size:2"'
             )
 
 
@@ -143,8 +143,9 @@ def check_replicas_connected(of_rank: Sequence[int], groups: Iterable[Sequence[i
     isolated = set(range(len(of_rank))) - reached
     if isolated:
         raise ConfigError(
-            f"the [[sync]] rules never bring rank 0 and rank {min(isolated)} together: they would "
-            'train apart for ever. Add a rule with scope = "world", or widen the last one\'s scope'
+            f"the [[sync]] rules never synchronize rank 0 with rank {min(isolated)}, so the two "
+            'would train separate models. Add a rule with scope = "world", or widen the last '
+            "one's scope"
         )
 
 

@@ -30,6 +30,9 @@ from hpctrain.sync.weight_watcher import WeightWatcher
 _MAX_RESTARTS = 10
 """Consecutive rounds with set parameters after which the user is warned."""
 
+# A key in checkpoints, which keeps its released name.
+_ROUND_METRICS_KEY = "tally"
+
 
 @dataclass(frozen=True)
 class NamedSyncRule:
@@ -221,7 +224,7 @@ class RuleChain:
             if members.shards is not members.inside:  # FSDP shards the model
                 part.counters["sums_over_shards"] = True
             # A resumed run logs the last round's metrics until its next round.
-            part.counters["tally"] = json.dumps(named.rule.metrics_to_log())
+            part.counters[_ROUND_METRICS_KEY] = json.dumps(named.rule.metrics_to_log())
             parts[named.name] = part
         return State.nested(parts)
 
@@ -242,7 +245,7 @@ class RuleChain:
             # Metrics such as the leader's index mean nothing for other replicas.
             same_layout = saved.counters.get("layout") == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
-                metrics = json.loads(str(saved.counters.get("tally", "{}")))
+                metrics = json.loads(str(saved.counters.get(_ROUND_METRICS_KEY, "{}")))
                 rule.restore_round_metrics(metrics)
 
             stored = rule.members.adopt(saved)
@@ -323,6 +326,7 @@ class RuleChain:
         named.payload.average_buffers()
         vector_N = view.read()
         was_set_T = (flags_T > 0.0).tolist()
+        # `rest=True` counts the buffers and the momentum as set too.
         for where, was_set in named.payload.split_by_value(was_set_T, rest=True):
             if not was_set:
                 continue

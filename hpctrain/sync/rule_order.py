@@ -27,7 +27,10 @@ def check_rule_order(rules: Sequence[RuleTable]) -> None:
     for position, inner in enumerate(rules[:-1]):
         if not inner.counts_from_start:
             continue
-        problem = f'the rule "{inner.kind}" uses the change since its round began'
+        problem = (
+            "the [[sync]] rules cannot run in this order: "
+            f'the rule "{inner.kind}" uses the change since its round began'
+        )
         if not isinstance(inner, Average | Qsparse):
             raise ValueError(
                 f"{problem}, and would mistake the updates of later rules for its replicas' "

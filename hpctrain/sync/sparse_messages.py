@@ -77,7 +77,7 @@ class SparseMessage:
         words_per_value = self.dtype.itemsize // 2
         entries_EW = values_E.new_empty(len(values_E), 1 + words_per_value, dtype=torch.int16)
         # An offset counts from the middle of its block, because int16 is signed.
-        entries_EW[:, 0] = (indices_E & (BLOCK - 1)) - BLOCK // 2
+        entries_EW[:, 0] = (indices_E & (BLOCK - 1)) - BLOCK // 2  # the mask is modulo BLOCK
         entries_EW[:, 1:] = wire_E.view(torch.int16).view(-1, words_per_value)
 
         block_edges = torch.arange(0, n + BLOCK, BLOCK, device=indices_E.device)

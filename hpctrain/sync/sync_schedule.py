@@ -21,6 +21,9 @@ from hpctrain.state import Counter
 
 Unit = Literal["steps", "total_steps", "seconds"]
 
+# A key in checkpoints, which keeps its released name.
+_LAST_SYNC_KEY = "last_meeting"
+
 
 @dataclass(frozen=True)
 class ElapsedStepsAndTime:
@@ -33,7 +36,9 @@ class ElapsedStepsAndTime:
     """Number of steps taken by this rank, including the current one."""
     epoch: float
     total_steps: float = 0.0
-    """Mean number of steps per rank, from the latest control all-reduce."""
+    """The total of all ranks' steps, divided by the number of ranks, from the latest control
+    all-reduce. It is named after `unit = "total_steps"`.
+    """
     seconds: float = 0.0
     """Seconds since this launch of the run started, from the latest control all-reduce."""
 
@@ -68,7 +73,7 @@ class PeriodicSyncTimer:
 
     def checkpoint_counters(self) -> dict[str, Counter]:
         """Return when the replicas last synchronized, and in which unit, to checkpoint. Local."""
-        return {"last_meeting": self._last_sync, "unit": self._unit}
+        return {_LAST_SYNC_KEY: self._last_sync, "unit": self._unit}
 
     def load_checkpoint_counters(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint when the replicas last synchronized parameters. Local.
@@ -78,4 +83,4 @@ class PeriodicSyncTimer:
         """
         saved_unit = counters.get("unit", self._unit)
         if self._unit != "seconds" and saved_unit == self._unit:
-            self._last_sync = float(counters.get("last_meeting") or 0.0)
+            self._last_sync = float(counters.get(_LAST_SYNC_KEY) or 0.0)

@@ -24,9 +24,11 @@ from hpctrain.params.memory_format import is_channels_last
 from hpctrain.state import Placed, State
 
 _MAX_STRIDE = 251
-"""Two readings then take 0.8 % of a large model, and meet every row of at least this length."""
+"""The largest distance between sampled elements. The two readings of a step then take 0.8 % of a
+large model, and every row of at least this length is sampled.
+"""
 _MIN_ELEMENTS = 64
-"""Of each parameter that has as many."""
+"""The fewest elements that are sampled of a parameter; a smaller one is read whole."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,7 @@ class WeightSample:
         self._order = sorted(self.everything, key=lambda i: self._dtypes[i].itemsize)
         """The positions in the order of the sample, in which equal dtypes are adjacent."""
         self._places = self._as_index(np.argsort(self._order))
+        """The inverse of `_order`: each parameter's place in the sample."""
         self._counts_T = np.array([len(self._views[i]) for i in self._order])
         dtype = reduce(torch.promote_types, self._dtypes, torch.float32)
         self._values_S = shards[0].new_zeros(int(self._counts_T.sum()), dtype=dtype)
@@ -85,6 +88,7 @@ class WeightSample:
         selection = self._select(positions)
         values_K = self._read(selection).nan_to_num_(nan=math.inf, posinf=math.inf, neginf=math.inf)
         previous_K = self._values_S[selection.where]
+        # This is (values - previous)² in a single operation.
         squares_K = torch.nn.functional.mse_loss(values_K, previous_K, reduction="none")
         self._values_S[selection.where] = values_K
         return self._root_of_sums(squares_K, selection)
@@ -139,7 +143,7 @@ class WeightSample:
             view = shard.reshape(-1)[:: self._strides[position]]
             self._views[position] = view.to(self._device)
             # It is a copy if the script has changed the memory format or the device.
-            is_copy = view.numel() and self._views[position].data_ptr() != address
+            is_copy = view.numel() > 0 and self._views[position].data_ptr() != address
             self._addresses[position] = None if is_copy else address
 
     def _select(self, positions: tuple[int, ...]) -> _Selection:
@@ -147,6 +151,7 @@ class WeightSample:
             return self._selections[positions]
         chosen = set(positions)
         # An optimizer that grows layer by layer must not leave an index behind for each size.
+        # So the selections that are proper subsets of the new one are dropped.
         self._selections = {k: v for k, v in self._selections.items() if not set(k) < chosen}
         in_order = [i for i in self._order if i in chosen]
         is_chosen_T = np.isin(self._order, positions)

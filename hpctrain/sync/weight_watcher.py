@@ -23,7 +23,9 @@ from hpctrain.state import Placed, State
 from hpctrain.sync.weight_sample import WeightSample
 
 _JUMP_FACTOR = 2.0
+"""A parameter counts as set if it moves more than this many times as far as in its last update."""
 _ROUNDING_ULPS = 32
+"""Changes of up to this many units in the last place count as rounding errors."""
 
 
 class WeightWatcher:
@@ -53,7 +55,8 @@ class WeightWatcher:
         """Note which of these parameters (by default all) were set since they were last seen."""
         moved_T = self._sample.measure_moves(positions or self._everything)
         # The distance of weights that stay NaN fails both comparisons.
-        has_jumped = (moved_T > self._rounding_T.add(self._update_T, alpha=_JUMP_FACTOR)).any()
+        jump_limit_T = self._rounding_T.add(self._update_T, alpha=_JUMP_FACTOR)
+        has_jumped = (moved_T > jump_limit_T).any()
         self._was_set_RT.masked_fill_((moved_T > self._rounding_T) & has_jumped, 1.0)
 
     def mark_set(self, positions: Sequence[int]) -> None:
@@ -124,8 +127,8 @@ class WeightWatcher:
 
     def _measure_finite_moves(self, positions: tuple[int, ...]) -> Tensor:
         """Return the (T,) distances that these parameters have moved, with 0 for inf and NaN."""
-        return self._sample.measure_moves(positions).nan_to_num_(0.0, 0.0)
+        return self._sample.measure_moves(positions).nan_to_num_(nan=0.0, posinf=0.0)
 
     def _estimate_rounding(self) -> Tensor:
-        norms_T = self._sample.norms().nan_to_num_(0.0, 0.0)
+        norms_T = self._sample.norms().nan_to_num_(nan=0.0, posinf=0.0)
         return _ROUNDING_ULPS * torch.finfo(norms_T.dtype).eps * norms_T
