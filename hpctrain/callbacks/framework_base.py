@@ -40,7 +40,9 @@ def import_framework(package: str, *names: str) -> Any:
     Raises:
         BackendError: None of them is installed.
     """
-    for name in sorted(names, key=lambda name: name not in sys.modules):
+    imported = [name for name in names if name in sys.modules]
+    others = [name for name in names if name not in imported]
+    for name in imported + others:
         if find_spec(name.partition(".")[0]):
             return import_module(name)
     raise BackendError(f"{package} is not installed: pip install {package}")
@@ -48,6 +50,7 @@ def import_framework(package: str, *names: str) -> Any:
 
 def deserialize_state_dict(part: State) -> dict[str, Any]:
     """Rebuild an object's `state_dict()` from the JSON text and tensors in a checkpoint. Local."""
+    # The text refers to its tensors by number, so they are named "0", "1" and so on.
     count = sum(name.isdigit() for name in part.tensors)
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
     state: dict[str, Any] = deserialize(str(part.counters[CONTENT]), tensors)
@@ -177,5 +180,6 @@ class FrameworkCheckpointer:
 
     def mark_run_complete(self) -> None:
         """Mark the run as complete, so that a relaunch has nothing left to train. Collective."""
-        with self._handle:  # unlike `join`, also if `fit` was called from an `except` block
+        # Leaving the block completes the run. `join` would not, if `fit` runs in an `except` block.
+        with self._handle:
             pass

@@ -22,7 +22,11 @@ from hpctrain.callbacks.framework_base import (
     replace_method,
 )
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.callbacks.lightning_state import COMPONENT_NAME, LightningTrainerState
+from hpctrain.callbacks.lightning_state import (
+    COMPONENT_NAME,
+    EXTRA_OPTIMIZER_PREFIX,
+    LightningTrainerState,
+)
 from hpctrain.custom_loop.core.method_arguments import RankGroups
 from hpctrain.custom_loop.handles.base_loop_handle import communicator_or_world
 from hpctrain.custom_loop.resume import ddp_state
@@ -161,7 +165,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         objects: dict[str, Any] = {COMPONENT_NAME: state}
         objects |= {f"loader.{n}": loader for n, loader in enumerate(loaders)}
         objects |= {f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)}
-        objects |= {f"another.{n}": other for n, other in enumerate(others)}
+        objects |= {f"{EXTRA_OPTIMIZER_PREFIX}{n}": other for n, other in enumerate(others)}
         is_accumulating = partial(_is_accumulating_gradients, trainer)
         self._tracker = tracker = FrameworkCheckpointer(
             pl_module,
@@ -176,7 +180,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._diversity,
             **objects,
         )
-        if trainer.max_epochs == -1 and trainer.max_steps == -1:
+        if trainer.max_epochs == -1 and trainer.max_steps == -1:  # -1 means no limit
             tracker.note_open_end()
         self._lock = None
         checkpoint = lock.run.checkpoint
@@ -226,7 +230,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self._tracker and loss is not None:
-            loss = loss * trainer.accumulate_grad_batches
+            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it by this
             self._tracker.log_metrics({"loss": loss})
             self._tracker.record_training_loss(loss)
         if self._tracker and _is_last_batch_of_training(trainer):
@@ -361,13 +365,13 @@ def _check_trainer_supported(trainer: Any) -> None:
         )
     if not trainer.strategy.lightning_restore_optimizer:
         raise UsageError(
-            f"{type(trainer.strategy).__name__} writes its own checkpoints; hpctrain's Track takes "
-            'Trainer(strategy="ddp"), or a single device'
+            f"{type(trainer.strategy).__name__} writes its own checkpoints; hpctrain's Track does "
+            'not support that. Use Trainer(strategy="ddp"), or a single device'
         )
     if trainer.reload_dataloaders_every_n_epochs:
         raise UsageError(
-            "Trainer(reload_dataloaders_every_n_epochs=...) makes loaders that hpctrain's Track "
-            "does not know: leave it out"
+            "Trainer(reload_dataloaders_every_n_epochs=...) replaces the data loaders during "
+            "training, so hpctrain's Track cannot save their position: leave it out"
         )
 
 

@@ -21,6 +21,8 @@ from hpctrain.state import strip_wrapper_prefixes
 
 lightning: Any = import_framework("lightning", "lightning.pytorch", "pytorch_lightning")
 
+SAVE_HOOKS_KEY = "told"
+"""The key under which a checkpoint stores the result of `run_save_hooks`."""
 _TENSOR_REFERENCE_KEY = "hpctrain.tensor"
 """The only key of a dictionary that stands for one of the model's tensors."""
 
@@ -57,13 +59,13 @@ def run_load_hooks(
 
     Args:
         trainer: The Lightning trainer.
-        state: The state that `Track` saved; its key "told" holds the result of `run_save_hooks`.
+        state: The state that `Track` saved; it includes the result of `run_save_hooks`.
         tensors: Returns the model's tensor for "param.NAME" or "buffer.NAME".
         states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
     checkpoint = _standard_entries(trainer, states, state["loops"])
-    checkpoint |= replace_names_with_tensors(state["told"], tensors)
+    checkpoint |= replace_names_with_tensors(state[SAVE_HOOKS_KEY], tensors)
     if "state_dict" not in checkpoint:
         checkpoint["state_dict"] = module.state_dict()
     module.on_load_checkpoint(checkpoint)
@@ -120,7 +122,7 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
     """
     tensors = named_params_and_buffers(module)
     names = {_tensor_memory_key(tensor): name for name, tensor in tensors.items()}
-    names.pop(None, None)
+    names.pop(None, None)  # lazy, sparse and empty tensors have no key
 
     def replace_entry(entry: Any) -> Any:
         if isinstance(entry, Tensor) and (name := names.get(_tensor_memory_key(entry))):

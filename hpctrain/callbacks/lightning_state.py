@@ -17,7 +17,7 @@ from typing import Any
 
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
 from hpctrain.callbacks.framework_base import deserialize_state_dict
-from hpctrain.callbacks.lightning_checkpoint import lightning
+from hpctrain.callbacks.lightning_checkpoint import SAVE_HOOKS_KEY, lightning
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
 from hpctrain.params.state_serialization import serialize
 from hpctrain.state import State
@@ -25,6 +25,8 @@ from hpctrain.state import State
 COMPONENT_NAME = "lightning"
 """The name of the checkpoint component that holds the Lightning trainer's state."""
 
+EXTRA_OPTIMIZER_PREFIX = "another."
+"""Begins the component names of all optimizers but the first."""
 _LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "enable_graph")
 
 
@@ -40,6 +42,7 @@ class LightningTrainerState:
         self.saved: dict[str, Any] | None = None
         self._attributes: AttributeCheckpointer | None = None
         callbacks = trainer.checkpoint_callbacks
+        # The checkpoint callbacks to which the script has given no folder.
         self._default_dir_callbacks = [c for c in callbacks if getattr(c, "dirpath", "") is None]
 
     @property
@@ -59,7 +62,7 @@ class LightningTrainerState:
         saved = deserialize_state_dict(parts[COMPONENT_NAME])
         for callback in self._default_dir_callbacks:
             # The default follows the logger's version; in a new folder it would forget its best.
-            folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
+            folder = saved[SAVE_HOOKS_KEY]["callbacks"].get(callback.state_key, {}).get("dirpath")
             if folder and os.path.isdir(folder):
                 callback.dirpath = folder
 
@@ -70,7 +73,7 @@ class LightningTrainerState:
             return [deserialize_state_dict(parts[name]) for name in names]
 
         states = {
-            "optimizer_states": state_dicts("optimizer.", "another."),
+            "optimizer_states": state_dicts("optimizer.", EXTRA_OPTIMIZER_PREFIX),
             "lr_schedulers": state_dicts("schedule."),
         }
         model = parts["model.0"]
@@ -83,6 +86,7 @@ class LightningTrainerState:
         Otherwise the epoch would have more or fewer steps than its schedule expects.
         """
         trainer = self._trainer
+        # An epoch that `limit_train_batches` cuts short is equally long on any world size.
         has_fixed_length = trainer.num_training_batches == trainer.limit_train_batches
         if self.resumes_mid_epoch and not has_fixed_length:
             counters = trainer.fit_loop.epoch_loop.batch_progress.current
@@ -107,6 +111,7 @@ class LightningTrainerState:
         attributes.watch_scalar_attributes("trainer", trainer)
         remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
         has_hook = _overrides_method(module, lightning.LightningModule, "on_save_checkpoint")
+        # Lightning's own attributes are left out, except for the train or eval mode.
         ignore = vars(lightning.LightningModule()).keys() - {"training"}
         module_remedy = None if has_hook else remedy
         attributes.watch_object_attributes("the LightningModule", module, module_remedy, ignore)
@@ -129,7 +134,7 @@ class LightningTrainerState:
         module = self._trainer.lightning_module
         lottery = checkpoint.lottery_ticket_weights(trainer)
         state = {
-            "told": checkpoint.run_save_hooks(trainer),
+            SAVE_HOOKS_KEY: checkpoint.run_save_hooks(trainer),
             "data": trainer.datamodule and trainer.datamodule.state_dict(),
             "precision": trainer.precision_plugin.state_dict(),
             "logged": dict(trainer.callback_metrics),
@@ -141,7 +146,7 @@ class LightningTrainerState:
             "lottery": checkpoint.replace_tensors_with_names(lottery, module),
         }
         # Raises unless these are plain values, which stage 1 needs.
-        serialize([state["told"], state["data"]], "Lightning's checkpoint")
+        serialize([state[SAVE_HOOKS_KEY], state["data"]], "Lightning's checkpoint")
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -236,8 +241,8 @@ def _load_epoch_metric_state(trainer: Any, sums: dict[str, Any]) -> None:
         meta = classes._Metadata(**saved["arguments"])
         should_sync, rank_zero_only = saved["sync"]
         meta.sync = classes._Sync(trainer.strategy.reduce, should_sync, rank_zero_only)
-        result = results[key] = classes._ResultMetric(meta, True)
-        result._update_count = 1
+        result = results[key] = classes._ResultMetric(meta, is_tensor=True)
+        result._update_count = 1  # else torchmetrics takes it for a metric without values
         for name, value in saved["values"].items():
             setattr(result, name, value)
         result.to(trainer.strategy.root_device)

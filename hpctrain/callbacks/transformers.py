@@ -208,7 +208,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         def init_resized_state(max_steps: int, steps_per_epoch: int, *args: Any) -> Any:
             self._steps_per_epoch = steps_per_epoch
             epoch, batch = init_state(max_steps, steps_per_epoch, *args)
-            if trainer.args.max_steps <= 0:
+            if trainer.args.max_steps <= 0:  # the length of the training is given in epochs
                 epoch = int(trainer.state.epoch)
             return epoch, batch
 
@@ -217,12 +217,13 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
     def _align_step_and_loader(self, args: Any, state: Any, loader: PositionTrackingLoader) -> None:
         """Make the step count and the loader's position agree on another world size. Local."""
         n_accumulated = args.gradient_accumulation_steps
-        if args.max_steps <= 0:  # a fixed number of steps is counted as before
+        if args.max_steps <= 0:  # training by epochs; with max_steps, the old count stays
             state.global_step = int(state.epoch) * self._steps_per_epoch
             state.global_step += loader.batch // n_accumulated
             if self._ended:  # possibly inside an epoch, whose rest the loader has dropped
                 state.global_step = math.ceil(state.epoch * self._steps_per_epoch)
-        loader.resume_at(state.global_step % self._steps_per_epoch * n_accumulated)
+        step_in_epoch = state.global_step % self._steps_per_epoch
+        loader.resume_at(step_in_epoch * n_accumulated)
         run_epoch = self._trainer._run_epoch
         position = {"steps_trained_in_current_epoch": loader.batch}
         self.patch("_run_epoch", lambda **arguments: run_epoch(**arguments | position))
@@ -251,7 +252,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self.resume_dir.cleanup()
         if state.global_step != self.resume_step:
             raise UsageError(
-                f"the Trainer begins after step {state.global_step}, and the run resumes after "
+                f"the Trainer begins after step {state.global_step}, but the run resumes after "
                 f"step {self.resume_step}. Give it the result of track: "
                 "trainer.train(resume_from_checkpoint=track(trainer))"
             )
@@ -259,7 +260,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         n_accumulated = args.gradient_accumulation_steps
 
         def is_accumulating() -> bool:  # the Trainer fetches an update's batches at once
-            return bool((tracked.batch - tracked.lookahead.num_held) % n_accumulated)
+            n_used = tracked.batch - tracked.lookahead.num_held  # `tracked` is assigned below
+            return n_used % n_accumulated != 0
 
         schedule = scheduler = kwargs["lr_scheduler"]
         is_default_scheduler = self._trainer._created_lr_scheduler and isinstance(

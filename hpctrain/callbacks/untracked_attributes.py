@@ -146,6 +146,7 @@ class AttributeCheckpointer:
             if sum(sizes.values()) > watched.max_bytes:
                 if watched.remedy:
                     self._warn("state", _format_unsaved_attr_warning(name, sizes, watched.remedy))
+                # The train or eval mode depends on no other attribute, so it is still saved.
                 changed = {key: value for key, value in changed.items() if key == "training"}
             if changed:
                 state[name] = changed
@@ -168,10 +169,11 @@ class AttributeCheckpointer:
                 _restore_attribute(objects[name], attribute, moved)
                 self._initial.get(name, {}).pop(attribute, None)  # later checkpoints need it too
         for metric in metrics.values():
-            metric._computed = None
+            metric._computed = None  # drops the cached result
 
     def _watch(self, name: str, watched: _WatchedObject) -> None:
         """Record a checksum of each of an object's attributes, to detect later changes to them."""
+        # `_attribute_checksum` needs the addresses only for objects with the full size limit.
         weights = self._model_data_pointers() if watched.max_bytes == _MAX_BYTES else set()
         self._watched[name] = watched
         self._initial[name] = {
@@ -213,14 +215,16 @@ class AttributeCheckpointer:
             return [self._attribute_checksum(item, watched, weights, depth + 1) for item in entries]
         if isinstance(value, np.ndarray) and value.nbytes <= watched.max_bytes:
             return hash(value.tobytes())
-        if watched.max_bytes < _MAX_BYTES:
+        if watched.max_bytes < _MAX_BYTES:  # a submodule, or an object watched for its scalars
             is_small = _is_dense_tensor(value) and value.nbytes <= watched.max_bytes
             is_state = is_small and not isinstance(value, nn.Parameter)
             return checksum_each_tensor([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
         unsaved = [t for t in tensors if _is_dense_tensor(t) and t.data_ptr() not in weights]
         checksums = checksum_each_tensor(unsaved)
-        return checksums if unsaved and _is_dense_tensor(value) else (id(value), checksums)
+        if unsaved and _is_dense_tensor(value):
+            return checksums  # replacing a tensor by an equal one is no change
+        return id(value), checksums
 
 
 def _format_unsaved_attr_warning(name: str, sizes: dict[str, float], remedy: str) -> str:
@@ -236,7 +240,8 @@ def _serialized_size(value: Any, weights: set[int], depth: int = 0) -> float:
     if type(value) in _SCALARS:
         return 0
     if isinstance(value, (np.ndarray, np.generic)):
-        return value.nbytes if value.dtype.kind in "biuf" else _UNSAVABLE
+        is_numeric = value.dtype.kind in "biuf"  # bool, int, unsigned or float
+        return value.nbytes if is_numeric else _UNSAVABLE
     if _is_dense_tensor(value):
         is_weight = value.data_ptr() in weights or (value.requires_grad and value.is_leaf)
         return _UNSAVABLE if is_weight else int(value.nbytes)
@@ -255,7 +260,7 @@ def _restore_attribute(obj: Any, attribute: str, value: Any) -> None:
     """
     name = attribute.removesuffix(_STATE_SUFFIX)
     current: Any = getattr(obj, name, None)
-    if name != attribute:
+    if attribute.endswith(_STATE_SUFFIX):
         setattr(obj, name, stateful_objects.restore_object_state(current, value))
     elif isinstance(value, dict) and isinstance(current, dict):
         current.clear()

@@ -52,6 +52,7 @@ _TRANSPORT_ENVS = (
     "SLURM_MPI_TYPE",
 )
 _LIBRARIES = {"libucp": "ucx", "libfabric": "libfabric", "libpsm2": "psm2"}
+# Outside a user namespace, /proc/self/uid_map maps all user IDs to themselves.
 _IDENTITY_UID_MAP = ["0", "0", "4294967295"]
 _IMAGE_LABELS = Path("/.singularity.d/labels.json")
 

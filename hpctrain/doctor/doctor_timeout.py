@@ -57,6 +57,7 @@ class AbortOnTimeoutTimer:
         if stream is None:
             yield
             return
+        # The extra second lets the timer go first if it can run.
         faulthandler.dump_traceback_later(self._local_limit_s + 1, exit=True, file=stream)
         try:
             yield

@@ -23,7 +23,7 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
         folder: An absolute path without symbolic links.
         mounts: The text of /proc/self/mounts; a later line overrides an earlier one.
     """
-    best = -1
+    longest_match = -1
     fs_type = None
     for line in mounts.splitlines():
         fields = line.split(" ")
@@ -33,8 +33,8 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
         # The table writes special characters in octal, such as \040 for a space.
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), escaped_point)
         inside = folder == Path(point) or Path(point) in folder.parents
-        if inside and len(point) >= best:
-            best = len(point)
+        if inside and len(point) >= longest_match:
+            longest_match = len(point)
             fs_type = mount_type
     return fs_type
 

@@ -104,8 +104,11 @@ def benchmark_device(
         return (time.perf_counter() - began) / _REPEATS
 
     matrix = torch.ones(width, width, dtype=torch.bfloat16, device=target)
+    # A matrix product takes width³ multiplications and as many additions.
     tflops = 2 * width**3 / time_call(lambda: matrix @ matrix) / 1e12
-    layer = torch.nn.TransformerEncoderLayer(width // 4, 16, width, batch_first=True, device=target)
+    layer = torch.nn.TransformerEncoderLayer(
+        d_model=width // 4, nhead=16, dim_feedforward=width, batch_first=True, device=target
+    )
     optimizer = torch.optim.AdamW(layer.parameters())
     sequences = torch.ones(4, width // 8, width // 4, device=target)
 
@@ -117,10 +120,11 @@ def benchmark_device(
         optimizer.step()
 
     step_ms = 1e3 * time_call(train_step)
-    store = init_torch_distributed(backend, comm, 120.0)
+    timeout_s = 120.0
+    store = init_torch_distributed(backend, comm, timeout_s)
     try:
         topology = comm.topology
-        vector = torch.zeros(n_bytes // 4, device=target)
+        vector = torch.zeros(n_bytes // 4, device=target)  # a float32 has 4 bytes
         by_node = [list(ranks) for ranks in topology.ranks_by_node]
         groups = {"node": by_node, "cross": [[ranks[0] for ranks in by_node]]}
         rates = {}
@@ -129,12 +133,13 @@ def benchmark_device(
                 group = dist.new_group(ranks)  # all ranks must call this, members or not
                 if comm.rank in ranks:
                     took_s = time_call(partial(dist.all_reduce, vector, group=group))
+                    # Bus bandwidth counts what each rank sends in an optimal all-reduce.
                     bytes_per_rank = 2 * (len(ranks) - 1) / len(ranks) * n_bytes
                     rates[scope] = bytes_per_rank / took_s / 1e9
                 comm.barrier()
     finally:
         dist.destroy_process_group()
-        del store
+        del store  # rank 0 serves it for as long as this reference exists
     host = topology.hosts[comm.rank]
     network = nccl_network.get_nccl_network_name()
     speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, network)
@@ -149,7 +154,7 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     step = median(gpu.step_ms for gpu in speeds)
     min_rate = SLOW_FRACTION * rate
     slow = [gpu for gpu in speeds if gpu.tflops < min_rate or SLOW_FRACTION * gpu.step_ms > step]
-    models = join_truncated(sorted({gpu.model for gpu in speeds}), 3)
+    models = join_truncated(sorted({gpu.model for gpu in speeds}), shown=3)
     values = {
         "tflops": {str(gpu.rank): round(gpu.tflops, 1) for gpu in speeds},
         "step_ms": {str(gpu.rank): round(gpu.step_ms, 2) for gpu in speeds},
@@ -157,6 +162,7 @@ def check_gpu_speed(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Itera
     }
     typical = f"{rate:.3g} TFLOP/s, steps of a transformer layer in {step:.3g} ms"
     if slow:
+        # The worst GPU has the largest sum of its two slowdowns against the medians.
         worst = max(slow, key=lambda gpu: gpu.step_ms / step + rate / gpu.tflops)
         text = f"{format_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
         text += f"{worst.tflops:.3g} TFLOP/s and steps in {worst.step_ms:.3g} ms, where the GPUs "
@@ -186,7 +192,7 @@ def _report_allreduce(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Ite
             parts.append(f"{title}{over} {rates[scope]:.3g} GB/s (slowest: {least.host})")
     if parts:
         settings = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
-        variables = join_truncated([f"{name}={value}" for name, value in settings.items()], 6)
+        variables = join_truncated([f"{name}={value}" for name, value in settings.items()], shown=6)
         text = f"{'; '.join(parts)}; {variables or 'no NCCL variable is set'}"
         slowest = {scope: rates[scope] for scope in speeds[0].bus_gb_per_s}
         values = {"gb_per_s": slowest, "network": network, "settings": settings}

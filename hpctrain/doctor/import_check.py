@@ -33,7 +33,7 @@ def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
     Call it before MPI is initialized: some fabrics do not survive a later fork.
     """
     command = [sys.executable, "-m", "hpctrain.doctor.import_check", *stages]
-    package = str(Path(__file__).resolve().parents[2])
+    package = str(Path(__file__).resolve().parents[2])  # the folder that contains hpctrain
     path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), package)))
     # PYTHONSAFEPATH (Python 3.11) keeps the working directory off the import path.
     env = {**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"}

@@ -23,7 +23,8 @@ SIZES_BYTES = (8, 1 << 20, 4 << 20)
 _BUDGET_S = 0.1
 _MAX_REPEATS = 50
 _SLOW_LATENCY_S = 2e-3
-_TCP_MB_S = 1250.0
+_TCP_MB_S = 1250.0  # 10 Gbit/s
+_MIN_SHARE = 0.05  # an interface that sends less of the all-reduce's bytes has not carried it
 _SENT_BYTES_COLUMN = 8  # in /proc/net/dev, after the interface's name
 _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all nodes"}
 
@@ -68,7 +69,7 @@ def measure_allreduce_bandwidth(comm: Communicator) -> list[AllreduceTiming]:
     if comm.topology.n_nodes > 1 and node.rank == 0:
         local += _time_allreduces("cross", cross)
     comm.barrier()
-    if comm.size > 1 and 1 < comm.topology.n_nodes < comm.size:
+    if 1 < comm.topology.n_nodes < comm.size:  # else it would repeat one of the two above
         local += _time_allreduces("world", comm)
     reported = [sample for sample in local if sample.scope == "node" and node.rank == 0]
     reported += [sample for sample in local if sample.scope == "cross" and cross.rank == 0]
@@ -95,7 +96,7 @@ def check_allreduce_bandwidth(
         big = slowest[SIZES_BYTES[-1]]
         groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
-        rates = {n: sample.bus_bandwidth_mb_s for n, sample in slowest.items() if n > 8}
+        rates = {n: sample.bus_bandwidth_mb_s for n, sample in slowest.items() if n > small.n_bytes}
         speeds = ", ".join(f"{format_memory(n)} {_format_bandwidth(rates[n])}" for n in rates)
         text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {format_duration(small.seconds)}"
         values = {
@@ -125,7 +126,7 @@ def report_mpi_transport(
             parts.append(f"{_TITLES[scope]} {_describe_mpi_transport(scope, in_scope[0])}")
     settings = [f"{name}={value}" for name, value in first.settings.items()]
     unset = "no transport set in the environment"
-    parts.append(f"set: {join_truncated(settings, 6)}" if settings else unset)
+    parts.append(f"set: {join_truncated(settings, shown=6)}" if settings else unset)
     if libraries := first.mpi.transports:
         parts.append(f"in memory: {', '.join(libraries)}")
     values = {"settings": first.settings, "libraries": libraries, "fabric": first.fabric}
@@ -145,7 +146,8 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
         # All ranks of the group must make the same number of calls.
         longest = np.array([time.perf_counter() - began_s])
         comm.allreduce(longest, "max")
-        repeats = int(min(_MAX_REPEATS, max(2, _BUDGET_S / max(longest[0], 1e-6))))
+        calls_in_budget = _BUDGET_S / max(longest[0], 1e-6)
+        repeats = int(min(_MAX_REPEATS, max(2, calls_in_budget)))
         before = _read_interface_tx_bytes()
         calls_s = []
         for _ in range(repeats):
@@ -157,7 +159,7 @@ def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:
         comm.allreduce(median_s, "max")
         sent = repeats * 2 * (comm.size - 1) / comm.size * buffer.nbytes
         carried = {name: after[name] - before[name] for name in after if name in before}
-        shares = {name: round(n / sent, 3) for name, n in carried.items() if n > 0.05 * sent}
+        shares = {name: round(n / sent, 3) for name, n in carried.items() if n > _MIN_SHARE * sent}
         host = comm.topology.hosts[0]
         seconds = float(median_s[0])
         sample = AllreduceTiming(scope, host, comm.size, n_bytes, seconds, comm.algorithm, shares)
@@ -201,7 +203,7 @@ def _format_bandwidth(mb_per_s: float) -> str:
 def _read_interface_tx_bytes() -> dict[str, int]:
     """Return the bytes sent so far by each network interface, or {} if unavailable. Local."""
     try:
-        lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
+        lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]  # without the header
     except OSError:
         return {}
     sent_bytes = {}

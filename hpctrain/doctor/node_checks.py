@@ -18,8 +18,10 @@ from hpctrain.transport.topology import (
 from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
 
-_MIN_SHM_BYTES = 65 << 20
+_MIN_SHM_BYTES = 65 << 20  # just above Docker's default of 64 MiB
 _MIN_TMP_BYTES = 256 << 20
+_MAX_SHOWN_NODES = 4
+_UNLIMITED = -1  # as a resource limit
 _MIN_OPEN_FILES = 1024
 _OVERSUBSCRIPTION_HINT = (
     "start fewer ranks per node, set OMP_NUM_THREADS lower, or ask for more cores "
@@ -35,7 +37,7 @@ def check_rank_placement(ranks: Sequence[Facts], topology: Topology) -> Iterator
     by_node = topology.ranks_by_node
     hosts = [topology.hosts[members[0]] for members in by_node]
     sizes = [len(members) for members in by_node]
-    shown = join_truncated([f"{host} ({n})" for host, n in zip(hosts, sizes, strict=True)], 6)
+    shown = join_truncated([f"{host} ({n})" for host, n in zip(hosts, sizes, strict=True)], shown=6)
     values = {"hosts": hosts, "ranks_per_node": sizes}
     yield Finding("nodes", "ok", f"{topology.describe()}: {shown}", values=values)
     if len(set(sizes)) > 1:
@@ -67,9 +69,11 @@ def check_cpu_oversubscription(ranks: Sequence[Facts], topology: Topology) -> It
     for members in topology.ranks_by_node:
         if finding := _find_cpu_oversubscription([ranks[r] for r in members if ranks[r].cores]):
             crowded.append(finding)
-    yield from crowded[:4]
-    if len(crowded) > 4:
-        yield Finding("cores", "warning", f"the same on {len(crowded) - 4} more nodes")
+    yield from crowded[:_MAX_SHOWN_NODES]
+    if len(crowded) > _MAX_SHOWN_NODES:
+        yield Finding(
+            "cores", "warning", f"the same on {len(crowded) - _MAX_SHOWN_NODES} more nodes"
+        )
     known = [rank for rank in ranks if rank.cores]
     if known and not crowded:
         counts = _format_min_max([len(rank.cores or ()) for rank in known])
@@ -92,7 +96,8 @@ def _find_cpu_oversubscription(members: Sequence[Facts]) -> Finding | None:
     cpus = {core for mask in by_mask for core in mask}
     for mask, sharing in by_mask.items():
         threads = sum(member.omp_threads or 1 for member in sharing)
-        if len(mask) < len(cpus) or len(mask) < (members[0].cores_of_node or 0):
+        is_bound = len(mask) < len(cpus) or len(mask) < (members[0].cores_of_node or 0)
+        if is_bound:
             names = format_ranks([member.rank for member in sharing])
             if threads > len(mask):
                 prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
@@ -141,7 +146,7 @@ def check_one_gpu_per_rank(ranks: Sequence[Facts], topology: Topology) -> Iterat
     yield from _check_gpu_cpu_affinity(ranks, assigned)
     if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
-        text = f"one for each rank ({join_truncated(settings, 3)})"
+        text = f"one for each rank ({join_truncated(settings, shown=3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
 
 
@@ -222,7 +227,7 @@ def _check_gpu_cpu_affinity(
 
 def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check the limits on locked memory, which RDMA needs, and on open files."""
-    if tight := [r for r in ranks if r.fabric and r.memlock_bytes not in (None, -1)]:
+    if tight := [r for r in ranks if r.fabric and r.memlock_bytes not in (None, _UNLIMITED)]:
         least = min(rank.memlock_bytes or 0 for rank in tight)
         text = f"{format_ranks([r.rank for r in tight])}: at most {format_memory(least)} of locked "
         text += f"memory, and there is {tight[0].fabric[0]}, which needs it for RDMA"
@@ -238,7 +243,7 @@ def check_resource_limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("limits", "warning", text, fix)
     if not tight and not few and ranks[0].memlock_bytes is not None:
         locked = ranks[0].memlock_bytes
-        shown = "unlimited" if locked == -1 else format_memory(locked)
+        shown = "unlimited" if locked == _UNLIMITED else format_memory(locked)
         text = f"locked memory {shown}, open files {ranks[0].open_files}"
         values = {"memlock_bytes": locked, "open_files": ranks[0].open_files}
         yield Finding("limits", "ok", text, values=values)

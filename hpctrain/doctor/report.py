@@ -18,6 +18,7 @@ from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
 from hpctrain.transport.topology import Topology, format_count_with_noun
 
 _STYLES = {"ok": "green", "note": "cyan", "warning": "yellow", "fault": "bold red"}
+_MIN_TEXT_WIDTH = 30
 _FORMAT_VERSION = 1
 
 
@@ -91,7 +92,7 @@ def print_check_results(findings: Sequence[Finding], console: Console) -> None:
     """
     width = max((len(finding.check) for finding in findings), default=0)
     level_width = max(len(level) for level in SEVERITIES)
-    indent = " " * (level_width + width + 4)
+    indent = " " * (level_width + width + 4)  # two spaces follow each of the two columns
     for finding in findings:
         head = f"{finding.level:<{level_width}}  {finding.check:<{width}}  "
         lines = _wrap_text(finding.text, head, indent, console.width)
@@ -105,7 +106,7 @@ def print_check_results(findings: Sequence[Finding], console: Console) -> None:
 def _wrap_text(text: str, head: str, indent: str, width: int) -> list[str]:
     return textwrap.wrap(
         text,
-        max(width, len(indent) + 30),
+        max(width, len(indent) + _MIN_TEXT_WIDTH),
         initial_indent=head,
         subsequent_indent=indent,
         break_long_words=False,
@@ -115,6 +116,6 @@ def _wrap_text(text: str, head: str, indent: str, width: int) -> list[str]:
 
 def _format_severity_counts(findings: Sequence[Finding]) -> str:
     counts = {level: sum(finding.level == level for finding in findings) for level in SEVERITIES}
-    levels = [level for level in reversed(SEVERITIES[1:]) if counts[level]]
+    levels = [level for level in reversed(SEVERITIES) if level != "ok" and counts[level]]
     parts = [format_count_with_noun(counts[level], level) for level in levels]
     return ", ".join(parts) if parts else "no problems found"

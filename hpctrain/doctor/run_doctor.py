@@ -60,8 +60,8 @@ def init_mpi(launch: LauncherInfo) -> MpiContext:
     if launch.family == "openmpi" and detect_mpi_family(library) == "mpich" and not pmix:
         # MPI_Init would kill the process before it could print anything.
         raise BackendError(
-            f"{launch.title} started this process, and its MPI library is {library.split()[0]}, of "
-            "the other family: MPI would not start. What to do: use an mpi4py that loads Open MPI "
+            f"{launch.title} started this process, but its MPI library is {library.split()[0]}, "
+            "which that launcher cannot start. What to do: use an mpi4py that loads Open MPI "
             "(libmpi.so.40), or start with that library's mpiexec"
         )
     with warnings.catch_warnings():
@@ -125,7 +125,7 @@ def diagnose_all_ranks(
     if all(rank.gpus and rank.gpus.torch_count for rank in ranks):
         on_stage("benchmarking the GPUs")
         speeds = gpu_speed.measure_gpu_speed(comm)
-    if storage is None:
+    if storage is None:  # on all ranks but rank 0
         return None
     on_stage("the report")
     findings = [

@@ -10,6 +10,7 @@ from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import format_count_with_noun, format_ranks
 
+_MAX_SHOWN_ERRORS = 3
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")
 _LAUNCH_HINT = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
 _BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradients"
@@ -86,7 +87,7 @@ def check_mpi_thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
 def check_torch_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that torch imports on one rank of every node, and report its version and build."""
     broken = _format_import_errors(ranks, "torch")
-    for text in broken[:3]:
+    for text in broken[:_MAX_SHOWN_ERRORS]:
         yield Finding("torch", "fault", text, "repair the Python environment of that node")
     info = ranks[0].probe.torch if ranks[0].probe else None
     if info and not broken:
@@ -105,7 +106,7 @@ def check_required_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
     broken = [f"on {r.host}: {r.probe.trainer}" for r in ranks if r.probe and r.probe.trainer]
     if not _format_import_errors(ranks, "torch"):  # which has a finding of its own
         broken += _format_import_errors(ranks, "trainer")
-    for text in broken[:3]:
+    for text in broken[:_MAX_SHOWN_ERRORS]:
         yield Finding("packages", "fault", text, "repair the Python environment of that node")
 
 
@@ -115,7 +116,7 @@ def check_horovod_build(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("horovod", "note", "not installed", _BUILD_HOROVOD)
         return
     broken = _format_import_errors(ranks, "horovod")
-    for text in broken[:3]:
+    for text in broken[:_MAX_SHOWN_ERRORS]:
         yield Finding("horovod", "warning", text, _BUILD_HOROVOD)
     probe = ranks[0].probe
     info = probe.horovod if probe else None
@@ -147,7 +148,7 @@ def check_numba_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
         problem = rank.probe.problems.get("numba") or reported.get("problem")
         if problem:
             broken.append(f"{format_ranks([rank.rank])} on {rank.host}: {problem}")
-    for text in broken[:3]:
+    for text in broken[:_MAX_SHOWN_ERRORS]:
         yield Finding("numba", "warning", f"{text}; without it {INT4.name} {INT4.cost}", REMEDY)
     info = ranks[0].probe.numba if ranks[0].probe else None
     if info and not broken:
@@ -200,7 +201,8 @@ def _format_mismatch(name: str, by_rank: Mapping[int, str | None], ranks: Sequen
     for value, count in sorted(counts.items(), key=lambda item: item[1]):
         holders = [rank for rank, actual in by_rank.items() if actual == value]
         where = join_truncated(list(dict.fromkeys(hosts[rank] for rank in holders)), shown=2)
-        on = f" on {where}" if count * 2 <= len(by_rank) or len(holders) == 1 else ""
+        is_minority = count * 2 <= len(by_rank) or len(holders) == 1
+        on = f" on {where}" if is_minority else ""
         has = "has" if count == 1 else "have"
         phrases.append(f"{format_ranks(holders)}{on} {has} {value or 'none'}")
     return f"{name}: {'; '.join(phrases)}"

@@ -16,6 +16,7 @@ from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_duration, format_memory
 
+_SMALL_BYTES = 4 << 10
 _BIG_BYTES = 4 << 20
 _SMALL_WRITES = 3
 _MIN_FREE_BYTES = 1 << 30
@@ -129,13 +130,17 @@ def _write_test_file(out: Path) -> tuple[StorageTestResult, Path | None]:
     free = info.free_bytes if info else 0
     path = folder / f".hpctrain-doctor-{os.getpid()}"
     try:
-        small_s = median(_time_durable_write(path, 4096) for _ in range(_SMALL_WRITES))
+        small_s = median(_time_durable_write(path, _SMALL_BYTES) for _ in range(_SMALL_WRITES))
         big_s = _time_durable_write(path, _BIG_BYTES)
     except OSError as error:
         _remove_test_file(path)
         problem = f"cannot be written: {format_os_error(error)}"
-        return StorageTestResult(str(folder), problem, type_, free, 0.0, 0.0, (), 1), None
-    return StorageTestResult(str(folder), "", type_, free, small_s, big_s, (), 1), path
+        failure = StorageTestResult(
+            str(folder), problem, type_, free, small_s=0.0, big_s=0.0, blind=(), n_nodes=1
+        )
+        return failure, None
+    result = StorageTestResult(str(folder), "", type_, free, small_s, big_s, blind=(), n_nodes=1)
+    return result, path
 
 
 def _time_durable_write(path: Path, n_bytes: int) -> float:

@@ -45,7 +45,7 @@ def report_groups_and_switches(ranks: Sequence[Facts], topology: Topology) -> It
         yield Finding("switches", "note", info.reason, values={"above": []})
     else:
         leaves = list(dict.fromkeys(info.paths))
-        shown = join_truncated([".".join(leaf) for leaf in leaves], 8)
+        shown = join_truncated([".".join(leaf) for leaf in leaves], shown=8)
         text = f"{len(leaves)} next to the nodes: {shown}"
         yield Finding("switches", "ok", text, values={"above": [list(a) for a in info.paths]})
 

@@ -65,7 +65,8 @@ def choose_allreduce_backend(
     if choice == "nccl" and not has_whole_gpus:
         raise BackendError(
             f'exchange.dense_backend = "nccl" needs a whole GPU for each of the {comm.size} ranks, '
-            f'which use {n_gpus} GPU(s) or parts of one; set dense_backend = "auto"'
+            f"but some have none, share one, or have only a MIG instance ({n_gpus} in use); "
+            'set dense_backend = "auto"'
         )
     if choice == "nccl":
         return "nccl", ""

@@ -52,7 +52,7 @@ def check_reduce_op_and_dtype(buffer: np.ndarray, op: ReduceOp) -> None:
     """
     check_contiguous_array(buffer)
     if op not in ("sum", "max", "min"):
-        raise ValueError(f'a reduction is "sum", "max" or "min"; got "{op}"')
+        raise ValueError(f'the reduction op must be "sum", "max" or "min"; got "{op}"')
     if buffer.dtype not in _NUMPY_DTYPES:
         raise TypeError(
             f"reductions take {', '.join(REDUCIBLE_DTYPES)}; got {buffer.dtype}; half precision "
@@ -197,8 +197,9 @@ class CommunicatorBase(ABC):
         if not 0 <= root < self.size or has_payload != is_root:
             given = "a payload" if has_payload else "None"
             raise ValueError(
-                f"broadcast_bytes takes a root from 0 to {self.size - 1}, its payload there and "
-                f"None elsewhere; got root {root} and {given} on rank {self.rank}"
+                f"broadcast_bytes needs a root from 0 to {self.size - 1}. The root must pass a "
+                "payload, and all other ranks None; "
+                f"got root {root} and {given} on rank {self.rank}"
             )
         with time_communication(self.ledger):
             length = np.array([len(payload or b"")], np.int64)

@@ -27,7 +27,7 @@ VISIBLE_DEVICES_ENVS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VIS
 _INTEL_VENDOR = "0x8086"
 _INTEGRATED_GPU = "0000:00:02.0"
 """Intel's PCI vendor ID, and the PCI address of its integrated graphics."""
-INTEL_UNSUPPORTED = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD alone"
+INTEL_UNSUPPORTED = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD only"
 CPU_HINT = 'to train on CPUs, set train.device = "cpu", or omit hpctrain.device() in a custom loop'
 _MIG_PREFIX = "MIG-"
 _CONTAINER_ENV = "NVIDIA_VISIBLE_DEVICES"
@@ -45,7 +45,7 @@ def unique_gpu_id(index: int) -> str:
 
     id_lists = map(_split_env_var, VISIBLE_DEVICES_ENVS)
     visible = [texts[index] for texts in id_lists if len(texts) > index]
-    in_container = _split_env_var(_CONTAINER_ENV)[index : index + 1]
+    in_container = _split_env_var(_CONTAINER_ENV)[index : index + 1]  # empty if not listed
     for text in visible[:1] + in_container:
         if text.startswith(_MIG_PREFIX):
             return text  # MIG instances of one GPU may share its UUID
@@ -193,8 +193,8 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
             sharing = [rank for rank in ranks if used_gpu[rank] == shared]
             raise BackendError(
                 f"ranks {', '.join(map(str, sharing))} on {topology.hosts[ranks[0]]} compute on "
-                f"the same GPU, while {len(idle)} of that node stay idle. Put the model on the "
-                "rank's own GPU before hpctrain gets it: model.to(hpctrain.device())"
+                f"the same GPU, while {len(idle)} GPU(s) of that node stay idle. Put the model on "
+                "the rank's own GPU before hpctrain gets it: model.to(hpctrain.device())"
             )
 
 

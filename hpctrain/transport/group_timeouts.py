@@ -15,6 +15,7 @@ _GLOO_DEFAULT_S = 1800.0
 
 def chosen_timeout_s() -> float | None:
     """Return the default process group's timeout if the user has set one, else None. Local."""
+    # A timeout that equals a default of torch is taken as not set by the user.
     timeouts_s = _default_group_timeouts_s()
     timeouts_s.discard(_GLOO_DEFAULT_S)  # Lightning and the Trainer pass it to NCCL too
     if timeouts_s and dist.get_backend() != "gloo":

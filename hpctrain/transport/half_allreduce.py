@@ -77,8 +77,9 @@ class BucketOrderChecker:
         """
         if index != self._next or index >= len(self.names):
             raise ValueError(
-                f"buckets start once per step in the order 0..{len(self.names) - 1}; got {index} "
-                f"after {self._next} were started: on another rank the sums would not match"
+                "gradient buckets must start their all-reduce once per step in the order "
+                f"0..{len(self.names) - 1}; got {index} after {self._next} were started, so the "
+                "ranks would add up different buckets"
             )
         if bucket.dim() != 1 or not bucket.is_contiguous() or not bucket.is_floating_point():
             raise ValueError(
@@ -111,6 +112,7 @@ class CpuBucketAllreduce:
         self._wire = HALF_DTYPES.get(wire_dtype)
         self._half = torch.empty(0, dtype=self._wire, device="cpu")
         self._parts = torch.empty(0, dtype=self._wire, device="cpu")
+        # The two rows hold the running sum, and the next summand widened to float32.
         self._total = torch.empty(2, 0, dtype=torch.float32, device="cpu")
 
     def sum_over_ranks(self, bucket: torch.Tensor) -> None:

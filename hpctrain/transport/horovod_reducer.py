@@ -154,7 +154,7 @@ class HorovodReducer:
         if self._process_set is None:
             raise BackendError(
                 f"Horovod already runs on {self._hvd.size()} rank(s) and has no process set of the "
-                f"{comm.size} rank(s) of this exchange, which cannot add one on their own; set "
+                f"{comm.size} rank(s) of this exchange, and only all ranks can add one; set "
                 'exchange.dense_backend = "mpi" for this exchange'
             )
         _HorovodState.open_reducers += 1
@@ -478,7 +478,9 @@ def _import_matching_horovod() -> ModuleType:
     version = ctypes.create_string_buffer(_MAX_VERSION_BYTES)
     extension = ctypes.CDLL(hvd.mpi_ops.mpi_lib.__file__)
     extension.MPI_Get_library_version(version, ctypes.byref(ctypes.c_int()))
-    if (b"Open MPI" in version.value) != ("Open MPI" in MPI.Get_library_version()):
+    built_for_open_mpi = b"Open MPI" in version.value
+    runs_on_open_mpi = "Open MPI" in MPI.Get_library_version()
+    if built_for_open_mpi != runs_on_open_mpi:
         raise BackendError(
             f"Horovod was built for another MPI than the {MPI.get_vendor()[0]} that mpi4py loads; "
             'build it again with `hpctrain horovod`, or set exchange.dense_backend = "mpi"'

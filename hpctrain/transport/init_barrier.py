@@ -32,4 +32,4 @@ def wait_until_mpi_is_initialized(size: int) -> None:
     arrived = store.add(_COUNTER_KEY, 1)
     while arrived != size and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
-        arrived = store.add(_COUNTER_KEY, 0)
+        arrived = store.add(_COUNTER_KEY, 0)  # adding 0 reads the counter

@@ -40,7 +40,7 @@ _LAUNCHERS = (
     _LauncherVars("mpich", "MPICH's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
     # The step's size, not the job's: a batch script itself has SLURM_NTASKS but is one process.
     _LauncherVars("slurm", "srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
-    _LauncherVars("pmix", "a PMIx launcher", "PMIX_RANK", "", ""),
+    _LauncherVars("pmix", "a PMIx launcher", rank="PMIX_RANK", size="", local_rank=""),
 )
 _LOCAL_RANK_ENVS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
 _JOB_ID_ENVS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")
@@ -85,7 +85,7 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
         size = _env_int(env, row.size)
         if row.family == "pals" and size is None:
             size = _env_int(env, PALS_SIZE_ENV)
-        if rank is None or (row.size and size is None):
+        if rank is None or (row.size and size is None):  # PMIx has no variable for the size
             continue
         local_ranks = (_env_int(env, name) for name in (row.local_rank, *_LOCAL_RANK_ENVS))
         local_rank = next((value for value in local_ranks if value is not None), None)
@@ -100,7 +100,7 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
         if title == "srun" and not launch_id:
             launch_id = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
         return LauncherInfo(row.family, rank, size, local_rank, in_job, title, launch_id)
-    return LauncherInfo("none", 0, 1, 0, in_job)
+    return LauncherInfo("none", rank=0, size=1, local_rank=0, in_batch_job=in_job)
 
 
 def detect_torch_launcher(

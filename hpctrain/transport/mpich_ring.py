@@ -52,6 +52,7 @@ class MpichRing:
         self.eager_limit: dict[str, str] = {}
         """The setting that spares the ring's messages a handshake over TCP, as under Open MPI."""
         site_has_limit = any(name.endswith("EAGER_MAX_MSG_SIZE") for name in environ)
+        # The setting belongs to MPICH's ch3 device, which the version string names.
         if "ch3:" in library and self.mode != "never" and not has_fabric and not site_has_limit:
             self.eager_limit["MPIR_CVAR_CH3_EAGER_MAX_MSG_SIZE"] = str(EAGER_BYTES)
 
@@ -85,7 +86,8 @@ class MpichRing:
 def _library_ring_variables(title: str) -> dict[str, str]:
     """Return the variables that select a library's ring, or none if it is not known to have one."""
     if title.startswith("Intel(R) MPI"):
-        # Algorithm 8 is the ring, and 0 is the library's choice.
+        # Algorithm 8 is the ring, and 0 is the library's choice. The value names algorithm 0 for
+        # a range of message sizes, and then algorithm 8 for all others.
         return {"I_MPI_ADJUST_ALLREDUCE": f"0:0-{RING_FROM_BYTES - 1};8"}
     if title.startswith("MPICH Version: 3.4"):
         algorithm = "gentran_ring"

@@ -88,8 +88,9 @@ class NcclReducer:
             )
         if torch_ranks is None and default_group_creator(comm) == FOREIGN_GROUP:
             raise BackendError(
-                "torch.distributed runs already, begun by the script or among other ranks, and "
-                "hpctrain makes a process group of its own: leave init_process_group out, or set "
+                "the NCCL backend must create the default process group itself, but "
+                "torch.distributed runs already (the script has initialized it, or it has other "
+                "ranks): remove the script's init_process_group, or set "
                 'exchange.dense_backend = "mpi"'
             )
         self.averages = False
@@ -145,7 +146,8 @@ class NcclReducer:
         NCCL selects its algorithm by size, dtype and operation. Since release 2.22 it connects an
         algorithm at its first use, and blocks until all ranks have arrived.
         """
-        for bucket in {bucket.numel(): bucket for bucket in buckets}.values():
+        one_bucket_per_size = {bucket.numel(): bucket for bucket in buckets}
+        for bucket in one_bucket_per_size.values():
             zeros = bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)
             self._enqueue_reduction(zeros).wait()
 
@@ -178,7 +180,8 @@ class NcclReducer:
         rank. Collective.
         """
         intra = self._create_subgroup(groups)
-        inter = self._create_subgroup(list(zip(*groups, strict=True)))
+        ranks_by_local_rank = list(zip(*groups, strict=True))
+        inter = self._create_subgroup(ranks_by_local_rank)
         return NcclTwoLevelCollectives(intra, inter, groups, self._device)
 
     def make_group_collectives(self, groups: _RankGroups | None = None) -> NcclGroupCollectives:

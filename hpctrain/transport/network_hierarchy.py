@@ -44,6 +44,8 @@ MIN_GROUP_NODES = 4
 """The nodes of a group share one more residual of top-k, so each holds about a quarter at most."""
 GROUPS_CHECKSUM_KEY = "groups_checksum"
 _MERGES_KEY = "merges_groups"
+_TOPK_ONLY_KEY = "gives"
+"""A counter that only top-k saves, which thus identifies its checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,9 @@ class SlurmTopologyAddress:
         kinds = self.pattern.split(".")
         names = self.address.split(".", maxsplit=len(kinds) - 1)
         if kinds[-1] != "node" or len(names) != len(kinds):
-            raise ValueError(f'{_ADDRESS_ENV}="{self.address}" does not fit "{self.pattern}"')
+            raise ValueError(
+                f'{_ADDRESS_ENV}="{self.address}" does not fit {_PATTERN_ENV}="{self.pattern}"'
+            )
         *switches, node_name = names
 
         # SLURM's name of a node may differ from its host name, and either may include a domain.
@@ -142,7 +146,7 @@ def resolve_switch_paths(
         node = topology.node_of[rank]
         first = topology.ranks_on_node(node)[0]
         if first < rank and paths[first] != switches:
-            reason = f"ranks {first} and {rank} share a node and name other switches"
+            reason = f"ranks {first} and {rank} share a node but name different switches"
             return NetworkSwitchPaths(None, reason)
 
         first_node_with_name = node_of_name.setdefault(name, node)
@@ -309,8 +313,8 @@ class HardwareHierarchy:
             if unit == "nodes":
                 return tuple(node // per_group for node in topology.node_of)
         raise UsageError(
-            f'groups by "{rule}": choose node, numa, switch, world, size:N (N ranks each), '
-            "nodes:N (N nodes each) or auto"
+            f'unknown rule "{rule}" for grouping the ranks: choose node, numa, switch, world, '
+            "size:N (N ranks each), nodes:N (N nodes each) or auto"
         )
 
     def _group_ranks_by_switch(self) -> tuple[int, ...]:
@@ -318,7 +322,9 @@ class HardwareHierarchy:
         paths = self.switches.paths
         if paths is None or not all(paths):
             reason = self.switches.reason or "not every node has a switch"
-            raise UsageError(f'groups by "switch": {reason}; use node, nodes:N, world or size:N')
+            raise UsageError(
+                f'cannot form groups by "switch": {reason}; use node, nodes:N, world or size:N'
+            )
         # Two ranks share their leaf switch if their whole paths from the top are equal.
         return labels_to_dense_ids(paths)
 
@@ -335,6 +341,7 @@ class HardwareHierarchy:
         group_of = {}
         group = group_nodes = 0
         for path, nodes in sorted(nodes_below.items()):  # switches with one parent are adjacent
+            # Begin a new group once this one is large enough, if the rest can fill another.
             if min(group_nodes, nodes_left) >= MIN_GROUP_NODES:
                 group += 1
                 group_nodes = 0
@@ -380,7 +387,7 @@ class RankGroupResolver:
         if self.groups != "auto" or _MERGES_KEY in counters or not self._hierarchy.knows_switches:
             return self
         switches = self("switch")
-        is_topk = "gives" in counters
+        is_topk = _TOPK_ONLY_KEY in counters
         has_moved = is_topk and counters.get(GROUPS_CHECKSUM_KEY) != checksum_groups(switches)
         if has_moved or switches == self("group"):
             return self

@@ -43,7 +43,8 @@ def group_ranks_by_numa(domains: Sequence[int | None], topology: Topology) -> tu
     """
     if unbound := [rank for rank, domain in enumerate(domains) if domain is None]:
         raise UsageError(
-            f'groups by "numa": every rank must be bound to one NUMA domain; rank {unbound[0]} on '
+            'cannot form groups by "numa": '
+            f"every rank must be bound to one NUMA domain; rank {unbound[0]} on "
             f"{topology.hosts[unbound[0]]} is not. Start with mpirun --map-by numa --bind-to core, "
             'or use "node"'
         )

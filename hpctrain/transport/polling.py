@@ -67,6 +67,7 @@ class TransferPacer:
         while True:
             early_s = due_s - time.perf_counter()
             pause_if_early_s = min(early_s, long_s)
+            # Once the message is overdue, the pauses grow half as fast as in `poll_until`.
             pause_if_overdue_s = pause_after(-early_s / 2)
             pause_s = max(short_s, pause_if_early_s, pause_if_overdue_s)
             if pause_s:

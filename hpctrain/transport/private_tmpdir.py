@@ -36,7 +36,8 @@ def make_private_dir(parent: Path, name: str) -> Path:
     created = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=parent))
     if not is_private_dir(created):  # as on a disk without owners
         created.rmdir()
-        raise PermissionError(errno.EPERM, "others can write to every folder there", str(parent))
+        reason = "cannot create a private folder, because others can write to every folder there"
+        raise PermissionError(errno.EPERM, reason, str(parent))
     return created
 
 

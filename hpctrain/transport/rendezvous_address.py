@@ -42,6 +42,7 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
         endpoint = (own_hostname_and_ips(), server.getsockname()[1]) if server else None
         addresses, port = comm.broadcast_json(endpoint)
         leader = topology.ranks_on_node(topology.node_of[comm.rank])[0]
+        # The first rank of each node probes for it. Rank 0's own node needs no probe.
         working = LOCALHOST if leader == 0 else ""
         if comm.rank == leader and leader != 0:
             working = next((address for address in addresses if _can_connect(address, port)), "")
@@ -84,6 +85,8 @@ def _can_connect(address: str, port: int) -> bool:
     """
     try:
         with socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S) as peer:
-            return bool(peer.getsockname()[0] != peer.getpeername()[0])
+            own_ip = peer.getsockname()[0]
+            peer_ip = peer.getpeername()[0]
+            return bool(own_ip != peer_ip)
     except OSError:
         return False

@@ -26,6 +26,7 @@ class ScriptProcessGroups:
         self._backend = backend
         self._groups: dict[frozenset[int], dist.ProcessGroup] = {}
         if backend is None or backend in dist.get_backend_config(world):
+            # The script's group has the right backend, so it serves as the group of all ranks.
             self._groups[frozenset(range(world.size()))] = world
 
     def create(self, groups: Iterable[Sequence[int]]) -> None:

@@ -335,7 +335,8 @@ def _create_process_group(comm: Communicator) -> Any:
     except RendezvousTimeoutError as error:
         remedy = f"With {BACKEND_ENV}=mpi, rounds and custom exchanges do without NCCL"
         raise RendezvousTimeoutError(f"{error}. {remedy}") from error
-    # PyTorch's default is left to the watchdog, because NCCL would count from the first rank.
+    # Unless the user has set a timeout, only the watchdog applies one. It counts from when the last
+    # rank enters a collective, whereas NCCL would count from the first.
     chosen_s = chosen_timeout_s()
     if chosen_s:
         timeout = timedelta(seconds=chosen_s + _WATCHDOG_LEAD_S)

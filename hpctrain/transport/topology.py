@@ -35,8 +35,8 @@ class Topology:
             )
         if self.node_of != labels_to_dense_ids(self.node_of):
             raise ValueError(
-                f"nodes are numbered 0, 1, ... by first appearance; got {self.node_of}; "
-                "Topology.from_node_labels numbers any labels"
+                f"nodes must be numbered 0, 1, ... by first appearance; got {self.node_of}; "
+                "for other labels, use Topology.from_node_labels"
             )
 
     @staticmethod
@@ -119,8 +119,9 @@ class Topology:
     def describe(self) -> str:
         """Return a human-readable summary, such as "4 ranks on 2 nodes (2+2)"."""
         counts = [str(len(ranks)) for ranks in self.ranks_by_node]
-        if len(counts) > 8:
-            counts = [*counts[:7], "..."]
+        max_shown = 8
+        if len(counts) > max_shown:
+            counts = [*counts[: max_shown - 1], "..."]
         detail = f" ({'+'.join(counts)})" if self.n_nodes > 1 else ""
         nodes = format_count_with_noun(self.n_nodes, "node")
         return f"{format_count_with_noun(self.size, 'rank')} on {nodes}{detail}"
@@ -246,7 +247,7 @@ def format_ranks(ranks: Sequence[int]) -> str:
 
 def format_int_ranges(numbers: Sequence[int]) -> str:
     """Format ascending integers with consecutive ones as ranges, such as "0-2, 5". Local."""
-    spans: list[list[int]] = []
+    spans: list[list[int]] = []  # the first and last number of each range
     for number in numbers:
         if spans and number == spans[-1][1] + 1:
             spans[-1][1] = number

@@ -195,6 +195,7 @@ class AbortAllRanksGuard:
         _report_exit_code(code)
         if code and self._exits.is_open:
             self._exits.announce_code(code)
+            # All ranks pass the same empty text, so their codes may differ.
             if not self._exits.wait_for_same_error("", self._exit_timeout_s):
                 self._abort_after_lone_exit(code, message)
             self._exits.announce_code(0)  # the script may still catch this exit
@@ -249,7 +250,7 @@ class AbortAllRanksGuard:
         report_failure(error)  # before any delay, in which another rank may abort this one
         code = exit_code_for_exception(error)
         if isinstance(error, errors.HpctrainError):
-            delay_s = _NONZERO_RANK_DELAY_S if self._rank else 0.0
+            delay_s = _NONZERO_RANK_DELAY_S if self._rank > 0 else 0.0
             self.abort_all_ranks(code, _format_error(error), delay_s)
         text = "".join(traceback.format_exception(error))
         if classify_failure(error) == "lost":
@@ -271,7 +272,7 @@ class AbortAllRanksGuard:
             self.abort_with_exception(error)
 
     def _find_missed_exception(self) -> BaseException | None:
-        error: BaseException | None = getattr(sys, "last_value", None)
+        error: BaseException | None = getattr(sys, "last_value", None)  # the last uncaught one
         is_interactive = hasattr(sys, "ps1")  # such a session continues after an exception
         if error is None or is_interactive or self._has_seen_exception:
             return None

@@ -28,7 +28,7 @@ FailureKind = Literal[
 - crash: This rank has died of a signal such as SIGABRT, with which NCCL answers a GPU fault.
 """
 
-_EXIT_INTERRUPTED = 130
+_EXIT_INTERRUPTED = 130  # 128 + SIGINT, as in a shell
 _GPU_ERROR = re.compile(
     r"\b(CUDA|HIP|ROCm)( driver| runtime| unknown)? (error|failure)|Triton Error \[(CUDA|HIP)\]"
     r"|(CUBLAS|CUDNN|HIPBLAS|ROCBLAS)_STATUS_(EXECUTION_FAILED|INTERNAL_ERROR)|HSA_STATUS_ERROR"
@@ -90,7 +90,7 @@ def exit_code_for_exception(error: BaseException) -> int:
     if isinstance(error, SystemExit):
         if error.code is None or isinstance(error.code, int):
             return error.code or 0
-        return 1
+        return 1  # Python's code for sys.exit("message")
     if isinstance(error, KeyboardInterrupt):
         return _EXIT_INTERRUPTED
     if classify_failure(error) in ("device", "io", "lost"):

@@ -95,6 +95,7 @@ def record_exit(request: SystemExit) -> None:
     known_error = _progress.hidden_error  # `hpctrain run` sees the same exit a second time
     record_exit_code(exit_code_for_exception(request))
     error = request.__context__ or sys.exc_info()[1]  # it has no context before it is raised
+    # Frameworks such as Hydra catch an exception and call `sys.exit(1)`.
     if request.code == 1 and error and os.environ.get(REPORTS_ENV) and is_hidden_by_exit(error):
         _progress.hidden_error = error
         if error is not known_error and _progress.excuse and _progress.excuse(error):
@@ -199,9 +200,11 @@ def _read_first_crashes(folder: Path) -> list[FailureReport]:
     for path, time_s in times_s.items():
         if time_s <= first_s + _SIMULTANEOUS_S:
             stacks = path.read_text("ascii", "replace")
-            host = path.stem.rpartition("-")[0]
+            host = path.stem.rpartition("-")[0]  # the file is named HOST-PID.crash
             origin = f"a rank on {host} crashed ({stacks.splitlines()[0]})"
-            reports.append(FailureReport("crash", 0, host, None, origin, stacks))
+            reports.append(
+                FailureReport("crash", exit_code=0, host=host, origin=origin, traceback=stacks)
+            )
     return reports
 
 
@@ -240,7 +243,7 @@ def _report_exit() -> None:
             # Only the exit code tells of a lost peer. The script's own exit handlers have run.
             os._exit(EXIT_PROCESS_LOST)
     elif not _progress.has_trained and not _progress.has_failed:
-        _write_report(FailureReport("exit", 0, socket.gethostname()))
+        _write_report(FailureReport("exit", exit_code=0, host=socket.gethostname()))
 
 
 def _write_report(report: FailureReport) -> None:

@@ -82,7 +82,7 @@ class HeartbeatRoutes:
         message = json.dumps([(rank, asdict(s)) for rank, s in statuses.items()]).encode()
         destinations = {0 if self._relay == self._rank else self._relay}
         if self._relay not in senders and not self._is_first_beat:
-            destinations.add(0)
+            destinations.add(0)  # the relay has missed a beat
         self._is_first_beat = False
         for rank in destinations:
             self._post(rank, message)
@@ -98,7 +98,7 @@ class HeartbeatRoutes:
         MPI libraries complain about unreceived messages. The ranks send each other a final message,
         and wait for it with a timeout, because a rank does not get here while an exception unwinds.
         """
-        partners = {0, self._relay, *self._members} if self._rank else set(range(self._size))
+        partners = {0, self._relay, *self._members} if self._rank > 0 else set(range(self._size))
         partners.discard(self._rank)
         for rank in partners:
             self._post(rank, _GOODBYE)
@@ -131,6 +131,7 @@ class HeartbeatRoutes:
 
     def _drain_backlog(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield all waiting messages, also if the main thread has not advanced MPI for long."""
+        # Rank 0 may hear from all ranks; any other hears from one above it and from its members.
         n_senders = self._size - 1 if self._rank == 0 else 1 + len(self._members)
         deadline_s = self._clock() + self._heartbeat_s  # new ones may never cease to arrive
         empty = 0

@@ -83,7 +83,11 @@ class NodeFailureDetector:
         if nodes == 1:
             return
         leaders = [comm.topology.ranks_on_node(node)[0] for node in range(1, nodes)]
-        address, unreachable = (host, "") if host else find_rank0_address(comm)
+        if host:
+            address = host
+            unreachable = ""
+        else:
+            address, unreachable = find_rank0_address(comm)
         server = socket.create_server(("", 0), backlog=nodes) if comm.rank == 0 else None
         endpoint = (server.getsockname()[1], secrets.token_hex(16)) if server else None
         port, token = comm.broadcast_json(endpoint)
@@ -145,6 +149,7 @@ class NodeFailureDetector:
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, self._keepalive_s)
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, self._keepalive_s)
+        # The first interval is the idle time, and each further one is an unanswered probe.
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_INTERVALS - 1)
         self._peers[peer] = host
 

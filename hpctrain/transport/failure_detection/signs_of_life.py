@@ -56,7 +56,8 @@ class LifeMonitor:
             waits: True if the rank waits for others.
         """
         self._lifeless_s += interval_s
-        if idle_s < self._lifeless_s or self._shows_life(idle_s, waits=waits):
+        has_progressed = idle_s < self._lifeless_s
+        if has_progressed or self._shows_life(idle_s, waits=waits):
             self._lifeless_s = 0.0
             self._variables = None
         return self._lifeless_s
@@ -78,13 +79,15 @@ class LifeMonitor:
                 signs.append(_count_output(Path(f"/proc/self/task/{thread.native_id}"), idle_s))
             if own and (is_main or not thread.daemon):
                 frames += own
-                # The function that the script has called lasts, while deeper ones may poll.
+                # Watch the function that the script has called: it lasts, while deeper ones may
+                # poll. A stack begins with its innermost frame, so that function is one earlier.
                 called = stack[max(stack.index(own[0]) - 1, 0)]
-                # The mark is a flag that only tracers read. A reference would keep tensors alive.
+                # Mark the frame as seen, with a flag that only tracers read. Storing the frame
+                # instead would keep its tensors alive.
                 if not called.f_trace_opcodes:
                     has_new_call = True
                 called.f_trace_opcodes = True
-        signs += [frame.f_lasti for frame in frames]
+        signs += [frame.f_lasti for frame in frames]  # each frame's current instruction
         before = self._signs
         self._signs = signs
         return has_new_call or signs != before or self._have_variables_changed(frames)

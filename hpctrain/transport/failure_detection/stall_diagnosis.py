@@ -165,6 +165,7 @@ def _describe_missing(
         groups[place].append(rank)
     ordered = sorted(groups.values(), key=lambda ranks: (not silent[ranks[0]], len(ranks)))
     prefix = "missing: " if len(hosts) > 1 else ""
+    # If not all groups fit, the last line sums up the rest.
     n_shown = _MAX_LINES if len(ordered) <= _MAX_LINES else _MAX_LINES - 1
     for ranks in ordered[:n_shown]:
         names = list(dict.fromkeys(hosts[rank] for rank in ranks))

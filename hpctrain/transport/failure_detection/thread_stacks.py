@@ -63,8 +63,9 @@ def read_variables(frame: FrameType) -> dict[str, object]:
     with _pause_garbage_collection():
         variables = frame.f_locals
         by_name = dict(variables)
-        # Before Python 3.13, a function's frame keeps this copy, and with it old tensors. A fourth
-        # reference means that the script uses it too, as the result of `locals()`.
+        # Before Python 3.13, a function's frame keeps this copy, and with it old tensors.
+        # The frame, `variables` and getrefcount hold three references. A fourth means that
+        # the script uses it too, as the result of `locals()`.
         is_copy = frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(variables, dict)
         if is_copy and sys.getrefcount(variables) <= 3 and frame.f_trace is None:
             variables.clear()
@@ -142,6 +143,7 @@ def _backward_hook_stacks(
     if not any(module_name(frame) == _BACKWARD_MODULE for frame in stack):
         return []
     threads = threading.enumerate()
+    # A thread that C++ has started is either not listed, or listed as a dummy.
     python_threads = {t.ident for t in threads if not isinstance(t, threading._DummyThread)}
     return [stacks[ident] for ident in stacks.keys() - python_threads]
 
@@ -186,6 +188,7 @@ def module_name(frame: FrameType) -> str:
 
 def is_library_frame(frame: FrameType) -> bool:
     """Return True for a frame of hpctrain or of an installed package."""
+    # Packages are installed in site-packages or dist-packages.
     return "-packages" in frame.f_code.co_filename or module_name(frame).startswith("hpctrain.")
 
 

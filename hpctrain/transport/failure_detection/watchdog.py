@@ -145,7 +145,7 @@ class Watchdog:
         self._asynchronous = asynchronous
         self._main_thread = threading.get_ident()
         self._progress_at_s = time.monotonic()
-        self._step = -1 if startup_phase else 0
+        self._step = -1 if startup_phase else 0  # -1 means before the first step
         self._phase = "start"
         self._bucket_index = -1
         self._startup_phase = startup_phase or (lambda: "")
@@ -159,6 +159,7 @@ class Watchdog:
         self._life = LifeMonitor(self._main_thread, self._stall_s)
         self._record_stall: Callable[[str], bool] | None = None
         self._tolerates_stall = False
+        """True while a stall that an earlier attempt had too is given the longer limit."""
         self.training_step: Callable[[], int | None] = lambda: 0
         """Returns the run's step, or None after the last one. The watchdog's thread calls it."""
         self._uses_ddp = False
@@ -281,7 +282,7 @@ class Watchdog:
         self._report_and_abort(exit_code, message)
 
     def _watch_stream(self, device: torch.device) -> None:
-        """Do nothing, because `abort_s` applies wherever a rank is blocked."""
+        """Let a subclass time a wait on the GPU. Here, `abort_s` applies wherever a rank waits."""
 
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
@@ -302,7 +303,8 @@ class Watchdog:
                 logged_stall_at_s = self._progress_at_s
                 _log_stacks(status.idle_s)
             if status.step >= 0 and (lost := self._find_unresponsive_ranks()):
-                self._report_and_abort(EXIT_PROCESS_LOST, *lost)
+                message, lost_ranks = lost
+                self._report_and_abort(EXIT_PROCESS_LOST, message, lost_ranks)
             elif self._comm.rank == 0:
                 self._abort_if_lifeless()
                 # The pauses of a single rank hold up nobody, and need no warning.
@@ -319,7 +321,7 @@ class Watchdog:
         lifeless_s = self._life.measure_lifeless_s(status.idle_s, beat_s, waits=status.waits)
         if lifeless_s < self._stall_s / 2 or self.training_step() is None:
             return status
-        if lifeless_s < self._stall_s / 2 + beat_s:
+        if lifeless_s < self._stall_s / 2 + beat_s:  # only at the first beat past the half
             _log_stacks(status.idle_s)
         return replace(status, lifeless_s=lifeless_s)
 
@@ -370,7 +372,7 @@ class Watchdog:
         limit_s = max(self._heartbeat_timeout_s, MAX_MISSED_BEATS * self._heartbeat_s)
         if rank == 0:
             beat_at_s = {
-                other: at_s for other, (_, at_s) in enumerate(self._routes.statuses) if other
+                other: at_s for other, (_, at_s) in enumerate(self._routes.statuses) if other != 0
             }
         else:
             beat_at_s = {0: self._routes.root_beat_at_s}
@@ -499,7 +501,7 @@ def _read_timeout(variable: str, default_s: float) -> float | None:
         limit_s = parse_duration_s(value)
     except ValueError:
         limit_s = -1.0
-    if not limit_s >= 0:
+    if not limit_s >= 0:  # malformed, negative or NaN
         raise UsageError(
             f"{variable}={value}: give a duration such as 90 or 30m, or 0 for no limit"
         )

@@ -139,6 +139,8 @@ def _initialize_mpi(library: str, launcher_family: str) -> None:
         _claim_launcher_socket()
     with openmpi_tuning.set_mca_params_in_env(tuning):
         MPI.Init_thread(MPI.THREAD_MULTIPLE)  # the reducers call MPI from background threads
+    # Open MPI 5 crashes if a message reaches a rank that is still in MPI_Init, and under these
+    # launchers the ranks leave it at different times.
     if launcher_family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
         wait_until_mpi_is_initialized(MPI.COMM_WORLD.Get_size())
     atexit.register(_finalize_mpi)
@@ -280,6 +282,7 @@ def _abort_on_node_loss(reason: str) -> None:
     The thread that monitors the nodes calls it, since the main thread is stuck waiting for that
     node.
     """
+    # faulthandler serves as an exit timer that needs no GIL. Its traceback is discarded.
     devnull = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_ABORT_TIMEOUT_S, exit=True, file=devnull)
     if detector := _MpiState.heartbeat:

@@ -69,13 +69,13 @@ class _PendingMpiMessages:
         self._n_arrived = np.zeros(comm.Get_size(), np.int64)
 
     def post(self, dest: int, payload: np.ndarray) -> None:
-        self._sends = [send for send in self._sends if not send[0].Test()]
+        self._sends = [(request, data) for request, data in self._sends if not request.Test()]
         for part in large_counts.split_into_segments(payload):
             self._sends.append((self._comm.Isend((part, MPI.BYTE), dest), part))
         self._n_posted[dest] += 1
 
     def poll(self) -> list[_Message]:
-        self._sends = [send for send in self._sends if not send[0].Test()]
+        self._sends = [(request, data) for request, data in self._sends if not request.Test()]
         return self._receive_arrived_messages()
 
     def drain(self) -> list[_Message]:
@@ -109,7 +109,7 @@ class _PendingMpiMessages:
             if source in blocked or not request.Test():
                 blocked.add(source)
                 waiting.append((request, source, payload))
-            elif len(payload) == large_counts.MAX_COUNT:
+            elif len(payload) == large_counts.MAX_COUNT:  # a full segment is never the last one
                 self._segments.setdefault(source, []).append(payload)
             else:
                 earlier = self._segments.pop(source, None)

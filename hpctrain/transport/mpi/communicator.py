@@ -186,6 +186,7 @@ class MpiCommunicator(CommunicatorBase):
             if ring.mode == "always":
                 ring_from_bytes = RING_FROM_BYTES
         with time_communication(self.ledger):
+            # An empty buffer still makes one call.
             for start in range(0, max(buffer.size, 1), chunk_size):
                 chunk = buffer.reshape(-1)[start : start + chunk_size]
                 is_large = chunk.nbytes >= ring_from_bytes
@@ -264,6 +265,7 @@ class MpiCommunicator(CommunicatorBase):
                 self._comm.Reduce_scatter(segment, shard, counts, MPI.SUM)
                 start = starts[self.rank]
                 segment[start : start + len(shard)] = shard
+        # A ring reduce-scatter sends as much as a ring all-gather.
         self._count_allgather_bytes([length * buffer.itemsize for length in lengths])
 
     def allgather(self, buffer: np.ndarray) -> None:
@@ -318,7 +320,7 @@ class MpiCommunicator(CommunicatorBase):
     def split(self, color: int | None, key: int = 0) -> MpiCommunicator | None:
         color_key = np.array([-1 if color is None else color, key], np.int64)
         if color is not None and color < 0:
-            raise ValueError(f"split colors are None or at least 0; got {color}")
+            raise ValueError(f"the color of a split must be None or at least 0; got {color}")
         with time_communication(self.ledger):
             # MPI_Comm_split does not say who the members are, which the new topology needs.
             gathered = np.empty((self.size, 2), np.int64)

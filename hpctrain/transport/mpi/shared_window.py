@@ -48,7 +48,7 @@ class MpiSharedMemoryWindow:
         self._owner = owner
         self._comm = comm
         _check_shm_free_space(comm, nbytes)
-        self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
+        self._window = MPI.Win.Allocate_shared(nbytes, disp_unit=1, comm=comm)
         # One long passive epoch, in which MPI_Win_sync orders plain loads and stores.
         self._window.Lock_all(MPI.MODE_NOCHECK)
         memory = [np.asarray(self._window.Shared_query(rank)[0]) for rank in range(owner.size)]
@@ -84,7 +84,7 @@ def _check_shm_free_space(comm: MPI.Intracomm, nbytes: int) -> None:
         try:
             stats = os.statvfs(folder)
         except OSError:
-            free = needed
+            free = needed  # a folder that cannot be examined passes the check
         else:
             free = stats.f_bavail * stats.f_frsize
         free = comm.allreduce(free, MPI.MIN)

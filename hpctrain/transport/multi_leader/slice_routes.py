@@ -61,7 +61,7 @@ def find_slice_leaders(group_of: Sequence[int]) -> list[list[int]]:
     partitions = _build_partitions(len(group_of), [group_of])
     first_members = [group_of.index(group) for group in range(max(group_of) + 1)]
     return [
-        [_find_leader(partitions, 1, member, index) for member in first_members]
+        [_find_leader(partitions, level=1, member=member, index=index) for member in first_members]
         for index in range(len(group_of))
     ]
 
@@ -115,7 +115,7 @@ def _find_leader(partitions: Sequence[_Partition], level: int, member: int, inde
     leader = member
     # The choice descends through the levels, so that a group's leader also leads its own subgroup,
     # and holds that subgroup's sum already.
-    for group_of in partitions[level:0:-1]:
+    for group_of in reversed(partitions[1 : level + 1]):
         group = group_of[leader]
         if group_of[owner] is group:
             leader = owner

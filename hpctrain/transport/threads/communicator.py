@@ -152,7 +152,8 @@ class ThreadCommunicator(CommunicatorBase):
                 np.concatenate(parts, out=target.reshape(-1))
 
         name = f"iallgather of {send.size} {send.dtype}"
-        return self._start_collective(name, (send, recv), gather)[0]
+        handle, _ = self._start_collective(name, (send, recv), gather)
+        return handle
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> AsyncOpHandle:
         check_send_recv_buffers(send, recv, size=self.size, op="ialltoall")
@@ -164,7 +165,8 @@ class ThreadCommunicator(CommunicatorBase):
                 np.concatenate([part[rank] for part in sent], out=target.reshape(-1))
 
         name = f"ialltoall of {send.size} {send.dtype}"
-        return self._start_collective(name, (send, recv), exchange)[0]
+        handle, _ = self._start_collective(name, (send, recv), exchange)
+        return handle
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduce_op_and_dtype(buffer, "sum")
@@ -227,7 +229,7 @@ class ThreadCommunicator(CommunicatorBase):
             placement: _Placement = {}
             for chosen in {value for value, _ in inputs if value is not None}:
                 members = [rank for rank, (value, _) in enumerate(inputs) if value == chosen]
-                members.sort(key=lambda rank: (inputs[rank][1], rank))
+                members.sort(key=lambda rank: (inputs[rank][1], rank))  # by key, then by rank
                 group = SharedThreadCommState(
                     self._group.scheduler,
                     self.topology.for_rank_subset(members),
@@ -265,7 +267,8 @@ class ThreadCommunicator(CommunicatorBase):
                 target[...] = total
 
         name += f"({op}) of {buffer.size} {buffer.dtype}"
-        return self._start_collective(name, buffer, reduce)[0]
+        handle, _ = self._start_collective(name, buffer, reduce)
+        return handle
 
     def simulate_collective(self, name: str, contribution: Any, compute: _Compute) -> Any:
         """Simulate a blocking collective among the threads that act as ranks. Collective.
@@ -314,7 +317,7 @@ class ThreadCommunicator(CommunicatorBase):
         else:
             self._group.sends.setdefault(key, deque()).append(message)
         label = f"for rank {dest} to receive {buffer.nbytes} bytes (tag {tag})"
-        return _SimulatedRequest(self, lambda: message.done, lambda: label, None, ledger)
+        return _SimulatedRequest(self, lambda: message.done, lambda: label, ledger=ledger)
 
     def _start_recv(
         self, buffer: np.ndarray, source: int, tag: int, ledger: TrafficCounter | None = None

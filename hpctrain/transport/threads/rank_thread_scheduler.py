@@ -206,7 +206,7 @@ class RankThreadScheduler:
                 body()
         except RankCanceled:
             pass
-        except BaseException as error:  # run() reports whatever a rank raises
+        except BaseException as error:  # run_all_ranks() reports whatever a rank raises
             if self.failure is None:
                 self.failure = RankError(rank, self.size, error)
                 self.failure.__cause__ = error
@@ -252,7 +252,7 @@ class RankThreadScheduler:
                 if self._is_runnable(other):
                     return other
             self.failure = DeadlockError(self._describe_deadlock())
-        return alive[0]
+        return alive[0]  # after a failure, blocked ranks run too, so that they unwind
 
     def _is_runnable(self, rank: int) -> bool:
         waiting = self._waiting[rank]
